@@ -8,6 +8,7 @@ from test_pi3_own import HEIGHT, WIDTH, walk
 
 from common.files import fit
 from common.files.fit import View
+from common.images import read_image
 from moge import agreement as moge
 from pi3 import agreement as pi3
 from pi3.readers import RGBDFolder
@@ -100,6 +101,17 @@ def test_right_frames_are_not_blamed(scene):
     views, matches = scene
     assert len(matches) == 9 and named(views, matches) == []
     assert named(views[:1], []) == []
+
+
+def test_a_single_photograph_is_blamed_only_for_clear_faults(root):
+    """The edges of 00 fit its depth a little better when that is a tenth smaller."""
+    shelf = root / "demo" / "shelf"
+    camera = np.loadtxt(shelf / "intrinsics.txt")
+    for name in ("00", "07"):
+        image = read_image(shelf / "color" / f"{name}.jpg")
+        depth = cv2.imread(str(shelf / "depth" / f"{name}.png"), cv2.IMREAD_UNCHANGED) / 1000
+        assert named([fit.small(image, depth, camera, np.eye(4))], []) == []
+    assert named([fit.small(image, depth[::-1], camera, np.eye(4))], []) == ["depth is upside down"]
 
 
 def instances(depth) -> list[dict]:

@@ -264,6 +264,14 @@ def edge_ranks(view: View) -> np.ndarray:
     return cv2.matchTemplate(around, edges, cv2.TM_CCORR) / edges.sum()
 
 
+def edge_errors(views: Sequence[View]) -> np.ndarray:
+    """How little each image changes at the edges of its depth. One or two images count for less:
+    at the full weight, 9 of 91 correct photographs were refused when checked alone.
+    """
+    weight = 6 if len(views) > 2 else 2.5
+    return np.array([-weight * edge_ranks(view)[19:22, 19:22].max() for view in views])
+
+
 def in_rows(depth: np.ndarray, step: int) -> np.ndarray:
     """(3, n): the depths of every three places that are in a row, so many pixels apart."""
     found = []
@@ -463,10 +471,7 @@ ERRORS: dict[str, Callable] = {
     "pairs": lambda frames, matches, _: np.array(
         [misses_at_best(frames, match).mean() for match in matches]
     ),
-    # How little images change at edges of depth
-    "edges": lambda frames, _, numbers: np.array(
-        [-6 * edge_ranks(frames(n))[19:22, 19:22].max() for n in numbers]
-    ),
+    "edges": lambda frames, _, numbers: edge_errors([frames(n) for n in numbers]),
     "planes": lambda frames, _, numbers: bumps([frames(n) for n in numbers]),
     # How far the camera looks beside the middle of its images
     "middle": lambda frames, *_: np.log(
