@@ -79,11 +79,11 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
     the default, as one sample may take a CPU an hour. deterministic: bit-reproducible kernels.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
-    if sys.platform == "linux":
-        # Keep freed memory: to return it in every step takes a quarter of moge's time on a CPU
+    if sys.platform == "linux" and not torch.cuda.is_available():
+        # Keep freed memory: to return it after every step takes a fifth of moge's time on a CPU
         mallopt = ctypes.CDLL(None).mallopt
-        mallopt(-3, 2**25)  # M_MMAP_THRESHOLD, the highest that there is
-        mallopt(-1, 2**30)  # M_TRIM_THRESHOLD
+        mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
+        mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
     if "PYTORCH_ALLOC_CONF" not in os.environ:  # memory that fits sizes which change every step
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
     device = torch.device("cpu")
@@ -193,6 +193,8 @@ def checksum(tensors) -> Tensor:
 
 def check_drift(model: nn.Module, step: int) -> None:
     """Failure on every rank where parameters that all hold whole are not the same, bit for bit."""
+    if world_size() == 1:
+        return
     total = checksum(value for value in model.parameters() if not is_split(value))
     high = reduce(total.clone(), torch.distributed.ReduceOp.MAX)
     low = reduce(total.clone(), torch.distributed.ReduceOp.MIN)
