@@ -152,18 +152,17 @@ def fit(clip: Clip, most: int = 500) -> Fit:
     for gap in GAPS:
         times, points = np.nonzero(visible[:-gap] & visible[gap:])
         some = np.random.default_rng(0).permutation(len(times))[:most]
-        times, points = times[some], points[some]
-        start, end = tracks[times, points], tracks[times + gap, points]
-        patches = cut(frames, times, start)
-        along = correlate(patches, cut(frames, times + gap, end))
-        at_place = correlate(patches, cut(frames, times + gap, start))
-        moving = np.linalg.norm(end - start, axis=-1) >= MOTION
-        pairs.append(np.stack([points, along, along - at_place, moving]))
-    points, along, gain, moving = np.concatenate(pairs, 1)
+        pairs.append(np.stack([points, times, times + gap])[:, some])
+    points, times, later = np.concatenate(pairs, 1)
     count = tracks.shape[1]
     if len(points) < 30:  # too few to say anything
         return Fit(0.0, 0.0, 0.0, np.zeros(count))
-    parts = np.bincount(points.astype(int), gain - gain.mean(), count) / len(points)
+    start, end = tracks[times, points], tracks[later, points]
+    patches = cut(frames, times, start)
+    along = correlate(patches, cut(frames, later, end))
+    gain = along - correlate(patches, cut(frames, later, start))
+    moving = np.linalg.norm(end - start, axis=-1) >= MOTION
+    parts = np.bincount(points, gain - gain.mean(), count) / len(points)
     return Fit(*map(float, (gain.mean(), along.mean(), moving.mean())), parts)
 
 
@@ -173,16 +172,17 @@ def cut(frames: np.ndarray, times: np.ndarray, places: np.ndarray) -> np.ndarray
     x, y = np.floor(places).astype(int).T - PATCH // 2
     inside = (x >= 0) & (x < windows.shape[2]) & (y >= 0) & (y < windows.shape[1])
     found = windows[times[inside], y[inside], x[inside]].reshape(-1, PATCH**2)
+    found -= found.mean(1, keepdims=True)
     patches = np.zeros((len(times), PATCH**2), frames.dtype)
-    patches[inside] = found - found.mean(1, keepdims=True)
+    patches[inside] = found
     return patches
 
 
 def correlate(one: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Correlation (N,) of patches (N, 121); about 0 where they are plain."""
     noise = 9 * one.shape[1]  # 3 grey levels
-    power = (np.square(one).sum(1) + noise) * (np.square(other).sum(1) + noise)
-    return (one * other).sum(1) / np.sqrt(power)
+    power = (np.vecdot(one, one) + noise) * (np.vecdot(other, other) + noise)
+    return np.vecdot(one, other) / np.sqrt(power)
 
 
 def odd_places(clip: Clip) -> str:

@@ -37,14 +37,21 @@ def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
     """Numbers (n,) of what `sift` finds in both views, in the first and in the second."""
     if min(len(first[0]), len(second[0])) < 2:
         return np.empty(0, int), np.empty(0, int)
-    found = cv2.BFMatcher().knnMatch(first[1], second[1], k=2)
-    back = [match.trainIdx for match in cv2.BFMatcher().match(second[1], first[1])]
-    good = [
-        (best.queryIdx, best.trainIdx)
-        for best, other in found
-        if best.distance < 0.8 * other.distance and back[best.trainIdx] == best.queryIdx
-    ]
-    return tuple(np.array(good, int).reshape(-1, 2).T)
+    features, others = first[1], second[1]
+    found = []
+    closest = np.full(len(others), np.inf)  # to each of the others
+    # Squared distances of some at a time: the matches of cv2.BFMatcher, in a tenth of its time
+    for part in np.array_split(features, len(features) // 256 + 1):
+        squares = part @ (-2 * others.T)
+        squares += np.vecdot(part, part)[:, None]
+        squares += np.vecdot(others, others)
+        closest = np.minimum(closest, squares.min(0))
+        best, least = squares.argmin(1), squares.min(1)
+        squares[np.arange(len(part)), best] = np.inf
+        found.append((best, least, squares.min(1)))
+    best, least, second_least = map(np.concatenate, zip(*found, strict=True))
+    good = np.flatnonzero((least < 0.8**2 * second_least) & (least == closest[best]))
+    return good, best[good]
 
 
 def motion(a: np.ndarray, b: np.ndarray, threshold: float) -> tuple[np.ndarray, np.ndarray]:
