@@ -8,7 +8,7 @@ PY = .venv/bin/python
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
-PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist loadgroup -m "not slow"
+PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal -m "not slow"
 
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install

@@ -10,6 +10,8 @@ import threading
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
+os.fsync = lambda file: None  # as in forks.py
 # The lists of the tests' data sets do not belong into the user's folder
 os.environ.setdefault("XDG_CACHE_HOME", f"{tempfile.gettempdir()}/vision_tests_{os.getuid()}")
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
@@ -32,6 +34,28 @@ def pytest_xdist_setupnodes():
 def root() -> Path:
     """The repository root."""
     return ROOT
+
+
+@pytest.fixture
+def fetch(monkeypatch):
+    """A function that fetches a published encoder. It skips the test where there is no network, but
+    for CI.
+    """
+    from huggingface_hub import constants
+
+    from common.files import hub
+
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+
+    def download(name: str) -> Path:
+        try:
+            return hub.download(name)
+        except FileNotFoundError:
+            if "CI" in os.environ:
+                raise
+            pytest.skip("Hugging Face cannot be reached")
+
+    return download
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +88,10 @@ def freeze_after_each_file():
     """They pass over what a file of tests leaves, too, such as packages for exports, which would
     double the time of later tests. With 1 GB of freed memory a fork takes 80 ms, without it 30.
     """
+    import golden
+
     yield
+    golden.drawn.cache_clear()
     freeze_objects()
     ctypes.CDLL(None).malloc_trim(0)
 

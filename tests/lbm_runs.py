@@ -1,46 +1,9 @@
-"""LBM's scripts run within the test process; a small data set and a training for several tests."""
+"""A small data set and a training of LBM for several tests."""
 
-import io
-import os
-import runpy
 import shutil
-import signal
-import sys
-from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
-from runs import ROOT, once, run
-
-from common import watch
-
-
-def script(*words, code: int = 0) -> str:
-    """As `runs.run`, without a new process, which would import torch anew: run a file, or with -m a
-    module, from its first line to its end and return its output.
-    """
-    signals = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1)}
-    argv, first, folder = sys.argv, sys.path[0], os.getcwd()
-    output = io.StringIO()
-    ended = 0
-    os.chdir(ROOT)
-    try:
-        with redirect_stdout(output), redirect_stderr(output):
-            if words[0] == "-m":
-                sys.argv = list(map(str, words[1:]))
-                runpy.run_module(words[1], run_name="__main__", alter_sys=True)
-            else:
-                sys.argv = list(map(str, words))
-                runpy.run_path(words[0], run_name="__main__")
-    except SystemExit as end:
-        ended = end.code or 0
-    finally:
-        os.chdir(folder)
-        sys.argv, sys.path[0] = argv, first
-        for number, handler in signals.items():
-            signal.signal(number, handler)
-        watch.stop()
-    assert ended == code, f"{words}: exit code {ended}, expected {code}\n{output.getvalue()}"
-    return output.getvalue()
+from runs import once, run, script
 
 
 def clips(tmp_path_factory) -> Path:

@@ -4,13 +4,17 @@ generated data, made once.
 
 import fcntl
 import filecmp
+import io
 import json
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
 import tempfile
+import warnings
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import forks
@@ -76,6 +80,39 @@ def run(
         return forks.start(*args, ranks=ranks, output=output, cwd=cwd, **env).end(code, timeout)
 
 
+def script(*words, code: int = 0) -> str:
+    """As `run`, but in this process, which saves the 0.1 s of a fork: run a file, or with -m a
+    module, from its first line to its end and return its output.
+    """
+    from common import watch
+
+    signals = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1)}
+    argv, first, folder = sys.argv, sys.path[0], os.getcwd()
+    output = io.StringIO()
+    ended = 0
+    os.chdir(ROOT)
+    try:
+        with redirect_stdout(output), redirect_stderr(output):
+            if words[0] == "-m":
+                sys.argv = list(map(str, words[1:]))
+                with warnings.catch_warnings():  # that other tests have imported it
+                    warnings.filterwarnings("ignore", ".* found in sys.modules")
+                    runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+            else:
+                sys.argv = list(map(str, words))
+                runpy.run_path(words[0], run_name="__main__")
+    except SystemExit as end:
+        ended = end.code or 0
+    finally:
+        os.chdir(folder)
+        sys.argv, sys.path[0] = argv, first
+        for number, handler in signals.items():
+            signal.signal(number, handler)
+        watch.stop()
+    assert ended == code, f"{words}: exit code {ended}, expected {code}\n{output.getvalue()}"
+    return output.getvalue()
+
+
 def run_until_sigterm(workspace: Path, *args) -> str:
     """Start on one process, send SIGTERM after the first logged step, and return the output;
     asserts a good end after a save.
@@ -114,7 +151,8 @@ def generated(tmp_path_factory, system: str, *options: str) -> Path:
     processes.
     """
     name = "-".join(["synth", system, *options])
-    return once(tmp_path_factory, name, lambda folder: run("-m", "synth", system, folder, *options))
+    make = lambda folder: script("-m", "synth", system, folder, *options)
+    return once(tmp_path_factory, name, make)
 
 
 def metrics(workspace: Path) -> dict[int, dict]:
@@ -221,23 +259,22 @@ def share_once(commands: list[str]) -> list[str]:
     return found
 
 
-def run_small(
-    text: str, extra: list, replace: dict[str, str] | None = None, cwd: Path = ROOT
-) -> str:
+def run_small(text: str, extra: list, replace: dict[str, str] | None = None) -> str:
     """Run a README's command in small form: the command itself, paths put in by `replace`, `extra`
     arguments last.
 
-    `python X` and `torchrun ... X` become real processes; torchrun keeps two ranks where the README
-    has several.
+    `python X` runs in this process. `torchrun ... X` becomes real processes: two ranks where the
+    README has several.
     """
     for old, new in (replace or {}).items():
         text = text.replace(old, str(new))
     words, ranks = text.split(), 0
     if words[0] == "torchrun":
-        script = next(i for i, word in enumerate(words) if word.endswith(".py"))
+        file = next(i for i, word in enumerate(words) if word.endswith(".py"))
         ranks, words = (
-            2 if any(word.startswith("--n") for word in words[1:script]) else 1,
-            ["python", *words[script:]],
+            2 if any(word.startswith("--n") for word in words[1:file]) else 1,
+            ["python", *words[file:]],
         )
     assert words[0] == "python", f"not a Python command: {text}"
-    return run(*words[1:], *extra, ranks=ranks, cwd=cwd)
+    words = [*words[1:], *extra]
+    return run(*words, ranks=ranks) if ranks else script(*words)

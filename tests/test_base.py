@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 import pytest
-from runs import ROOT, run
+from runs import ROOT, script
 
 from common.images import read_image
 from lbm.tools.collage import clip
@@ -44,10 +44,11 @@ def test_lbm(photos):
 
 
 def test_mvdiff(tmp_path):
-    run("-m", "synth", "mvdiff", tmp_path / "objects", *"--scenes 3 --size 64x64 --seed 99".split())
+    unseen = "--scenes 3 --size 64x64 --seed 99".split()
+    script("-m", "synth", "mvdiff", tmp_path / "objects", *unseen)
     scores = tmp_path / "scores.json"
     options = "--baselines --out".split()
-    run("mvdiff/eval.py", "--data", tmp_path / "objects", *options, scores)
+    script("mvdiff/eval.py", "--data", tmp_path / "objects", *options, scores)
     results = json.loads(scores.read_text())
     ours, repeated = (
         results[name]["mean"]["normal_deg"] for name in ("guidance 1", "input in every view")

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from functools import cache
 from importlib import import_module
 
 import pytest
@@ -112,11 +113,16 @@ def test_a_small_file_holds_weights_and_arguments(tmp_path):
     ).stat().st_size
 
 
+@cache
+def small_network(name):
+    model = import_module(f"{name}.weights").load_model("small")
+    return model[0] if name == "mvdiff" else model
+
+
 @pytest.mark.parametrize("name", FOLDERS)
 @pytest.mark.parametrize("other", FOLDERS)
 def test_weights_of_another_network_are_refused(name, other):
-    model = import_module(f"{name}.weights").load_model("small")
-    model = model[0] if name == "mvdiff" else model
+    model = small_network(name)
     file = import_module(f"{other}.weights").SMALL
     if name == other:
         fit_weights(model, read_weights(file)[0])

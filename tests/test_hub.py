@@ -1,9 +1,7 @@
 """Weights on Hugging Face: their names, what is fetched, and files in the layout of others."""
 
-import os
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from types import SimpleNamespace
 
 import cv2
@@ -27,24 +25,6 @@ from pi3.metrics import depth_errors, relative_pose_errors
 from pi3.refine import refine
 from pi3.weights import load_model as load_pi3
 from synth.pi3 import views
-
-
-@pytest.fixture
-def fetch(monkeypatch):
-    """A function that fetches a published encoder. It skips the test where there is no network, but
-    for CI.
-    """
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-
-    def download(name: str) -> Path:
-        try:
-            return hub.download(name)
-        except FileNotFoundError:
-            if "CI" in os.environ:
-                raise
-            pytest.skip("Hugging Face cannot be reached")
-
-    return download
 
 
 def test_pi3_base_finds_cameras_of_a_new_scene(fetch):

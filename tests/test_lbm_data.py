@@ -17,8 +17,7 @@ import cv2
 import numpy as np
 import pytest
 from PIL import Image
-from lbm_runs import script
-from runs import call
+from runs import call, script
 from torchvision.transforms import functional as TF
 
 from common import config, data

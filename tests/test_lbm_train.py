@@ -14,8 +14,7 @@ import lbm_runs
 import numpy as np
 import pytest
 import torch
-from lbm_runs import script
-from runs import ROOT, checkpoint, command, metrics, run, start
+from runs import ROOT, checkpoint, command, metrics, run, script, start
 from torchvision.models import resnet18
 
 import lbm.weights
@@ -191,6 +190,7 @@ def test_the_backbone_has_a_rate_of_its_own(factor, clips, trained, tmp_path):
 def test_the_small_tracker_moves_to_a_pretrained_backbone(clips, tmp_path, monkeypatch):
     """Of which the first two stages stay as they are, and the batch statistics of the third."""
     monkeypatch.setattr(lbm.weights, "IMITATIONS", 40)
+    monkeypatch.setattr(lbm.weights, "IMITATED", 16)
     torch.manual_seed(0)
     resnet = resnet18()
     torch.save(resnet.state_dict(), tmp_path / "resnet18.pth")

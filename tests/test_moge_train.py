@@ -347,7 +347,7 @@ def test_evaluation_of_several_sets_and_a_baseline_of_ones_own(images, tmp_path,
         "        return {'depth_scale_invariant': torch.ones(image.shape[:2])}\n"
     )
     words = f"""--config {tmp_path}/sets.json --baseline {tmp_path}/flat.py --limit 3
-        --fov_augmentation 3 --dump_pred --dump_gt --out {tmp_path}/both.json"""
+        --checkpoint small --fov_augmentation 3 --dump_pred --dump_gt --out {tmp_path}/both.json"""
     assert call(eval.main, *words.split()) == 0
     assert "2 images left out" in capsys.readouterr().out
     content = json.loads((tmp_path / "both.json").read_text())

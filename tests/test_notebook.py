@@ -11,10 +11,12 @@ from types import ModuleType
 from runs import ROOT, run
 from test_readme import SHORT
 
+from common.files.pretrained import ENCODER
 from common.images import read_image
 
 
-def test_notebook(tmp_path, monkeypatch):
+def test_notebook(tmp_path, monkeypatch, fetch):
+    fetch(ENCODER)
     shown = []
     display = ModuleType("IPython.display")
     display.display, display.Image = shown.append, str

@@ -61,14 +61,14 @@ COMMANDS = {
         "infer": "{data}/val/0000/image.jpg",
         "eval": "--data {data} --split .val.txt",
         "train": "--config moge/configs/tiny.yaml data.datasets.0.path={data} val.datasets=[]"
-        " batch_size=2",
+        " batch_size=2 model.encoder_options.embed_dim=48 model.encoder_options.depth=3",
     },
     "pi3": {
         "plain": "{data}",
         "infer": "{data}/scene000/color",
         "eval": "--data {data} --metrics depth",
         "train": "--config pi3/configs/tiny.yaml data.folder.root={data} data.weights.folder=1"
-        " data.weights.tartanair=0 val.samples.tartanair=0 batch_size=4",
+        " data.weights.tartanair=0 val.samples.tartanair=0 batch_size=4 model.dec_depth=2",
     },
     "mvdiff": {
         "plain": "{data}",
@@ -78,6 +78,13 @@ COMMANDS = {
         " val.objects=0 val.train_objects=0 batch_size=1 data.clip_resize=tensor_noaa"
         " noise.drop_conditions=false",
     },
+}
+NARROW = {  # what replaces sizes of plain.py's TINY
+    "lbm": {'(96, 128), "embed_dim": 64': '(64, 64), "embed_dim": 32'},
+    "stereo": {"(2, 2, 2, 1)": "(1, 1, 1, 1)", "(32, 32, 32)": "(16, 16, 16)"},
+    "moge": {'"embed_dim": 192, "depth": 6': '"embed_dim": 48, "depth": 3'},
+    "pi3": {'"dec_depth": 6': '"dec_depth": 2'},
+    "mvdiff": {"(64, 128, 128)": "(32, 32, 32)"},
 }
 EVERY = "max_steps=1 save_every=0 vis_every=0 log_every=1 workers=0 grad_clip=0 val.keep=off"
 EVERY += " val.first=false data.check=false amp=off"
@@ -108,7 +115,10 @@ def folder(system, tmp_path_factory):
     """A narrow copy with one sample a step, which saves at every one."""
     copied = copy_alone(system, tmp_path_factory.mktemp("project"))
     text = re.sub(r'"batch": \d+', '"batch": 1', (copied / "plain.py").read_text())
-    text = text.replace("(64, 128, 128)", "(32, 32, 32)").replace("step % 500", "step % 1")
+    for wide, narrow in NARROW[system].items():
+        assert wide in text
+        text = text.replace(wide, narrow)
+    text = text.replace("step % 500", "step % 1")
     (copied / "plain.py").write_text(text)
     return copied
 

@@ -10,6 +10,7 @@ import pytest
 from runs import ROOT, call, manual_commands, readme_commands, run
 from systems import SYSTEMS
 
+from common.files.pretrained import ENCODER
 from demo import demo
 
 # {script: options that make a command of the demo short}
@@ -55,8 +56,9 @@ def check_demo(folder: Path, output: str) -> None:
 SMALL = ("--steps", 1, "--workspace")  # which teaches nothing; all else happens
 
 
-def test_demo_small(tmp_path, monkeypatch, capsys):
+def test_demo_small(tmp_path, monkeypatch, capsys, fetch):
     """The commands are those of the README's table. A second training would not meet the first."""
+    fetch(ENCODER)
     monkeypatch.setattr(demo, "start", Forked)
     monkeypatch.chdir(ROOT)
     folder = tmp_path / "my demo"
@@ -67,8 +69,9 @@ def test_demo_small(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.slow
-def test_demo_in_processes_of_its_own(tmp_path):
+def test_demo_in_processes_of_its_own(tmp_path, fetch):
     """What a newcomer sees: no traceback, and no warning of torchrun's."""
+    fetch(ENCODER)
     output = run("demo/demo.py", *SMALL, tmp_path / "demo", timeout=900)
     check_demo(tmp_path / "demo", output)
     assert not re.search(r"Traceback|Warning|^[WE]\d{4} ", output, re.M)

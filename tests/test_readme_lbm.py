@@ -8,8 +8,7 @@ import lbm_runs
 import numpy as np
 import pytest
 import torch
-from lbm_runs import script
-from runs import ROOT, manual_commands, run_small
+from runs import ROOT, manual_commands, run_small, script
 
 from common.config import read
 
@@ -98,6 +97,7 @@ def test_every_command_runs(place):
             if "own.yaml" in text:
                 extra += ["--movi_f_root", place / "own" / "kubric"]
                 extra += ["--tapvid_root", place / "own" / "tapvid_davis.pkl"]
+                extra += ["--val.first", "false"]
             else:  # the check, once
                 extra += ["--data.check", "false"]
             if "tiny.yaml" in text:

@@ -26,6 +26,7 @@ TRAIN = {
     "checkpointing": "false",
 }
 SMALL = [f"--{key}={value}" for key, value in TRAIN.items()]
+NARROW = "--model.block_out_channels=16,16,16"
 # Eight photographs of a turn; there are no renderings at 135 and 225 degrees
 TURN = ("front", "front_right", "right", "back", "back", "back", "left", "front_left")
 MESH = """mtllib spot.mtl
@@ -44,7 +45,7 @@ def place(tmp_path_factory):
     shutil.copytree(renders, here / "data")
     start = ["mvdiff/train.py", "--config", "mvdiff/configs/tiny.yaml", *SMALL]
     one = ["--pred_type=mix", "--model.cd_attention_mid=false", "--workspace", here / "one"]
-    run(*start, "--data.root", here / "data", *one)
+    run(*start, NARROW, "--data.root", here / "data", *one)
     shutil.copytree(here / "one" / "pipeline", here / "weights")  # stand for image variation
     (here / "photos" / "owl").mkdir(parents=True)
     for number, view in enumerate(TURN):
@@ -108,6 +109,8 @@ def small_form(text: str, place) -> tuple[str, list]:
         extra.append("--val.objects=0")  # the others have shown a validation
     if config == "tiny":
         extra += ["--data.root", place / "data"]
+    if config == "tiny" and "block_out_channels" not in text:
+        extra.append(NARROW)
     if config == "joint":
         extra += ["--init", place / "one"]
     if "--workspace" not in text:

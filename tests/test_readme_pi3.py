@@ -108,6 +108,8 @@ def test_every_command_runs(place, monkeypatch):
             words += ["--align", "median"]  # the default takes a thousand steps
         elif script == "pi3/infer.py":
             words += ["--pixel_limit", "3000", "--chunk", "2", "--overlap", "1"]
+            if "demo/" in text:  # the first command; three of its photographs
+                words += ["--interval", "6"]
         call(monkeypatch, SCRIPTS[script], *words)
     for name in ("pi3_own", "pi3x", "pi3_lowres", "pi3_highres", "pi3_conf", "pi3_two_nodes"):
         assert (place / "outputs" / name / "checkpoint" / "00000001.pt").exists(), name

@@ -81,6 +81,8 @@ def test_every_command_runs(place):
         elif "stereo/train.py" in text:
             text = re.sub("^torchrun .*(?=stereo/train)", "python ", text)  # see test_stereo_train
             extra = SMALL.split()
+            if not text.endswith("tiny.yaml"):  # whose averaged weights the other commands read
+                extra += ["--ema", "false"]
             if text.endswith("tiny.yaml"):
                 extra += ["--data.datasets.0.path", place / "generated/train"]
                 extra += ["--workspace", place / "workspace_stereo_tiny"]

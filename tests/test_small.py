@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from runs import ROOT, run
+from runs import ROOT, script
 
 # {system: (options of synth, options of eval.py)}
 UNSEEN = {
@@ -12,16 +12,16 @@ UNSEEN = {
         "--checkpoint small --data {}/tapvid_davis.pkl --baselines",
     ),
     "stereo": (
-        "--scenes 1 --val_scenes 2 --near 0.06 0.3",
+        "--scenes 0 --val_scenes 2 --near 0.06 0.3",
         "--checkpoint small --data {}/val --iters 4 --baselines",
     ),
     "moge": (
-        "--scenes 1 --val_scenes 4",
+        "--scenes 0 --val_scenes 4",
         "--checkpoint small --data {} --split .val.txt --width 112 --height 84 --baselines",
     ),
     "pi3": (
-        "--scenes 1 --val_scenes 2 --frames 6 --size 120x160",
-        "--data {}/val --kind tartanair --metrics pose --no-refine",
+        "--scenes 0 --val_scenes 2 --frames 6 --size 120x160",
+        "--checkpoint small --data {}/val --kind tartanair --metrics pose --no-refine",
     ),
     "mvdiff": (
         "--scenes 3 --size 64x64",
@@ -35,9 +35,9 @@ def evaluate(tmp_path):
     def evaluate(system: str) -> dict:
         """What eval.py says of the small network."""
         synth, options = UNSEEN[system]
-        run("-m", "synth", system, tmp_path / "data", "--seed", 99, *synth.split())
+        script("-m", "synth", system, tmp_path / "data", "--seed", 99, *synth.split())
         out = tmp_path / "scores.json"
-        run(f"{system}/eval.py", *options.format(tmp_path / "data").split(), "--out", out)
+        script(f"{system}/eval.py", *options.format(tmp_path / "data").split(), "--out", out)
         return json.loads(out.read_text())
 
     return evaluate

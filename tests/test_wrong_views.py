@@ -117,7 +117,7 @@ def test_a_single_photograph_is_blamed_only_for_clear_faults(root):
 def instances(depth) -> list[dict]:
     """Images as moge reads them, whose depth is changed."""
     camera = (K + fit.HALF) / [[WIDTH], [HEIGHT], [1]]
-    frames = walk(12)
+    frames = walk(10)
     return [{"image": it[0], "depth": depth(it[1]), "intrinsics": camera} for it in frames]
 
 

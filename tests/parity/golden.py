@@ -4,6 +4,7 @@ import importlib.util
 import json
 import os
 from contextlib import contextmanager
+from functools import cache, lru_cache
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -15,6 +16,7 @@ OWN = Path(__file__).parent / "cases"
 ROOT = Path(os.environ.get("PARITY_DIR", OWN))
 
 
+@cache
 def module(name: str) -> ModuleType:
     """Import a helper that stands beside the cases (or beside ours), e.g. module('fill') or
     module('lbm/inputs').
@@ -50,9 +52,15 @@ def load(system: str, name: str) -> tuple[dict, dict[str, np.ndarray]]:
 
 def filled(shapes: dict, fill=None) -> dict[str, torch.Tensor]:
     """Weights by name from fill.py (or from `fill`, a function of {name: shape})."""
-    fill = fill or module("fill").fill_state_dict
-    arrays = fill({name: tuple(shape) for name, shape in shapes.items()})
-    return {name: torch.from_numpy(np.asarray(value)) for name, value in arrays.items()}
+    shapes = {name: tuple(shape) for name, shape in shapes.items()}
+    arrays = fill(shapes) if fill else {name: drawn(name, shape) for name, shape in shapes.items()}
+    return {name: torch.tensor(value) for name, value in arrays.items()}
+
+
+@lru_cache(maxsize=1500)
+def drawn(name: str, shape: tuple[int, ...]) -> np.ndarray:
+    """One weight of fill.py. Neighbouring cases share most of theirs."""
+    return module("fill").fill_array(name, shape)
 
 
 @contextmanager

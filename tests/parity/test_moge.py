@@ -353,10 +353,10 @@ def watch(model, version: str) -> dict:
 
     def recorded(x, *args, **kwargs):
         inner["size"] = list(x.shape[-2:])
-        plain = layers(x, *args, **kwargs | {"reshape": False, "return_class_token": True})
-        for k, (patches, class_token) in enumerate(plain):
-            inner[f"feature{k}"], inner[f"cls{k}"] = patches, class_token
-        return layers(x, *args, **kwargs)
+        both = layers(x, *args, **kwargs | {"return_class_token": True})
+        for k, (patches, class_token) in enumerate(both):
+            inner[f"feature{k}"], inner[f"cls{k}"] = patches.flatten(2).mT, class_token
+        return both if kwargs.get("return_class_token") else [patches for patches, _ in both]
 
     model.backbone.get_intermediate_layers = recorded
     if version == "v1":
@@ -496,7 +496,7 @@ def train_trajectory(case, z, tmp_path):
             state = {"model": model, "optimizer": optimizer, "ema": ema}
             state = {name: part.state_dict() for name, part in state.items()}
             torch.save(state, tmp_path / "state.pt")
-            held = torch.load(tmp_path / "state.pt", weights_only=True)
+            held = torch.load(tmp_path / "state.pt", weights_only=True, mmap=True)
             with golden.uninitialised():
                 model = build(case["config"], case.get("model_version", "v1"))
             model.load_state_dict(held["model"])
