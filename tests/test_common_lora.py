@@ -37,7 +37,7 @@ def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factor
     data = systems.tiny_data(tmp_path_factory, name)
     run = tmp_path / "run"
     options = system.one | {"lora": 2, "max_steps": 2, "save_every": 1, "accumulation": 1}
-    output = runs.run(*system.words(data, run, options))
+    output = runs.script(*system.words(data, run, options, {"workers": 0}))
     assert "LoRA of rank 2 on" in output
 
     first, _ = read_tensors(run / "checkpoint" / "00000001.pt")
@@ -48,7 +48,7 @@ def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factor
 
     factors = tmp_path / "mine.safetensors"
     tool = f"{name}/tools/convert.py"
-    runs.run(tool, "-i", run, "-o", factors, "--lora_only")
+    runs.script(tool, "-i", run, "-o", factors, "--lora_only")
     frozen = {key: value for key, value in last.items() if not lora.is_factor(key)}
     averaged, _ = read_weights(run)
     merged = convert.add_factors(frozen, factors)

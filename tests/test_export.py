@@ -147,12 +147,13 @@ def way(request, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def no_extras(monkeypatch):
-    """Looking for garbage takes a third of a conversion's time, and noting which line made each
-    operator a twelfth.
+    """Looking for garbage takes a third of a conversion's time; noting which line made each
+    operator, and caching shapes that never come again, a twelfth each.
     """
     monkeypatch.setattr(torch.fx.config, "do_not_emit_stack_traces", True)
     gc.disable()
-    yield
+    with module("torch._dynamo").config.patch(fake_tensor_cache_enabled=False):
+        yield
     gc.enable()
 
 

@@ -43,7 +43,7 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
     words += [f"max_steps={last}", "data.replay=0.5"]
     shutil.copytree(data, tmp_path / "replay")  # as if generated before
     (tmp_path / "replay" / "done").touch()
-    output = runs.run(*words)
+    output = runs.script(*words)
     assert "generated scenes to mix in" in output
     assert "before" in output and f"last, step {last}" in output
     assert ("in its warm-up" in output) == (name != "pi3")  # which has none

@@ -20,7 +20,8 @@ SHORT = {
     "stereo/infer.py": "--iters 1 --scale 0.5",
     "pi3/infer.py": "--pixel_limit 20000 --no-refine",
     "mvdiff/infer.py": "--steps 1",
-    "moge/train.py": "--val.images 1 --accumulation 1 --batch_size 1 --data.image_sizes [[112,84]]",
+    "moge/train.py": "--val.images 1 --accumulation 1 --batch_size 1 --data.image_sizes [[112,84]]"
+    " --workers 0 --ema false",
 }
 
 

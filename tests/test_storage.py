@@ -11,6 +11,7 @@ import textwrap
 import threading
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import fsspec
 import numpy as np
@@ -28,7 +29,8 @@ from common.files.index import Lines
 @pytest.fixture(scope="module")
 def store():
     store = Store()
-    yield store
+    with mock.patch("botocore.retryhandler.delay_exponential", lambda **_: 0.01):  # else seconds
+        yield store
     store.close()
 
 
