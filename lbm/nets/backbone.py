@@ -122,13 +122,13 @@ def fixed_statistics(module: nn.Module):
 
 def pyramid(features: Tensor) -> Tensor:
     """Features (F, C, h, w) and their means over 2x2, 4x4 and 8x8 cells -> (F, cells, C)."""
-    levels = [features]
-    for size in (2, 4, 8):
-        height, width = features.shape[2] // size, features.shape[3] // size
-        blocks = features[..., : height * size, : width * size]
-        blocks = blocks.unflatten(3, (width, size)).unflatten(2, (height, size))
-        levels.append(blocks.mean((3, 5)))  # avg_pool2d would keep the features, 0.6 GiB
-    return torch.cat([level.flatten(2).mT for level in levels], 1)
+    levels = [features.movedim(1, -1)]  # (F, h, w, C), as they lie in memory
+    for _ in range(3):
+        height, width = levels[-1].shape[1] // 2, levels[-1].shape[2] // 2
+        blocks = levels[-1][:, : 2 * height, : 2 * width]
+        blocks = blocks.unflatten(2, (width, 2)).unflatten(1, (height, 2))
+        levels.append(blocks.mean((2, 4)))  # avg_pool2d would keep the features, 0.6 GiB
+    return torch.cat([level.flatten(1, 2) for level in levels], 1)
 
 
 def sample_tokens(features: Tensor, queries: Tensor, size: tuple[int, int]) -> Tensor:
@@ -146,5 +146,5 @@ def sample_tokens(features: Tensor, queries: Tensor, size: tuple[int, int]) -> T
     share = (1 - (x[..., None] - column).abs()) * (1 - (y[..., None] - row).abs())
     time = queries[..., :1].long()
     batch = torch.arange(len(features), device=x.device)[:, None, None]
-    corners = features[batch, time, :, row, column]  # (B, N, 4, C)
+    corners = features.movedim(2, -1)[batch, time, row, column]  # (B, N, 4, C)
     return (corners.float() * share[..., None]).sum(2)
