@@ -73,7 +73,7 @@ def refine(images: Iterable[np.ndarray], out: dict[str, np.ndarray]) -> dict[str
     unit = float(np.median(points[..., 2]))
     features = []
     shape = None
-    for image in images:
+    for image in tqdm(images, "find features", views, **BAR):
         shape = shape or image.shape
         image = resized(image, shape, PIXELS)
         features.append(sift(image, FEATURES))
@@ -143,7 +143,7 @@ def find_links(
             still[pair[:, way < 1.5]] = True
         pairs.append(pair)
     links = [np.empty((2, 0), int)]
-    for pair in pairs:
+    for pair in tqdm(pairs, "verify matches", **BAR):
         pair = pair[:, ~still[pair].any(0)]
         a, b = places[pair] / focal
         _, fits = motion(a, b, RANSAC_ERROR / focal)
