@@ -293,6 +293,8 @@ class MoGeV2(MoGe):
         scales = [2**level for level in range(len(self.neck.res_blocks))]
         pyramid = [uv_planes(features, (rows * s, columns * s), aspect) for s in scales]
         pyramid[0] = torch.cat([features, pyramid[0]], 1)
+        if x.is_cpu:  # 5 % of a step there; not measured on a GPU
+            pyramid = [level.contiguous(memory_format=torch.channels_last) for level in pyramid]
         pyramid = self.neck(pyramid)
 
         out = {}

@@ -4,10 +4,12 @@ import math
 
 import pytest
 import torch
+from torch import nn
 import torch.nn.functional as F
 
 from common.config import Config
 from moge.model import enlarge, postprocess
+from moge.nets import decoder
 from moge.nets.geometry import depth_to_points, recover_focal_shift, smooth_normals
 from moge.weights import build, load_model, load_weights
 
@@ -239,3 +241,16 @@ def test_focal_and_shift_from_bad_starts():
     for bad in (torch.nan, 0.0, torch.inf):
         focal, shift = recover_focal_shift(torch.full((1, 20, 20, 3), bad))
         assert focal.isfinite().all() and shift.isfinite().all()
+
+
+@pytest.mark.parametrize("size", [(1, 1), (2, 3), (6, 5)])
+def test_an_enlarging_convolution_is_bilinear_doubling_and_a_convolution(size):
+    torch.manual_seed(0)
+    ours, plain = decoder.EnlargingConv(5, 3).double(), decoder.conv(5, 3).double()
+    plain.load_state_dict(ours.state_dict())
+    x = torch.randn(2, 5, *size, dtype=torch.float64, requires_grad=True)
+    found, expected = ours(x), plain(nn.Upsample(scale_factor=2, mode="bilinear")(x))
+    torch.testing.assert_close(found, expected)
+    ours_by = torch.autograd.grad(found.square().sum(), [x, *ours.parameters()])
+    plain_by = torch.autograd.grad(expected.square().sum(), [x, *plain.parameters()])
+    torch.testing.assert_close(ours_by, plain_by)
