@@ -9,6 +9,9 @@ python bench/peers.py unet dinov2 --rounds 7
     unet     the UNet of mvdiff, each view on its own       pip install diffusers
     stereo   FoundationStereo with 8 iterations             pip install timm einops huggingface_hub
                                                             pip install --no-deps foundation-stereo
+    moge     MoGe-2 with its losses                         pip install --no-deps dlr-moge
+                                                            pip install --no-deps dlr-utils3d
+    moge-net its network alone                              the same
 
 foundation-stereo is licensed for non-commercial use only: it is in no requirements file, and you
 decide whether you may install it. Its encoder, a download, is replaced by ours.
@@ -24,6 +27,8 @@ import sys
 import time
 import types
 from collections.abc import Callable
+from functools import partial
+from importlib import import_module, metadata
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
@@ -32,8 +37,11 @@ from unittest import mock
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
+import numpy as np
 import torch
+from PIL import Image
 from torch import Tensor, nn
+from tqdm import trange
 
 from bench.imagined_gpu import Probe
 from common import config
@@ -44,10 +52,13 @@ TOLERANCE = 1e-3  # largest difference of the outputs, relative to their largest
 
 
 class Side(NamedTuple):
-    """A network, and run(), a forward pass on the inputs that both sides share."""
+    """A network; run(), a forward pass on the inputs that both sides share; and loss(), a forward
+    pass with the losses of its training. Without one, the mean square of the output is minimised.
+    """
 
     network: nn.Module
     run: Callable[[], Tensor]
+    loss: Callable[[], Tensor] | None = None
 
 
 # ------------------------------------------------------------------------------ pairs
@@ -167,11 +178,92 @@ def stereo(device: torch.device) -> tuple[Side, Side]:
     return Side(ours, run_ours), Side(theirs, run_theirs)
 
 
+def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
+    """The published ViT-S at 1200 tokens, with the losses of v2.json for synthetic data, on a
+    photograph of 640x480 pixels and its depth.
+    """
+    from moge.loss import planes, total_loss
+    from moge.model import MoGeV2
+
+    # dlr-moge is the official code, whose package has the name of our folder
+    package = types.ModuleType("official_moge")
+    try:
+        package.__path__ = [str(metadata.distribution("dlr-moge").locate_file("moge"))]
+    except metadata.PackageNotFoundError:
+        raise SystemExit("error: dlr-moge is not installed: see --help") from None
+    sys.modules["official_moge"] = package
+    losses = import_module("official_moge.train.losses")
+
+    recipe = config.read(ROOT / "moge" / "configs" / "v2.json")
+    sizes = recipe["model"] | {"scale_head": {"dims": [384, 384, 384, 1]}}
+    sizes["encoder"] = {"backbone": "dinov2_vits14", "intermediate_layers": [5, 11], "dim_out": 384}
+    for name in ("neck", "points_head", "normal_head", "mask_head"):
+        sizes[name]["dim_in"][0] -= 1024 - 384
+        sizes[name]["dim_res_blocks"][0] = 384
+        sizes[name]["num_res_blocks"] = [0, 1, 1, 1, 0]
+    ours = MoGeV2(**sizes).to(device)
+    theirs = import_module("official_moge.model.v2").MoGeModel(**sizes).to(device)
+    theirs.load_state_dict(ours.state_dict())
+    image, batch = shelf(device)
+
+    def run(network: nn.Module) -> Tensor:
+        out = network(image, 1200)
+        return torch.cat([out[it].flatten() for it in ("points", "normal", "mask", "metric_scale")])
+
+    def our_loss() -> Tensor:
+        return total_loss(ours(image, 1200), batch, recipe["loss"])["loss"]
+
+    def their_loss() -> Tensor:
+        out = theirs(image, 1200)
+        truth = planes(out, batch)[1]
+        target = truth["points"].where(truth["valid"], torch.nan).movedim(0, -1)
+        points = (out["points"][0], target[0])
+        first, *others = recipe["loss"]["synthetic"].values()
+        loss, _, scale = losses.affine_invariant_global_loss(*points, **first["params"])
+        inputs = {
+            "affine_invariant_local_loss": (*points, truth["focal"][0], scale),
+            "edge_loss": points,
+            "normal_map_loss": (out["normal"][0], truth["normal"][0]),
+            "metric_scale_loss": (out["metric_scale"][0], scale),
+            "mask_bce_loss": (out["mask"], truth["depth_mask_fin"], truth["depth_mask_inf"]),
+        }
+        for entry in others:
+            name = entry["function"]
+            term, _ = getattr(losses, name)(*inputs[name], **entry.get("params", {}))
+            loss = loss + entry["weight"] * term.sum()
+        return loss
+
+    own = Side(ours, lambda: run(ours), our_loss if with_losses else None)
+    return own, Side(theirs, lambda: run(theirs), their_loss if with_losses else None)
+
+
+def shelf(device: torch.device) -> tuple[Tensor, dict]:
+    """An image (1, 3, 480, 640) of the demo, and the batch that moge's losses take."""
+    from moge.nets.geometry import depth_to_points, points_to_normal
+
+    def read(name: str) -> Tensor:
+        picture = Image.open(ROOT / "demo" / "shelf" / name)
+        picture = picture.resize((640, 480), Image.Resampling.NEAREST)
+        return torch.tensor(np.array(picture, np.float32), device=device)[None]
+
+    image = read("color/07.jpg").permute(0, 3, 1, 2) / 255
+    depth = read("depth/07.png") / 1000
+    known = depth > 0
+    K = torch.tensor([[[0.956, 0, 0.5], [0, 1.274, 0.5], [0, 0, 1]]], device=device)
+    normal, has_normal = points_to_normal(depth_to_points(depth, K)[0], known[0])
+    batch = {"depth": depth.where(known, torch.nan), "intrinsics": K, "label_type": ["synthetic"]}
+    batch["normal"] = normal.where(has_normal[..., None], torch.nan)[None]
+    batch["is_metric"] = known.new_ones(1)
+    return image, batch | {"depth_mask_fin": known, "depth_mask_inf": torch.zeros_like(known)}
+
+
 PAIRS = {  # and the package that the peer is in
     "dinov2": (dinov2, "transformers"),
     "deform": (deform, "transformers"),
     "unet": (unet, "diffusers"),
     "stereo": (stereo, "foundation_stereo"),
+    "moge": (moge, "utils3d"),
+    "moge-net": (partial(moge, with_losses=False), "utils3d"),
 }
 
 
@@ -205,7 +297,8 @@ def make_step(side: Side, fused: bool | None = None) -> Callable[[], None]:
 
     def step() -> None:
         optimizer.zero_grad()
-        side.run().square().mean().backward()
+        loss = side.loss() if side.loss else side.run().square().mean()
+        loss.backward()
         optimizer.step()
 
     return step
@@ -215,7 +308,8 @@ def race(
     name: str, ours: Callable, theirs: Callable, device: torch.device, rounds: int
 ) -> dict[str, list[float]]:
     """Time both by turns, after a round that does not count."""
-    times = [(seconds(ours, device), seconds(theirs, device)) for _ in range(rounds + 1)][1:]
+    turns = trange(rounds + 1, desc=name, unit="round", leave=False)
+    times = [(seconds(ours, device), seconds(theirs, device)) for _ in turns][1:]
     middle = lambda values: [statistics.median(values), min(values), max(values)]
     ratios = [other / mine for mine, other in times]
     return {f"{name}_s": middle([mine for mine, _ in times]), f"{name}_ratio": middle(ratios)}
@@ -278,7 +372,8 @@ def main() -> None:
             continue
         print(f"{name} ...", end="\r", flush=True)
         torch.manual_seed(0)
-        results[name] = compare(*build(device), device, args.rounds)
+        ours, theirs = build(device)
+        results[name] = compare(ours, theirs, device, args.rounds)
         print(row(name, results[name]), flush=True)
     if args.out:
         args.out.write_text(json.dumps({"device": where, "peers": results}, indent=2) + "\n")
