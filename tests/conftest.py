@@ -12,8 +12,11 @@ from pathlib import Path
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
 os.fsync = lambda file: None  # as in forks.py
-# The lists of the tests' data sets do not belong into the user's folder
-os.environ.setdefault("XDG_CACHE_HOME", f"{tempfile.gettempdir()}/vision_tests_{os.getuid()}")
+# Downloads are kept for later runs. Lists of data sets are not, as temporary paths come again.
+os.environ.setdefault("HF_HOME", f"{tempfile.gettempdir()}/vision_tests_{os.getuid()}/huggingface")
+if "PYTEST_XDIST_WORKER" not in os.environ:
+    CACHE = tempfile.TemporaryDirectory()
+    os.environ["XDG_CACHE_HOME"] = CACHE.name
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 os.environ["HF_HUB_OFFLINE"] = "1"  # but for the tests that load a published encoder
 

@@ -16,9 +16,9 @@ from demo import demo
 # {script: options that make a command of the demo short}
 SHORT = {
     "moge/infer.py": "--num_tokens 100",
-    "lbm/infer.py": "--grid 3 --no-refine",
+    "lbm/infer.py": "--grid 3 --no-refine --checkpoint small",
     "stereo/infer.py": "--iters 1 --scale 0.5",
-    "pi3/infer.py": "--pixel_limit 20000 --no-refine",
+    "pi3/infer.py": "--pixel_limit 20000 --no-refine --interval 7",
     "mvdiff/infer.py": "--steps 1",
     "moge/train.py": "--val.images 1 --accumulation 1 --batch_size 1 --data.image_sizes [[112,84]]"
     " --workers 0 --ema false",
