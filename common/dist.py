@@ -80,7 +80,7 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
     if sys.platform == "linux" and not torch.cuda.is_available():
-        # Keep freed memory: to return it after every step takes a fifth of moge's time on a CPU
+        # Keep freed memory: to return it after every step takes a sixth of moge's time on a CPU
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
         mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
