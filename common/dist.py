@@ -79,11 +79,6 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
     the default, as one sample may take a CPU an hour. deterministic: bit-reproducible kernels.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
-    if sys.platform == "linux" and not torch.cuda.is_available():
-        # Keep freed memory: to return it after every step takes a sixth of moge's time on a CPU
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
-        mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
     if "PYTORCH_ALLOC_CONF" not in os.environ:  # memory that fits sizes which change every step
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
     device = torch.device("cpu")
@@ -93,6 +88,11 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
         device = torch.device("cuda", local_rank % torch.cuda.device_count())
         torch.cuda.set_device(device)
         torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
+    elif sys.platform == "linux":
+        # Keep freed memory: to return it after every step takes a sixth of moge's time on a CPU
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
+        mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
     if device.type == "cuda" or os.path.exists(DRIVER):
         from . import machine
 

@@ -46,7 +46,8 @@ def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
         squares += np.vecdot(part, part)[:, None]
         squares += np.vecdot(others, others)
         closest = np.minimum(closest, squares.min(0))
-        best, least = squares.argmin(1), squares.min(1)
+        best = squares.argmin(1)
+        least = squares.min(1)
         squares[np.arange(len(part)), best] = np.inf
         found.append((best, least, squares.min(1)))
     best, least, second_least = map(np.concatenate, zip(*found, strict=True))

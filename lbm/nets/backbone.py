@@ -124,7 +124,8 @@ def pyramid(features: Tensor) -> Tensor:
     """Features (F, C, h, w) and their means over 2x2, 4x4 and 8x8 cells -> (F, cells, C)."""
     levels = [features.movedim(1, -1)]  # (F, h, w, C), as they lie in memory
     for _ in range(3):
-        height, width = levels[-1].shape[1] // 2, levels[-1].shape[2] // 2
+        height = levels[-1].shape[1] // 2
+        width = levels[-1].shape[2] // 2
         blocks = levels[-1][:, : 2 * height, : 2 * width]
         blocks = blocks.unflatten(2, (width, 2)).unflatten(1, (height, 2))
         levels.append(blocks.mean((2, 4)))  # avg_pool2d would keep the features, 0.6 GiB

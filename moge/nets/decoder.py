@@ -70,6 +70,7 @@ class EnlargingConv(nn.Conv2d):
         self.register_buffer("mixes", torch.stack([mixes[:3], mixes[1:]]), persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
+        # k, l: taps on the new pixels; a, b: on the old ones; p, q: which of the 2 x 2 outputs
         with torch.autocast(x.device.type, enabled=False):
             weight = torch.einsum("oikl, pka, qlb -> opqiab", self.weight, self.mixes, self.mixes)
         x = F.pad(x, (1, 1, 1, 1), mode="replicate")
