@@ -8,7 +8,6 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 from scipy.optimize import least_squares
-from scipy.stats import siegelslopes
 
 from .codes import COLOURS, decode, is_known
 
@@ -82,13 +81,20 @@ def find_points(left: np.ndarray, right: np.ndarray) -> Points:
         places.append((np.array([point.pt for point in found]).reshape(-1, 2) + 0.5) / scale - 0.5)
         features.append(described)
     count = min(map(len, places))
-    found = cv2.BFMatcher().knnMatch(*features, k=2) if count >= FEWEST else []
-    sure = [one for one, other in found if one.distance < 0.7 * other.distance]
-    if len(sure) < max(FEWEST, 0.03 * count):  # any two images have as many
-        sure = []
-    one, other = np.array([(m.queryIdx, m.trainIdx) for m in sure], int).reshape(-1, 2).T
-    there = places[0][one], places[1][other]
+    pairs = alike(*features) if count >= FEWEST else np.zeros((0, 2), int)
+    if len(pairs) < max(FEWEST, 0.03 * count):  # any two images have as many
+        pairs = pairs[:0]
+    there = places[0][pairs[:, 0]], places[1][pairs[:, 1]]
     return Points(*there, max(1.0, 1 / scale), *off_rows(*there, left.shape[:2]))
+
+
+def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
+    """Rows (N, 2) of features (n, 128) and their nearest ones, where the next is much farther."""
+    squares = np.vecdot(left, left)[:, None] + np.vecdot(right, right) - 2 * left @ right.T
+    rows, nearest = np.arange(len(left)), squares.argmin(1)
+    least = squares[rows, nearest]
+    squares[rows, nearest] = np.inf
+    return np.column_stack([rows, nearest])[least < 0.7**2 * squares.min(1)]
 
 
 def off_rows(left: np.ndarray, right: np.ndarray, size: tuple[int, int]) -> tuple[float, float]:
@@ -163,7 +169,9 @@ def unlike(left: np.ndarray, right: np.ndarray) -> str:
 
 
 def readings(points: Points, values: np.ndarray, codecs: list[str]) -> list[Result]:
-    """How many points agree with a file by each reading of it, first as it is by each codec."""
+    """How many points agree with a file by each reading of it, first as it is by each codec. Of
+    the shifts, only those that are the best for some codec.
+    """
     height, width = values.shape[:2]
     few = slice(None, None, len(points.left) // 400 + 1)
     left, right, disparities = points.left[few], points.right[few], points.disparities()[few]
@@ -173,13 +181,15 @@ def readings(points: Points, values: np.ndarray, codecs: list[str]) -> list[Resu
         faults.append(" and ".join(filter(None, (view, turn))))
         places.append(np.where(np.less(ways, 0), (width - 1, height - 1) - place, place))
         wanted.append(sign * disparities)
-    steps = np.rint(np.arange(-0.08, 0.081, 0.005) * width).astype(int)
+    unshifted = len(faults)
+    steps = np.rint(np.arange(-0.08, 0.081, 0.005) * width).astype(int).tolist()
     for x, y in product(steps, steps):
         faults.append(f"{BESIDE}, {x} px to the right and {y} px down")
         places.append(left + (x, y))
         wanted.append(disparities)
+    wanted = np.array(wanted)
     held, known = values_at(values, np.array(places))
-    known &= np.array(wanted) > 0  # what converging cameras see to the right, is `both_signs`'
+    known &= wanted > 0  # what converging cameras see to the right, is `both_signs`'
     counts = known.sum(1).clip(max(1, 0.3 * len(left)))
     shares = {}
     for codec in codecs:
@@ -189,8 +199,9 @@ def readings(points: Points, values: np.ndarray, codecs: list[str]) -> list[Resu
             found = 0 * known
         agree = known & (found > 0) & (np.abs(found - wanted) < points.precision)
         shares[codec] = agree.sum(1) / counts
-    cases = product(enumerate(faults), codecs)
-    return [Result(float(shares[codec][k]), fault, codec) for (k, fault), codec in cases]
+    shifts = {unshifted + share[unshifted:].argmax() for share in shares.values()}
+    cases = product([*range(unshifted), *sorted(shifts)], codecs)
+    return [Result(float(shares[codec][k]), faults[k], codec) for k, codec in cases]
 
 
 def values_at(values: np.ndarray, places: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -223,7 +234,7 @@ def fitted_codecs(points: Points, values: np.ndarray) -> list[str]:
         codes, found = codes[some], found[some]
         if len(codes) < FEWEST or np.ptp(codes) == 0:
             continue
-        factor, offset = siegelslopes(found, codes)
+        factor, offset = robust_line(codes, found)
         near = np.abs(factor * codes + offset - found) < points.precision
         if factor <= 0 or near.sum() < FEWEST:
             continue
@@ -243,6 +254,15 @@ def fitted_codecs(points: Points, values: np.ndarray) -> list[str]:
         codec = "value" if codec == "div:1" else codec
         codecs.append(f"{codec}{offset:+.3g}" if offset else codec)
     return codecs
+
+
+def robust_line(x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
+    """Slope and intercept by Siegel's repeated medians: almost half of the points may be wrong."""
+    slopes = []
+    for run, rise in zip(x - x[:, None], y - y[:, None], strict=True):
+        slopes.append(np.median(rise[run != 0] / run[run != 0]))
+    slope = np.median(slopes)
+    return slope, np.median(y - slope * x)
 
 
 def both_signs(values: np.ndarray, codec: str) -> str:
