@@ -5,6 +5,7 @@ clearly more.
 
 import math
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from itertools import product
 from typing import NamedTuple
 
@@ -151,36 +152,42 @@ def fit(clip: Clip, most: int = 500) -> Fit:
     pairs = []
     for gap in GAPS:
         times, points = np.nonzero(visible[:-gap] & visible[gap:])
-        some = np.random.default_rng(0).permutation(len(times))[:most]
-        pairs.append(np.stack([points, times, times + gap])[:, some])
+        some = choose(len(times), most)
+        pairs.append([points[some], times[some], times[some] + gap])
     points, times, later = np.concatenate(pairs, 1)
     count = tracks.shape[1]
     if len(points) < 30:  # too few to say anything
         return Fit(0.0, 0.0, 0.0, np.zeros(count))
     start, end = tracks[times, points], tracks[later, points]
-    patches = cut(frames, times, start)
-    along = correlate(patches, cut(frames, later, end))
-    gain = along - correlate(patches, cut(frames, later, start))
+    patches = cut(frames, np.array([times, later, later]), np.array([start, end, start]))
+    along, in_place = correlate(patches[0], patches[1:])
+    gain = along - in_place
     moving = np.linalg.norm(end - start, axis=-1) >= MOTION
     parts = np.bincount(points, gain - gain.mean(), count) / len(points)
     return Fit(*map(float, (gain.mean(), along.mean(), moving.mean())), parts)
 
 
+@lru_cache
+def choose(count: int, most: int) -> np.ndarray:
+    """At most so many of the numbers below `count`, at random, but always the same."""
+    return np.random.default_rng(0).permutation(count)[:most].copy()
+
+
 def cut(frames: np.ndarray, times: np.ndarray, places: np.ndarray) -> np.ndarray:
-    """Patches (N, 121) of frames (T, H, W) around places, with mean 0; 0 if a part lies outside."""
+    """Patches (..., 121) of frames (T, H, W) at places, with mean 0; 0 if a part lies outside."""
     windows = np.lib.stride_tricks.sliding_window_view(frames, (PATCH, PATCH), (1, 2))
-    x, y = np.floor(places).astype(int).T - PATCH // 2
+    x, y = np.moveaxis(np.floor(places).astype(int), -1, 0) - PATCH // 2
     inside = (x >= 0) & (x < windows.shape[2]) & (y >= 0) & (y < windows.shape[1])
     found = windows[times[inside], y[inside], x[inside]].reshape(-1, PATCH**2)
     found -= found.mean(1, keepdims=True)
-    patches = np.zeros((len(times), PATCH**2), frames.dtype)
+    patches = np.zeros((*times.shape, PATCH**2), frames.dtype)
     patches[inside] = found
     return patches
 
 
 def correlate(one: np.ndarray, other: np.ndarray) -> np.ndarray:
-    """Correlation (N,) of patches (N, 121); about 0 where they are plain."""
-    noise = 9 * one.shape[1]  # 3 grey levels
+    """Correlation (...) of patches (..., 121); about 0 where they are plain."""
+    noise = 9 * one.shape[-1]  # 3 grey levels
     power = (np.vecdot(one, one) + noise) * (np.vecdot(other, other) + noise)
     return np.vecdot(one, other) / np.sqrt(power)
 

@@ -29,7 +29,8 @@ def _boxes(camera: Camera, local: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     focal, middle = [camera.fx, camera.fy], [camera.cx, camera.cy]
     xy = local[..., :2] / z[..., None].clip(near) * focal + middle
     xy[z < near] = np.nan
-    low, high = np.fmin.reduce(xy, 1), np.fmax.reduce(xy, 1)
+    a, b, c = xy.swapaxes(0, 1)
+    low, high = np.fmin(np.fmin(a, b), c), np.fmax(np.fmax(a, b), c)
     # Triangles that reach behind the camera: where their edges cross the plane just before it
     cut = np.flatnonzero((z < near).any(1) & (z >= near).any(1))
     for i, j in ((0, 1), (1, 2), (2, 0)):
