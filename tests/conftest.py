@@ -2,7 +2,6 @@
 
 import ctypes
 import gc
-import logging
 import os
 import sys
 import tempfile
@@ -61,12 +60,6 @@ def fetch(monkeypatch):
     return download
 
 
-@pytest.fixture(autouse=True)
-def no_trace(monkeypatch):
-    """torch describes each step of a compilation to whoever listens to this log, as pytest does."""
-    monkeypatch.setattr(logging.getLogger("torch.__trace"), "handlers", [])
-
-
 def pytest_collection_modifyitems(items):
     """Tests marked `gpu` run where there is a GPU and are left out, not counted as skipped,
     elsewhere.
@@ -83,6 +76,7 @@ def pytest_collection_modifyitems(items):
 def pytest_collection_finish():
     """Garbage collections pass over what has been imported: a tenth of the tests' time."""
     freeze_objects()
+    gc.set_threshold(forks.YOUNG_OBJECTS)
     gc.enable()
 
 

@@ -49,6 +49,7 @@ PRELOAD = [
 for _name in ("lbm", "stereo", "moge", "pi3", "mvdiff"):
     PRELOAD.append(f"synth.{_name}")
     PRELOAD += [f"{_name}.{part}" for part in ("train", "eval", "infer", "tools.data")]
+YOUNG_OBJECTS = 50_000  # new ones between two garbage collections, instead of 700
 
 # The server's socket. It serves as long as the process lives whose number ends the name; the test
 # processes below that one inherit the address.
@@ -68,6 +69,7 @@ def serve() -> None:
             importlib.import_module(name)
     gc.collect()
     gc.freeze()  # a collection in a forked process then passes over all that is here
+    gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
     os.fsync = lambda file: None  # 0.1 s a training; what it is for, a power failure, no test has
     listener = socket.socket(socket.AF_UNIX)
@@ -140,7 +142,9 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     subprocess_handler.SubprocessHandler._popen = lambda self, args, env: Rank(args, env)
     # For its log, torchrun looks through all modules for the name of a function: 0.3 s
     dynamic_rendezvous.get_method_name = lambda: ""
-    to_the_end(lambda: run.main([*torchrun, *words]))
+    # It waits up to 0.3 s at random, so that many machines do not all call at once
+    dynamic_rendezvous._delay = lambda seconds: time.sleep(0.01)
+    to_the_end(lambda: run.main([*torchrun, "--monitor-interval=0.02", *words]))
 
 
 def to_the_end(work) -> None:

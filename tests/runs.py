@@ -28,6 +28,9 @@ ENV = {
 }
 ENV |= {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONUNBUFFERED": "1"}
 
+# First line of `python -c` code that imports torch anew: it starts and ends in 3 s instead of 5
+QUICK_START = "import atexit, gc; gc.disable(); atexit.register(gc.freeze)\n"
+
 
 def command(*args, ranks: int = 0) -> list[str]:
     """The argument list of `python args` (ranks 0) or `torchrun --standalone --nproc_per_node ranks

@@ -251,7 +251,7 @@ worker = subprocess.Popen(["sleep", "60"])
 open(sys.argv[1], "w").write(str(worker.pid))
 worker.wait()
 """
-    monkeypatch.setattr(gpu, "LIMIT", 1.5)
+    monkeypatch.setattr(gpu, "LIMIT", 0.8)
     with pytest.raises(subprocess.TimeoutExpired):
         gpu.python("-c", script, str(tmp_path / "worker"))
     stat = Path("/proc", (tmp_path / "worker").read_text(), "stat")

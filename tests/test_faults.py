@@ -193,7 +193,10 @@ def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
     launcher, *others = forks.descendants(run.pid)  # the ranks and their loader workers
     for pid in others if whom == "all" else [launcher]:
         os.kill(pid, signal.SIGUSR1 if whom == "gone" else signal.SIGTERM)
-    time.sleep(0.5 if whom != "gone" else 2)
+    time.sleep(0.5)
+    while whom == "gone" and run.output().count("torchrun is gone") < 2:
+        assert any(map(is_alive, others)), run.output()
+        time.sleep(0.05)
     go.touch()
     while whom == "gone" and any(map(is_alive, others)):
         time.sleep(0.1)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from runs import ROOT, run
+from runs import QUICK_START, ROOT, run
 from systems import NAMES, SYSTEMS, tiny_data
 
 FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
@@ -124,7 +124,8 @@ print("imported:", *sys.modules)
 def test_scripts_start_without_what_takes_seconds_to_import():
     """In a process of its own: that of other tests has imported all of it."""
     scripts = [f"{name}/{script}.py" for name in FOLDERS for script in ("train", "infer")]
-    done = subprocess.run([sys.executable, "-c", HELP, *scripts], cwd=ROOT, stdout=subprocess.PIPE)
+    command = [sys.executable, "-c", QUICK_START + HELP, *scripts]
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE)
     imported = set(done.stdout.decode().rpartition("imported:")[2].split())
     assert done.returncode == 0 and "torch" in imported
     assert not imported & {"torch._dynamo", "torch.distributed.tensor", "triton", "sympy"}

@@ -177,7 +177,8 @@ def test_a_narrow_backbone_trains_within_its_memory():
     """oneDNN has written beyond it on processors without AVX-512. This library of glibc's ends a
     process where that has happened.
     """
-    process = runs.start("-c", NARROW, MALLOC_CHECK_="3", LD_PRELOAD="libc_malloc_debug.so.0")
+    checked = {"MALLOC_CHECK_": "3", "LD_PRELOAD": "libc_malloc_debug.so.0"}
+    process = runs.start("-c", runs.QUICK_START + NARROW, **checked)
     output = process.communicate()[0]
     assert process.returncode == 0, output
 

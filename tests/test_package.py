@@ -12,7 +12,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from runs import ENV, ROOT, run
+from runs import ENV, QUICK_START, ROOT, run
 
 SITE = sysconfig.get_path("purelib")
 DATA = ROOT / "tests" / "released" / "data"
@@ -113,7 +113,7 @@ def use(python: Path, place: Path, commands: list[list[str]]) -> str:
     """Run commands in an empty folder; returns their output."""
     place.mkdir()
     done = subprocess.run(
-        [python, "-c", USER, json.dumps(commands)], cwd=place, env=ENV, text=True,
+        [python, "-c", QUICK_START + USER, json.dumps(commands)], cwd=place, env=ENV, text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout[-4000:]

@@ -4,6 +4,7 @@ finds the loss and the gradients of train.py, and writes weights that the other 
 
 import ast
 import copy
+import filecmp
 import os
 import re
 import runpy
@@ -136,15 +137,33 @@ def train(folder, data, out) -> None:
 
 @pytest.fixture(scope="module")
 def weights(system, folder, data, tmp_path_factory):
-    """What --checkpoint and --init take of a run."""
+    """What --checkpoint and --init take of a run. Its folder as a kill after the first save would
+    have left it is kept, too: see `killed`.
+    """
     out = tmp_path_factory.mktemp("run")
-    train(folder, data, out)
+
+    def replace(*paths):
+        os.rename(*paths)
+        if not killed(out).exists():
+            shutil.copytree(out, killed(out))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "replace", replace)
+        train(folder, data, out)
     return out if system == "mvdiff" else out / "model.pt"
 
 
-def saved(weights):
-    path = weights / "unet" / "model.bin" if weights.is_dir() else weights
-    return torch.load(path, weights_only=True)
+def killed(out):
+    return out.with_name(f"{out.name}_killed")
+
+
+def saved(out):
+    """The file with the weights and moments of a run."""
+    return out / "unet" / "model.bin" if (out / "unet").exists() else out / "model.pt"
+
+
+def load(out) -> dict:
+    return torch.load(saved(out), weights_only=True)
 
 
 def test_it_imports_little(system):
@@ -232,23 +251,15 @@ def test_pictures_of_samples(samples):
     assert same.mean() > 0.98 and same[:, :, :, 28:36, 28:36].all()
 
 
-def test_it_resumes_exactly(system, folder, data, weights, tmp_path, monkeypatch):
-    class Killed(BaseException):
-        pass
-
-    def replace(*paths):
-        os.rename(*paths)
-        raise Killed
-
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "replace", replace)
-        with pytest.raises(Killed):
-            train(folder, data, tmp_path)
-    half = tmp_path if system == "mvdiff" else tmp_path / "model.pt"
-    assert saved(half)["step"] == 1
-    train(folder, data, tmp_path)
-    whole = saved(half)
-    assert whole["step"] == 2 and runs.difference(whole, saved(weights)) == []
+def test_it_resumes_exactly(system, folder, data, weights):
+    straight = weights if system == "mvdiff" else weights.parent
+    out = killed(straight)
+    assert load(out)["step"] == 1
+    train(folder, data, out)
+    whole = load(out)
+    assert whole["step"] == 2
+    if not filecmp.cmp(saved(out), saved(straight), shallow=False):  # faster than loading
+        assert runs.difference(whole, load(straight)) == []
 
 
 def test_two_processes(tmp_path_factory, tmp_path):
@@ -256,7 +267,7 @@ def test_two_processes(tmp_path_factory, tmp_path):
     data = runs.generated(tmp_path_factory, "pi3", *SYNTH["pi3"].split())
     words = ["pi3/plain.py", data, tmp_path, "--tiny", "--steps", 2]
     assert "step 2  loss" in runs.run(*words, ranks=2)
-    assert saved(tmp_path / "model.pt")["step"] == 2
+    assert load(tmp_path)["step"] == 2
 
 
 def test_a_wrong_folder_is_named(tmp_path):
@@ -280,10 +291,10 @@ def test_scripts_take_its_weights(system, script, data, weights, tmp_path):
 def test_loss_and_gradients_are_those_of_train(system, data, weights, tmp_path, monkeypatch):
     """Of the first step of a training from these weights, which takes them by `init`."""
     found = {}
-    load = DataLoader.__iter__
+    iterate = DataLoader.__iter__
 
     def batches(loader):
-        for batch in load(loader):
+        for batch in iterate(loader):
             found["batch"] = batch
             yield batch
 

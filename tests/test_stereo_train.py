@@ -6,6 +6,7 @@ import traceback
 from pathlib import Path
 from types import SimpleNamespace
 
+import golden
 import numpy as np
 import pytest
 import torch
@@ -226,7 +227,7 @@ def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     monkeypatch.chdir(ROOT)
     for options, message in WRONG:
         words = [str(names.get(word, word)) for word in options.split()]
-        with pytest.raises((ValueError, OSError), match=r"(?s).*") as error:
+        with golden.uninitialised(), pytest.raises((ValueError, OSError)) as error:
             call(train.main, *tiny("bad", "--max_steps", "1", "--workers", "0", *words)[1:])
         assert message in str(error.value), options
         place = traceback.extract_tb(error.tb)[-1]

@@ -83,7 +83,9 @@ def build(case) -> LBM:
     """The case's model with the case's weights, in eval mode, deformable attention in plain
     PyTorch.
     """
-    model = LBM(**model_arguments(case) | {"msda": "torch", "random_memory_mask_drop": 0.0}).eval()
+    arguments = model_arguments(case) | {"msda": "torch", "random_memory_mask_drop": 0.0}
+    with golden.uninitialised():
+        model = LBM(**arguments).eval()
     if "visibility_threshold" in case:
         model.transformer.visibility_threshold = case["visibility_threshold"]
     model.requires_grad_(True)

@@ -56,7 +56,8 @@ def load(module: nn.Module, table: dict) -> nn.Module:
 
 
 def build_unet(config: dict, table: dict) -> UNet:
-    return load(UNet(**weights.unet_arguments(config)), table)
+    with golden.uninitialised():
+        return load(UNet(**weights.unet_arguments(config)), table)
 
 
 def build(kind: type[nn.Module], config: dict, part: str) -> nn.Module:

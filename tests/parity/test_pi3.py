@@ -975,4 +975,5 @@ def test_case(name: str, tmp_path: Path):
         check_loaders(case, arrays, tmp_path)
     else:
         assert f"check_{kind}" in globals(), f"{name}: unknown kind {kind!r}"
-        globals()[f"check_{kind}"](case, arrays)
+        with golden.uninitialised():
+            globals()[f"check_{kind}"](case, arrays)
