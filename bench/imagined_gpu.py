@@ -19,6 +19,7 @@ time of a kernel is the largest of 2 us, its bytes at the memory's bandwidth, an
 the peak.
 """
 
+import atexit
 import contextlib
 import gc
 import os
@@ -82,6 +83,7 @@ REACHED = 0.8  # of the public flop/s, by large products
 
 def start() -> None:
     """Start this script again with the imagined runtime, unless there is a GPU."""
+    atexit.register(gc.freeze)  # spares a last search for garbage, which takes seconds
     if "IMAGINED_CUDA" in os.environ or torch.cuda.is_available():
         return
     sources = b"".join(path.read_bytes() for path in sorted(SOURCES.glob("*.c")))

@@ -160,7 +160,7 @@ def check_schedule(
         raise ValueError(f"{where}: {counts}")
     try:
         for step in range(0, steps, -(-steps // 1000)):
-            for group in range(groups):
+            for group in range(groups if isinstance(expression, list) else 1):
                 lr_factor(section, step, steps, group=group)
     except (TypeError, ZeroDivisionError, ValueError) as error:
         raise ValueError(f"{where}: {kind}: {error}") from None
