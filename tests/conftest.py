@@ -7,6 +7,7 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
@@ -58,6 +59,26 @@ def fetch(monkeypatch):
             pytest.skip("Hugging Face cannot be reached")
 
     return download
+
+
+@pytest.fixture(autouse=True, scope="session")
+def find_features_once():
+    """Many tests check the same pictures with other depths and poses: SIFT runs once on each."""
+    import cv2
+
+    create, found = cv2.SIFT.create, {}
+
+    def finder(*arguments, **options):
+        def detect(image, mask):
+            assert mask is None
+            key = arguments, str(options), image.shape, hash(image.tobytes())
+            if key not in found:
+                found[key] = create(*arguments, **options).detectAndCompute(image, None)
+            return found[key]
+
+        return SimpleNamespace(detectAndCompute=detect)
+
+    cv2.SIFT = SimpleNamespace(create=finder)
 
 
 def pytest_collection_modifyitems(items):

@@ -11,7 +11,17 @@ import numpy as np
 import pytest
 import test_moge_model
 import torch
-from runs import ROOT, call, checkpoint, generated, metrics, run, run_until_sigterm, same_end
+from runs import (
+    ROOT,
+    call,
+    checkpoint,
+    generated,
+    metrics,
+    run,
+    run_until_sigterm,
+    same_end,
+    script,
+)
 
 from common import config, dist, schedule, watch
 from common.images import read_image, read_png16, write_image
@@ -151,14 +161,14 @@ def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
 
     less = {key: value for key, value in V2.items() if key != "normal_head"}
     words += ["--model", json.dumps(less), "--workspace", tmp_path / "b", "--init", tmp_path / "a"]
-    output = run(*words, code=2)
+    output = script(*words, code=2)
     assert "normal_head" in output.splitlines()[-1] and "is unexpected" in output.splitlines()[-1]
     words += ["--init_allow", "['normal_head.*']"]
-    output = run(*words, code=2)
+    output = script(*words, code=2)
     assert output.splitlines()[-1].startswith("error: a loss needs 'normal', and the model gives")
     words += ["--loss.synthetic.normal_map.function", "normal_loss"]
     train = words
-    assert "its model differs from the config's: normal_head" in run(*train)
+    assert "its model differs from the config's: normal_head" in script(*train)
 
     words = f"""--data {images} --split .val.txt --limit 1 --depth_unit 1 --width 56 --height 42
         --segmentation --sharp --out {tmp_path}/scores.json"""
@@ -169,7 +179,7 @@ def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
 
     shutil.rmtree(tmp_path / "a")  # a run goes on without the weights that it started from
     never = "--max_steps 2 --log_every 0 --save_every 0 --validate_every 0"  # but at the end
-    assert "resumed at step 1" in run(*train, *never.split())
+    assert "resumed at step 1" in script(*train, *never.split())
     assert (tmp_path / "b" / "checkpoint" / "00000002.pt").exists()
 
 

@@ -13,7 +13,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from runs import generated, run
+from runs import generated, run, script
 
 from common import config, data
 from common.files.rgbd import load_tartanair_poses
@@ -392,7 +392,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
 def test_check_covers_every_split_and_goes_on_after_a_bad_scene(tmp_path: Path):
     def check(root: Path) -> str:
         picture = tmp_path / "check.png"
-        output = run("pi3/tools/data.py", "check", root, "--out", picture, "--views", 2, code=1)
+        output = script("pi3/tools/data.py", "check", root, "--out", picture, "--views", 2, code=1)
         picture.unlink()
         return output
 

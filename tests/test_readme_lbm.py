@@ -83,7 +83,7 @@ def test_every_command_runs(place):
         extra = []
         if "-m synth" in text:
             text = text.replace("data/tiny/lbm", str(place / "generated"))
-            extra = "--scenes 1 --frames 2 --val_scenes 1 --val_frames 2".split()
+            extra = "--scenes 1 --frames 2 --val_scenes 1 --val_frames 2 --size 64x96".split()
         elif "lbm/train.py" in text:
             extra = [
                 *SMALL,

@@ -70,7 +70,7 @@ def test_a_run_goes_on(version, system, data, tmp_path):
         words += WIDTHS.get(system, [])
     last = 5 if "save_every=null" in words else 4
     before = scores(run)
-    runs.run(HERE / "first_step.py", tmp_path / "next.json", *words, f"max_steps={last}")
+    runs.script(str(HERE / "first_step.py"), tmp_path / "next.json", *words, f"max_steps={last}")
     assert "resumed at step 2" in (run / "log.txt").read_text()
     started = json.loads((tmp_path / "next.json").read_text())
     expected = json.loads((home / "next.json").read_text())

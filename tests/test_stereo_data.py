@@ -1,7 +1,6 @@
 """Stereo data: readers of every form, augmentations against exactly known scenes, bad input."""
 
 import shutil
-from unittest import mock
 
 import cv2
 import numpy as np
@@ -16,26 +15,10 @@ from stereo import agreement, augment, baselines
 from stereo.codes import decode, encode_fsd, encode_kitti, encode_pfm, read_disparity
 from stereo.dataset import AUGMENTATIONS, StereoDataset, open_sets
 from stereo.eval import score
-from stereo.formats.agreement import find_points
 from stereo.infer import read_camera
 from stereo.readers import list_pairs, read_files, read_seen, read_truth, read_views
 from stereo.tools import data as tools
 from synth.stereo import pair as ray_cast
-
-
-@pytest.fixture(autouse=True, scope="module")
-def compare_once():
-    """Finding the points of the same few pairs again and again would take a third of the time."""
-    found = {}
-
-    def find_once(*views):
-        key = tuple((view.shape, view.tobytes()) for view in views)
-        if key not in found:
-            found[key] = find_points(*views)
-        return found[key]
-
-    with mock.patch("stereo.formats.agreement.find_points", find_once):
-        yield
 
 
 @pytest.fixture(scope="session")

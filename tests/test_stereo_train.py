@@ -96,7 +96,7 @@ def test_two_ranks_train_on_the_samples_of_one(tiny, tmp_path):
         same = {k: v for k, v in one[step].items() if k.startswith(("loss/", "metric/", "train/g"))}
         assert len(same) > 12
         assert {key: two[step][key] for key in same} == pytest.approx(same, rel=1e-4)
-    output = run(*tiny("two", "--accumulation", "2", "--max_steps_per_run", "1"))
+    output = runs.script(*tiny("two", "--accumulation", "2", "--max_steps_per_run", "1"))
     assert "resumed at step 2" in output and max(metrics(tmp_path / "two")) == 3
 
 
@@ -241,7 +241,8 @@ def test_corrupt_images_are_replaced_and_counted(pairs, tiny, tmp_path):
     image = root / "right" / "rgb" / "0002.jpg"
     image.write_bytes(image.read_bytes()[:100])
     words = f"--data.datasets.0.path {root} --max_steps 5 --max_bad_fraction 1 --validate_every 0"
-    output = run(*tiny("run"), *words.split(), "--val.datasets", f"[{{name: val, path: {root}}}]")
+    val = f"[{{name: val, path: {root}}}]"
+    output = runs.script(*tiny("run"), *words.split(), "--val.datasets", val)
     assert output.count("bad sample replaced") == 1 and str(image) in output
     assert output.count("validation pair left out") == 1
     last = metrics(tmp_path / "run")[5]

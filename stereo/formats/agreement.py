@@ -71,7 +71,7 @@ class Result(NamedTuple):
 def find_points(left: np.ndarray, right: np.ndarray) -> Points:
     """Points that SIFT finds in both of two images (H, W, 3) uint8; none where these are few."""
     scale = min(800 / left.shape[1], 2)  # small images have few
-    finder = cv2.SIFT_create(2000, contrastThreshold=0.02, enable_precise_upscale=True)
+    finder = cv2.SIFT.create(2000, contrastThreshold=0.02, enable_precise_upscale=True)
     places, features = [], []
     for image in (left, right):
         how = cv2.INTER_AREA if scale < 1 else cv2.INTER_CUBIC

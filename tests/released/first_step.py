@@ -14,6 +14,7 @@ import json
 import runpy
 import sys
 from pathlib import Path
+from unittest import mock
 
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -71,9 +72,11 @@ def before_step(optimizer: torch.optim.Optimizer, *_) -> None:
 
 
 if __name__ == "__main__":
-    DataLoader.__iter__ = batches
-    register_module_forward_pre_hook(before_forward)
-    register_optimizer_step_pre_hook(before_step)
     file = Path(sys.argv[1])
     sys.argv = sys.argv[2:]
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    with (
+        mock.patch.object(DataLoader, "__iter__", batches),
+        register_module_forward_pre_hook(before_forward),
+        register_optimizer_step_pre_hook(before_step),
+    ):
+        runpy.run_path(sys.argv[0], run_name="__main__")
