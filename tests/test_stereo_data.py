@@ -1,6 +1,7 @@
 """Stereo data: readers of every form, augmentations against exactly known scenes, bad input."""
 
 import shutil
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -15,10 +16,26 @@ from stereo import agreement, augment, baselines
 from stereo.codes import decode, encode_fsd, encode_kitti, encode_pfm, read_disparity
 from stereo.dataset import AUGMENTATIONS, StereoDataset, open_sets
 from stereo.eval import score
+from stereo.formats.agreement import alike, find_points, robust_line
 from stereo.infer import read_camera
 from stereo.readers import list_pairs, read_files, read_seen, read_truth, read_views
 from stereo.tools import data as tools
 from synth.stereo import pair as ray_cast
+
+
+@pytest.fixture(autouse=True, scope="module")
+def compare_once():
+    """Finding the points of the same few pairs again and again would take a third of the time."""
+    found = {}
+
+    def find_once(*views):
+        key = tuple((view.shape, view.tobytes()) for view in views)
+        if key not in found:
+            found[key] = find_points(*views)
+        return found[key]
+
+    with mock.patch("stereo.formats.agreement.find_points", find_once):
+        yield
 
 
 @pytest.fixture(scope="session")
@@ -676,3 +693,25 @@ def test_pairs_can_be_excluded(good, tmp_path):
     (tmp_path / "bad.txt").write_text("0001\n")
     (source,) = open_set(good, exclude=str(tmp_path / "bad.txt"))
     assert [pair.name for pair in source.pairs] == ["0000", "0002"]
+
+
+@pytest.mark.parametrize("count", [25, 400])
+def test_the_robust_line_is_siegels(count):
+    """With codes that come several times, and a third of the disparities wrong."""
+    from scipy.stats import siegelslopes  # takes a second
+
+    rng = np.random.default_rng(0)
+    x = rng.integers(1, 20, count).astype(float)
+    y = 3 * x + 1 + rng.normal(0, 0.1, count)
+    y[::3] = rng.uniform(0, 60, len(y[::3]))
+    assert robust_line(x, y) == pytest.approx(tuple(siegelslopes(y, x)), rel=1e-12)
+
+
+def test_features_match_as_in_opencv():
+    rng = np.random.default_rng(0)
+    left = rng.integers(0, 90, (300, 128)).astype(np.float32)
+    right = np.rint(left + rng.normal(0, 1, left.shape) * rng.uniform(0, 60, (300, 1)))
+    right = right[::-1].astype(np.float32)
+    found = cv2.BFMatcher().knnMatch(left, right, k=2)
+    sure = [[a.queryIdx, a.trainIdx] for a, b in found if a.distance < 0.7 * b.distance]
+    assert 50 < len(sure) < 250 and alike(left, right).tolist() == sure

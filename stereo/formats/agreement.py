@@ -258,10 +258,11 @@ def fitted_codecs(points: Points, values: np.ndarray) -> list[str]:
 
 def robust_line(x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
     """Slope and intercept by Siegel's repeated medians: almost half of the points may be wrong."""
-    slopes = []
-    for run, rise in zip(x - x[:, None], y - y[:, None], strict=True):
-        slopes.append(np.median(rise[run != 0] / run[run != 0]))
-    slope = np.median(slopes)
+    run, rise = x - x[:, None], y - y[:, None]
+    slopes = np.divide(rise, run, out=np.full_like(run, np.inf), where=run != 0)
+    slopes.sort(1)  # points with the same x come last, and do not count
+    rows, counts = np.arange(len(x)), np.count_nonzero(run, 1)
+    slope = np.median(slopes[rows, (counts - 1) // 2] + slopes[rows, counts // 2]) / 2
     return slope, np.median(y - slope * x)
 
 
