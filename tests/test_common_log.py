@@ -152,6 +152,7 @@ def test_nothing_is_left_behind_before_the_training_starts(tmp_path, capsys):
 def test_changed_config_is_printed_on_resume(tmp_path):
     def run(**cfg) -> list[str]:
         logger = started(tmp_path, **cfg)
+        logger.board.close()
         logger.lock.close()
         text = (tmp_path / "log.txt").read_text()
         (tmp_path / "log.txt").unlink()

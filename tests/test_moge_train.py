@@ -224,6 +224,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.filterwarnings("ignore:MoGe v1 has no 'dim_projection'")
 def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     monkeypatch.chdir(ROOT)
     for options, message in WRONG:

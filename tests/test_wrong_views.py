@@ -103,6 +103,14 @@ def test_right_frames_are_not_blamed(scene):
     assert named(views[:1], []) == []
 
 
+@pytest.mark.filterwarnings("error")
+def test_a_frame_without_depth_gives_no_warning(scene):
+    views, matches = scene
+    empty = views[0]._replace(depth=np.zeros_like(views[0].depth))
+    assert named([empty, *views[1:]], matches) == []
+    assert named([empty], []) == []
+
+
 def test_a_single_photograph_is_blamed_only_for_clear_faults(root):
     """The edges of 00 fit its depth a little better when that is a tenth smaller."""
     shelf = root / "demo" / "shelf"

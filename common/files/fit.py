@@ -345,7 +345,8 @@ def as_depth(view: View) -> dict:
 
 def inverse(depth: np.ndarray) -> np.ndarray:
     known = depth > 0
-    return np.divide(np.median(depth[known]) ** 2, depth, where=known, out=np.zeros_like(depth))
+    middle = np.median(depth[known]) if known.any() else 0
+    return np.divide(middle**2, depth, where=known, out=np.zeros_like(depth))
 
 
 def warped(x: float = 1, y: float = 1, right: float = 0, down: float = 0) -> Callable:
