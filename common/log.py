@@ -73,7 +73,7 @@ class Logger:
         if self.main:
             self.open(cfg, model)
         self.began = self.seen_time = time.perf_counter()
-        self.is_silent = True  # until the first line about a step
+        self.printed = 0.0  # seconds from the first step to the last line about one
 
     def open(self, cfg: dict, model: torch.nn.Module) -> None:
         """Take the folder, and note what is about to happen."""
@@ -208,11 +208,15 @@ class Logger:
     # ------------------------------------------------------------------------------ progress
 
     def begin_step(self, step: int) -> None:
-        """Move the bar. Without one, print the speed of a slow training after 5 seconds."""
+        """Move the bar. Without one, print the speed after 5 seconds without a line, or after a
+        twentieth of the time so far if that is longer.
+        """
+        if step == self.first_step:  # a validation before it does not count
+            self.began = self.seen_time = time.perf_counter()
         seconds = time.perf_counter() - self.began
         if self.bar:
             self.bar.update(step - self.bar.n)
-        elif self.is_silent and step > self.first_step and seconds > 5:
+        elif seconds - self.printed > max(5, seconds / 20):
             self.print_step(step, f"{seconds / (step - self.first_step):.2g} s a step")
 
     def step(self, step: int, state, batches) -> None:
@@ -252,10 +256,10 @@ class Logger:
 
     def print_step(self, step: int, text: str) -> None:
         """A line about a step, with the time that is left, judging by the steps so far."""
-        pace = (time.perf_counter() - self.began) / (step - self.first_step)
+        self.printed = time.perf_counter() - self.began
+        pace = self.printed / (step - self.first_step)
         left = tqdm.format_interval(pace * (self.last_step - step))
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
-        self.is_silent = False
 
 
 def due(step: int, every: int | None) -> bool:

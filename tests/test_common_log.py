@@ -4,6 +4,7 @@ run at a time.
 
 import json
 import os
+import re
 import resource
 import signal
 import time
@@ -268,6 +269,28 @@ def test_a_slow_training_prints_its_speed_before_the_first_regular_line(tmp_path
     assert capsys.readouterr().out == "step 6/10  4 s a step  left 00:16\n"
     logger.step(7, state(), Counts())
     assert "step 7/10  loss" in capsys.readouterr().out
+
+
+def test_a_validation_before_the_first_step_does_not_count_as_a_step(tmp_path, capsys):
+    logger = started(tmp_path)
+    logger.began -= 100
+    logger.seen_time -= 100
+    logger.begin_step(0)
+    logger.began -= 6
+    logger.begin_step(1)
+    assert capsys.readouterr().out.endswith("step 1/10  6 s a step  left 00:54\n")
+    logger.step(1, state(), Counts())
+    assert lines(tmp_path)[-1]["time/step"] < 50
+
+
+def test_lines_between_the_regular_ones_get_rarer(tmp_path, capsys):
+    """Steps of 3 seconds: every second one at first, and few in a day."""
+    logger = started(tmp_path, last_step=28800)
+    for step in range(28800):
+        logger.begin_step(step)
+        logger.began -= 3
+    steps = [int(step) for step in re.findall(r"step (\d+)/", capsys.readouterr().out)]
+    assert steps[:4] == [2, 4, 6, 8] and steps[-1] > 0.94 * 28800 and len(steps) < 160
 
 
 def test_progress_is_a_bar_on_a_terminal(tmp_path, monkeypatch, capsys):
