@@ -39,7 +39,7 @@ DEPTH_PIXELS = 15.0  # how far off the network's depth may place points in an im
 BEND_REACH = 0.1  # of an image's width: how far around a point the network's depth is bent
 TRIALS = 40  # views that are joined in all, as several are tried as the first
 MOST_VIEWS = 30  # by default: the time grows with their square
-BAR = {"delay": 3, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
+BAR = {"delay": 1, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
 
 
 class Cameras(NamedTuple):

@@ -39,7 +39,7 @@ class CO3D(Reader):
             names = f"CATEGORY_{self.split}.jgz or CATEGORY/frame_annotations.jgz"
             raise FileNotFoundError(f"{self.root}: no CO3Dv2 annotations {names} in it")
         lines = []
-        for file in tqdm(files, f"{self.root}: cameras", unit="category", delay=3):
+        for file in tqdm(files, f"{self.root}: cameras", unit="category", delay=1):
             lines += co3d_lines(file, self.split)
         return lines, [self.root, *files, *(file.parent / SET_LIST for file in files)]
 

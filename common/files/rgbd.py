@@ -70,7 +70,7 @@ class Reader:
         """A line for each sequence; and what to watch: folders above, and these parts of each."""
         if not folders:
             raise FileNotFoundError(f"{self.root}: no {self.sought} in it")
-        bar = tqdm(folders, f"{self.root}: frames", unit="sequence", delay=3)
+        bar = tqdm(folders, f"{self.root}: frames", unit="sequence", delay=1)
         lines = [line_of(self.root, folder, *self.frames_in(folder)) for folder in bar]
         above = dict.fromkeys(folder.parent for folder in folders if folder != self.root)
         return lines, [self.root, *above, *(folder / part for folder in folders for part in parts)]

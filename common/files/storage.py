@@ -160,7 +160,7 @@ def walk(root: str | Path) -> tuple[list[str], list[Path]]:
     files = []
     folders = {}  # by where they really are: links may lead in a circle
     waiting = [""]
-    with tqdm(desc=f"{root}: listing", unit="file", delay=3) as bar:
+    with tqdm(desc=f"{root}: listing", unit="file", delay=1) as bar:
         while waiting:
             below = waiting.pop()
             folder = Path(root, below)
