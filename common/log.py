@@ -216,7 +216,7 @@ class Logger:
         seconds = time.perf_counter() - self.began
         if self.bar:
             self.bar.update(step - self.bar.n)
-        elif seconds - self.printed > max(5, seconds / 20):
+        elif step > self.first_step and seconds - self.printed > max(5, seconds / 20):
             self.print_step(step, f"{seconds / (step - self.first_step):.2g} s a step")
 
     def step(self, step: int, state, batches) -> None:

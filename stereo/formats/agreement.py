@@ -91,7 +91,8 @@ def find_points(left: np.ndarray, right: np.ndarray) -> Points:
 def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Rows (N, 2) of features (n, 128) and their nearest ones, where the next is much farther."""
     squares = np.vecdot(left, left)[:, None] + np.vecdot(right, right) - 2 * left @ right.T
-    rows, nearest = np.arange(len(left)), squares.argmin(1)
+    rows = np.arange(len(left))
+    nearest = squares.argmin(1)
     least = squares[rows, nearest]
     squares[rows, nearest] = np.inf
     return np.column_stack([rows, nearest])[least < 0.7**2 * squares.min(1)]
@@ -258,11 +259,14 @@ def fitted_codecs(points: Points, values: np.ndarray) -> list[str]:
 
 def robust_line(x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
     """Slope and intercept by Siegel's repeated medians: almost half of the points may be wrong."""
-    run, rise = x - x[:, None], y - y[:, None]
+    run = x - x[:, None]
+    rise = y - y[:, None]
     slopes = np.divide(rise, run, out=np.full_like(run, np.inf), where=run != 0)
     slopes.sort(1)  # points with the same x come last, and do not count
-    rows, counts = np.arange(len(x)), np.count_nonzero(run, 1)
-    slope = np.median(slopes[rows, (counts - 1) // 2] + slopes[rows, counts // 2]) / 2
+    rows = np.arange(len(x))
+    counts = np.count_nonzero(run, 1)
+    medians = (slopes[rows, (counts - 1) // 2] + slopes[rows, counts // 2]) / 2
+    slope = np.median(medians)
     return slope, np.median(y - slope * x)
 
 
