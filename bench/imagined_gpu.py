@@ -110,6 +110,23 @@ def start() -> None:
     os.execve(sys.executable, [sys.executable, *sys.argv], environment)
 
 
+aten = torch.ops.aten
+VIEWS = {aten.view.default, aten._unsafe_view.default, aten.as_strided.default, aten.t.default}
+VIEWS |= {aten.slice.Tensor, aten.select.int, aten.expand.default, aten.unsqueeze.default}
+VIEWS |= {aten.transpose.int, aten.permute.default}  # not detach, which changes the peak memory
+
+
+class QuickViews(fake_tensor.FakeTensorMode):
+    """Fake tensors whose views are made in C++ alone, which saves a tenth of bench.py's time."""
+
+    def dispatch(self, function, types, args=(), kwargs=None):
+        if function not in VIEWS or type(args[0]) is not fake_tensor.FakeTensor:
+            return super().dispatch(function, types, args, kwargs or {})
+        with fake_tensor.in_kernel_invocation_manager(self):
+            view = function(*args, **kwargs or {})
+        return fake_tensor.FakeTensor(self, view, args[0].fake_device)
+
+
 @contextlib.contextmanager
 def imagined():
     """Fake tensors, under which torch.cuda is one idle GPU."""
@@ -124,13 +141,16 @@ def imagined():
             return data.to(device or data.device, dtype or data.dtype)
         return tensor(data, dtype=dtype, device=device)
 
+    unchanged = lambda tensor, *args, **kwargs: tensor
     replaced = [
         (torch, "tensor", tensor),
         (torch, "as_tensor", to_tensor),
         (torch.cuda, "is_bf16_supported", lambda *args, **kwargs: True),
         (torch.cuda, "current_device", lambda: 0),
         (nn.Module, "cuda", to_gpu),
-        (torch.nn.init, "_no_grad_trunc_normal_", lambda tensor, *args, **kwargs: tensor),
+        (torch.nn.init, "_no_grad_trunc_normal_", unchanged),
+        (torch.nn.init, "kaiming_uniform_", unchanged),
+        (torch.nn.init, "uniform_", unchanged),
         (fake_tensor, "init_gpu_context", lambda device: None),
         (fake_tensor.FakeTensorMode, "may_turn_const", lambda self, tensor: False),
     ]
@@ -142,7 +162,7 @@ def imagined():
     gc.disable()  # a quarter of the time for the same peaks: no cycle holds a tensor
     warnings.filterwarnings("ignore", "Accessing the data pointer of FakeTensor")
     try:
-        with replace(replaced), fake_tensor.FakeTensorMode(allow_non_fake_inputs=True) as mode:
+        with replace(replaced), QuickViews(allow_non_fake_inputs=True) as mode:
             yield mode
     finally:
         gc.enable()
