@@ -408,6 +408,10 @@ def model_forward(case, z, tmp_path):
         return max(errors)
 
     error = worst()
+    if error > 1:  # other convolutions round differently; the search below takes 10 s
+        with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None):
+            _, grad, norms = gradients()
+        error = worst()
     if error > 1:  # without the rounding of this processor; the golden values keep theirs
         model.double()
         image = image.detach().double().requires_grad_()
