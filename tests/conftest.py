@@ -6,6 +6,7 @@ import os
 import sys
 import tempfile
 import threading
+from copy import deepcopy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,6 +23,7 @@ os.environ["HF_HUB_OFFLINE"] = "1"  # but for the tests that load a published en
 
 import forks  # names the server, before the test processes start
 import pytest
+from remember import remembered
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(ROOT), str(ROOT / "tests" / "parity")]
@@ -62,23 +64,22 @@ def fetch(monkeypatch):
 
 
 @pytest.fixture(autouse=True, scope="session")
-def find_features_once():
-    """Many tests check the same pictures with other depths and poses: SIFT runs once on each."""
+def run_opencv_once():
+    """Many tests check the same pictures with other depths and poses. SIFT runs once on each
+    picture, and RANSAC, whose seed is fixed, once on each set of points.
+    """
     import cv2
 
-    create, found = cv2.SIFT.create, {}
+    create, solve = cv2.SIFT.create, remembered(cv2.solvePnPRansac)
 
+    @remembered
     def finder(*arguments, **options):
-        def detect(image, mask):
-            assert mask is None
-            key = arguments, str(options), image.shape, hash(image.tobytes())
-            if key not in found:
-                found[key] = create(*arguments, **options).detectAndCompute(image, None)
-            return found[key]
-
-        return SimpleNamespace(detectAndCompute=detect)
+        detect = create(*arguments, **options).detectAndCompute
+        return SimpleNamespace(detectAndCompute=remembered(detect))
 
     cv2.SIFT = SimpleNamespace(create=finder)
+    # A copy, as the pose is then refined in place
+    cv2.solvePnPRansac = lambda *arguments, **options: deepcopy(solve(*arguments, **options))
 
 
 def pytest_collection_modifyitems(items):

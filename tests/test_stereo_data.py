@@ -6,6 +6,7 @@ from unittest import mock
 import cv2
 import numpy as np
 import pytest
+from remember import remembered
 from runs import call, generated
 from stereo_trees import forms, put, random_pair
 
@@ -26,15 +27,7 @@ from synth.stereo import pair as ray_cast
 @pytest.fixture(autouse=True, scope="module")
 def compare_once():
     """Finding the points of the same few pairs again and again would take a third of the time."""
-    found = {}
-
-    def find_once(*views):
-        key = tuple((view.shape, view.tobytes()) for view in views)
-        if key not in found:
-            found[key] = find_points(*views)
-        return found[key]
-
-    with mock.patch("stereo.formats.agreement.find_points", find_once):
+    with mock.patch("stereo.formats.agreement.find_points", remembered(find_points)):
         yield
 
 

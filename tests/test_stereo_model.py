@@ -170,7 +170,7 @@ def test_autocast_keeps_disparities_in_float32():
 def test_a_few_steps_bring_the_loss_down():
     model = tiny().train()
     trained = [p for p in model.parameters() if p.requires_grad]
-    optimizer = torch.optim.AdamW(trained, lr=2e-3)
+    optimizer = torch.optim.AdamW(trained, lr=2e-3, fused=True)
     values = []
     for _ in range(15):
         optimizer.zero_grad()
