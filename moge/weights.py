@@ -109,6 +109,10 @@ def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str])
     weights, about = read_network(name)
     lines = [f"weights from {name}"]
     stored = about.get("config") or about.get("model_config") or section  # a file may lack them
+    if kind_and_arguments(stored)[0] is not type(model) and not allow:
+        fault = f"{name} is not a MoGe {model.version}, which the section `model` describes"
+        remedy = "set no key of `model`, or give the config that it was trained with"
+        raise ValueError(f"{fault}: {remedy}")
     for line in config.diff(all_arguments(stored), all_arguments(section)):
         lines.append(f"WARNING: its model differs from the config's: {line}")
     return lines + fit_weights(model, weights, allow, origin=name)

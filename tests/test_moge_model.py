@@ -181,6 +181,14 @@ def test_weights_to_start_from(tmp_path):
     assert torch.equal(smaller.neck.input_blocks[0].weight, model.neck.input_blocks[0].weight)
 
 
+def test_weights_of_the_other_version_are_refused_with_a_remedy(tmp_path):
+    """As with `--init base --model.num_tokens_range ...`, which takes the default network, a v1."""
+    path = tmp_path / "m.pt"
+    torch.save({"config": V2, "model": build(V2).state_dict()}, path)
+    with pytest.raises(ValueError, match=r"m\.pt is not a MoGe v1, .*: set no key of `model`"):
+        load_weights(build(V1), path, V1, [])
+
+
 def test_older_names_and_wrong_values():
     older = {key: value for key, value in V1.items() if key != "num_tokens_range"}
     assert build(older | {"trained_area_range": [196000, 490000]}).num_tokens_range == (1000, 2500)
