@@ -88,6 +88,7 @@ def pytest_collection_modifyitems(items):
     """
     import torch  # not in the process that only hands out the tests
 
+    forks.load_faster()
     torch.set_num_threads(1)
     torch.backends.cuda.matmul.allow_tf32 = False
     torch.backends.cudnn.allow_tf32 = False
