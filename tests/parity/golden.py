@@ -53,14 +53,17 @@ def load(system: str, name: str) -> tuple[dict, dict[str, np.ndarray]]:
 def filled(shapes: dict, fill=None) -> dict[str, torch.Tensor]:
     """Weights by name from fill.py (or from `fill`, a function of {name: shape})."""
     shapes = {name: tuple(shape) for name, shape in shapes.items()}
-    arrays = fill(shapes) if fill else {name: drawn(name, shape) for name, shape in shapes.items()}
-    return {name: torch.tensor(value) for name, value in arrays.items()}
+    if fill:
+        return {name: torch.tensor(value) for name, value in fill(shapes).items()}
+    weights = {name: drawn(name, shape) for name, shape in shapes.items()}
+    assert not any(value._version for value in weights.values()), "a test changed shared weights"
+    return weights
 
 
 @lru_cache(maxsize=1500)
-def drawn(name: str, shape: tuple[int, ...]) -> np.ndarray:
+def drawn(name: str, shape: tuple[int, ...]) -> torch.Tensor:
     """One weight of fill.py. Neighbouring cases share most of theirs."""
-    return module("fill").fill_array(name, shape)
+    return torch.as_tensor(module("fill").fill_array(name, shape))
 
 
 @contextmanager
