@@ -57,8 +57,8 @@ ADDRESS = os.environ.setdefault("FORK_SERVER", f"{tempfile.gettempdir()}/forks-{
 
 
 def load_faster() -> None:
-    """torch.load searches for a fake mode three times a tensor, a sixth of its time. Skip the search
-    where there can be none.
+    """torch.load searches for a fake mode three times a tensor, a sixth of its time. Skip the
+    search where there can be none.
     """
     import torch
 
