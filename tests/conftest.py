@@ -9,6 +9,7 @@ import threading
 from copy import deepcopy
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
@@ -63,23 +64,27 @@ def fetch(monkeypatch):
     return download
 
 
-@pytest.fixture(autouse=True, scope="session")
+@pytest.fixture(scope="module")
 def run_opencv_once():
-    """Many tests check the same pictures with other depths and poses. SIFT runs once on each
-    picture, and RANSAC, whose seed is fixed, once on each set of points.
+    """For a file whose tests check the same images with other depths and poses: SIFT runs once on
+    each image, and RANSAC, whose seed is fixed, once on each set of points.
     """
     import cv2
 
-    create, solve = cv2.SIFT.create, remembered(cv2.solvePnPRansac)
+    create = cv2.SIFT.create
+    solve = remembered(cv2.solvePnPRansac)
 
     @remembered
     def finder(*arguments, **options):
         detect = create(*arguments, **options).detectAndCompute
         return SimpleNamespace(detectAndCompute=remembered(detect))
 
-    cv2.SIFT = SimpleNamespace(create=finder)
-    # A copy, as the pose is then refined in place
-    cv2.solvePnPRansac = lambda *arguments, **options: deepcopy(solve(*arguments, **options))
+    def solve_and_copy(*arguments, **options):  # the pose is then refined in place
+        return deepcopy(solve(*arguments, **options))
+
+    sift = SimpleNamespace(create=finder)
+    with mock.patch.multiple(cv2, SIFT=sift, solvePnPRansac=solve_and_copy):
+        yield
 
 
 def pytest_collection_modifyitems(items):
@@ -88,12 +93,11 @@ def pytest_collection_modifyitems(items):
     """
     import torch  # not in the process that only hands out the tests
 
-    forks.load_faster()
     torch.set_num_threads(1)
     torch.backends.cuda.matmul.allow_tf32 = False
     torch.backends.cudnn.allow_tf32 = False
     if not torch.cuda.is_available():
-        items[:] = [item for item in items if "gpu" not in item.keywords]
+        items[:] = [item for item in items if not item.get_closest_marker("gpu")]
 
 
 def pytest_collection_finish():

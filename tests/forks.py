@@ -56,21 +56,6 @@ YOUNG_OBJECTS = 50_000  # new ones between two garbage collections, instead of 7
 ADDRESS = os.environ.setdefault("FORK_SERVER", f"{tempfile.gettempdir()}/forks-{os.getpid()}")
 
 
-def load_faster() -> None:
-    """torch.load searches for a fake mode three times a tensor, a sixth of its time. Skip the
-    search where there can be none.
-    """
-    import torch
-
-    search, context = torch._guards.detect_fake_mode, torch._guards.TracingContext
-
-    def detect(inputs=None):
-        may_be_one = torch._C._len_torch_dispatch_stack() or context.try_get()
-        return search(inputs) if may_be_one or inputs is not None else None
-
-    torch._guards.detect_fake_mode = detect
-
-
 # ------------------------------------------------------------------------------ in the server
 
 
@@ -83,7 +68,6 @@ def serve() -> None:
     for name in PRELOAD:
         with suppress(Exception):  # what is broken fails in the script that needs it
             importlib.import_module(name)
-    load_faster()
     gc.collect()
     gc.freeze()  # a collection in a forked process then passes over all that is here
     gc.set_threshold(YOUNG_OBJECTS)

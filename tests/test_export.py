@@ -140,9 +140,6 @@ def way(request, monkeypatch):
         monkeypatch.setattr("onnxruntime.InferenceSession", Session)
         for system in ("lbm", "stereo", "moge", "pi3"):
             monkeypatch.setattr(module(f"{system}.export"), "export", keep)
-        # Only a file needs this, and it takes a sixth of a trace
-        name = "replace_autocast_with_hop_pass"
-        monkeypatch.setattr(f"torch._export.passes.{name}.{name}", lambda *unchanged: unchanged)
 
 
 @pytest.fixture(autouse=True)

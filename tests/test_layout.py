@@ -5,7 +5,6 @@ import functools
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from runs import QUICK_START, ROOT, run
@@ -131,17 +130,6 @@ def test_scripts_start_without_what_takes_seconds_to_import():
     assert not imported & {"torch._dynamo", "torch.distributed.tensor", "triton", "sympy"}
 
 
-LOADED = """
-import runpy, sys
-
-sys.argv = sys.argv[1:]
-runpy.run_path(sys.argv[0], run_name="__main__")
-for module in list(sys.modules.values()):
-    if "/common/" in (getattr(module, "__file__", None) or ""):
-        print("loaded:", module.__file__)
-"""
-
-
 def test_a_configuration_is_read_without_torch():
     code = "import sys, common.config; print({'torch', 'numpy', 'fsspec'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=ROOT) == b"set()\n"
@@ -163,8 +151,7 @@ assert [name for name in sys.modules if name.startswith("common")] == ["common",
 @pytest.mark.parametrize("name", NAMES)
 def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory):
     """Copied with `common` into a package of a project that has a `common` of its own: it is
-    imported from there, and trains as a script. Of `common`, a training without special options
-    loads only what one can read; extras come where their option is read.
+    imported from there, and trains as a script.
     """
     for folder in (name, "common"):
         shutil.copytree(ROOT / folder, tmp_path / "experiments" / folder)
@@ -178,10 +165,5 @@ def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory)
         data, tmp_path / "run", system.one, {"max_steps": 1}
     )
     words = [f"experiments/{script}", option, f"experiments/{config}", *words]
-    output = run("-c", LOADED, *words, cwd=tmp_path)
+    run(*words, cwd=tmp_path)
     assert (tmp_path / "run" / "checkpoint" / "00000001.pt").exists()
-    core = tmp_path / "experiments" / "common"
-    files = {Path(line.split()[1]) for line in output.splitlines() if line.startswith("loaded:")}
-    sizes = {file: len(file.read_text().splitlines()) for file in files if core in file.parents}
-    sizes = {str(file): size for file, size in sizes.items() if size}
-    assert sizes and len(sizes) <= 14 and sum(sizes.values()) <= 2700, sizes

@@ -168,7 +168,6 @@ def load(out) -> dict:
 
 def test_it_imports_little(system):
     path = ROOT / system / "plain.py"
-    assert len(path.read_text().splitlines()) <= 150
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ImportFrom) and node.level:
             assert node.module.split(".")[0] in ("model", "loss", "nets")

@@ -13,6 +13,8 @@ from moge import agreement as moge
 from pi3 import agreement as pi3
 from pi3.readers import RGBDFolder
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 K = np.array([[80, 0, 79.5], [0, 80, 59.5], [0, 0, 1.0]])
 RAYS = np.stack([*np.indices((HEIGHT, WIDTH))[::-1], np.ones((HEIGHT, WIDTH))], -1)
 LENGTHS = np.linalg.norm(RAYS @ np.linalg.inv(K).T, axis=-1)
