@@ -1,8 +1,8 @@
 """The wheel: all folders in one package, where they meet no other `common`, `moge` or `lbm`.
 
-In the repository the folders import `common` by its name, and are started by their path. In the
-wheel
-    from common import io            is    from ..common import io
+In the repository the folders import `common` by its name, which tells a reader where a function
+comes from, and are started by their path. So the sources are rewritten, and in the wheel
+    from common import dist          is    from trainers3d.common import dist
     python lbm/infer.py              is    python -m trainers3d.lbm.infer
     torchrun [...] lbm/train.py      is    torchrun [...] -m trainers3d.lbm.train
 """
@@ -25,7 +25,7 @@ MODULE = re.compile(rf"(?<=python -m )(?=({'|'.join(SHARED)})\b)")
 
 def installed(text: str, module: str) -> str:
     """The text of a source file or config as it is in the wheel. module: its name there."""
-    text = IMPORT.sub(rf"\1{'.' * (module.count('.'))}", text)
+    text = IMPORT.sub(rf"\1{NAME}.", text)
     text = SCRIPT.sub(lambda found: f"{found[1]} -m {NAME}.{found[2].replace('/', '.')}", text)
     text = MODULE.sub(f"{NAME}.", text)
     return PARSER.sub(f'\\g<0>prog="python -m {module}", ', text)

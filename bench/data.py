@@ -29,7 +29,7 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config
-from common.files import shards
+from common.files import index
 
 SEQUENCE = 1000  # frames of one in pi3's set
 VIEWS = 2  # in a sample of pi3
@@ -219,7 +219,7 @@ def row(system: str, folder: Path, samples: int) -> str:
     """A line of the table. Memory is what the set takes more than one of a thousand samples."""
     for number in (SEQUENCE, samples):
         root = make_set(system, folder, number)
-        shards.forget(root)
+        index.forget(root)
         first = in_process(FIRST[system], root, 1)  # it looks for the samples
         figures = in_process(FIRST[system], root, 8)
         if number == SEQUENCE:

@@ -19,8 +19,8 @@ sys.path.insert(0, str(ROOT))
 import numpy as np
 
 from common import config
-from common.finetune.progress import aligned
-from common.images import read_png16
+from common.files.images import read_png16
+from common.progress import aligned
 from synth.__main__ import main as generate
 from synth.output import write_image
 

@@ -33,7 +33,7 @@ from bench.imagined_gpu import GPUS
 from bench.plan import between, read_plans
 from bench.recipes import FIRST, RECIPES, SMALL
 from common import config, dist
-from common.files.shards import write_whole
+from common.files.disk import write_whole
 
 LIMIT = 600  # seconds that a part may take
 

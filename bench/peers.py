@@ -45,7 +45,7 @@ from tqdm import trange
 
 from bench.imagined_gpu import Probe
 from common import config
-from common.files.pretrained import published_names
+from common.zoo.pretrained import published_names
 
 ENCODER = "feature.dino.depth_anything.pretrained"  # of stereo
 TOLERANCE = 1e-3  # largest difference of the outputs, relative to their largest value

@@ -5,7 +5,7 @@ background.
 {step:08d}_ema.pt        averaged weights, where there are any
 {step:08d}_optimizer.pt  all else that the run needs to go on exactly
 latest.pt                the last step, and which files belong to each one
-best.pt                  the best validated weights, see finetune/validation.py
+best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained
 
 The weights are written after the other parts, and latest.pt after them, so that neither ever stands
@@ -21,14 +21,19 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from . import dist
+from .migrate import migrate
+from .optim import load_optimizer, optimizer_state
 from .state import TrainState
-from .weights import find_checkpoint, fit_weights, read_weights, split_like
+from .weights import fit_weights, read_weights
+from .zoo.find import find_checkpoint
+
+# Released versions had these here
+from .optim import REMEDY, numbered  # noqa: F401
 
 FORMAT = 2  # 1: without the names of the optimizer's parameters
-REMEDY = "choose another workspace, or `init` from its weights"
 
 
 class Checkpoints:
@@ -40,6 +45,7 @@ class Checkpoints:
         self.keep_every = keep_every
         self.say = say
         self.writer = ThreadPoolExecutor(1)
+        self.jobs = []  # writes that `wait` has not seen end
         self.error = None  # of the last save
         self.committed = None  # the step that this object has saved or loaded last
         self.started_from = "latest"
@@ -99,8 +105,6 @@ class Checkpoints:
             return 0
         moments = saved.get("optimizer", {}).get("optimizer")
         if moments and "param_names" not in moments["param_groups"][0]:
-            from .earlier.checkpoints import migrate
-
             saved = migrate(saved, state.model, state.optimizer)
         step = saved["step"]
         fit_weights(state.model, saved[""]["model"], origin=f"step {step}")
@@ -142,7 +146,9 @@ class Checkpoints:
             self.write(f"checkpoint {step}", self.commit, step, copy)
 
     def wait(self) -> None:
-        self.writer.submit(int).result()  # the only thread of the writer works in order
+        """Wait until all writes have ended."""
+        while self.jobs:
+            self.jobs.pop(0).result()
 
     def finish(self) -> None:
         """Wait for the last writes. Failure where the last save has failed."""
@@ -166,7 +172,7 @@ class Checkpoints:
 
         if torch.cuda.is_initialized():
             torch.cuda.synchronize()  # copies may still be on their way
-        self.writer.submit(attempt)
+        self.jobs.append(self.writer.submit(attempt))
 
     def commit(self, step: int, parts: dict) -> None:
         """Write a step and make it the latest; remove what is no longer kept."""
@@ -270,43 +276,6 @@ def snapshot(value, name: str = "checkpoint"):
         return value
     kind = type(value).__name__
     raise TypeError(f"{name} holds a {kind}: checkpoints hold tensors and plain types only")
-
-
-def numbered(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
-    """The optimizer's parameters in its order, by name; by number what is not the model's."""
-    names = {parameter: name for name, parameter in model.named_parameters()}
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    return {names.get(value, str(number)): value for number, value in enumerate(parameters)}
-
-
-def optimizer_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:
-    """`optimizer.state_dict()` with the parameters' names, by which later versions find moments."""
-    state = optimizer.state_dict()
-    names = list(numbered(model, optimizer))
-    for group in state["param_groups"]:
-        group["param_names"] = [names[number] for number in group["params"]]
-    return state
-
-
-def load_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer, saved: dict) -> None:
-    """Load saved moments by their parameters' names. Rates and decays stay as in the config."""
-    then = [name for group in saved["param_groups"] for name in group["param_names"]]
-    parameters = numbered(model, optimizer)
-    lost = sorted(set(then) - set(parameters))
-    if lost:
-        fault = f"trained {len(lost)} parameters that are not trained now, such as {lost[0]}"
-        raise ValueError(f"the checkpoint's optimizer {fault}: {REMEDY}")
-    numbers = {name: number for number, name in enumerate(parameters)}
-    state = {}
-    for number, moments in saved["state"].items():
-        name = then[number]
-        state[numbers[name]] = dict(moments)
-        for key, value in moments.items():
-            if isinstance(value, Tensor):
-                value = split_like(value, parameters[name]) if value.ndim else value
-                state[numbers[name]][key] = value.clone()  # of a part of a file
-    groups = optimizer.state_dict()["param_groups"]
-    optimizer.load_state_dict({"state": state, "param_groups": groups})
 
 
 # ------------------------------------------------------------------------------ files

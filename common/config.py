@@ -2,16 +2,18 @@
 command line override it.
 """
 
+import argparse
 import difflib
 import json
+import math
 import os
 import re
+import sys
 from pathlib import Path
 
 import yaml
 
-from . import moved_from
-from .files import storage
+from .files.disk import decode_text, read_file, write_whole
 
 
 class Config(dict):
@@ -78,7 +80,7 @@ def read(path) -> Config:
     """Read a YAML file, or a .json file with comments. ValueError names it and the fault."""
     text = ""
     try:
-        text = storage.read_text(Path(path).expanduser())
+        text = decode_text(read_file(Path(path).expanduser()), path)
         if Path(path).suffix.lower() == ".json":  # YAML, but for its comments and tabs
             text = JSON_COMMENT.sub(lambda match: match[1] or "\n" * match[0].count("\n"), text)
             text = text.replace("\t", " ")
@@ -107,7 +109,7 @@ def save(config: dict, path) -> None:
     """Write the config as YAML, atomically."""
     plain = json.loads(json.dumps(config))
     text = yaml.dump(plain, Dumper=Dumper, sort_keys=False, allow_unicode=True)
-    storage.write_whole(Path(path), [text.encode()])
+    write_whole(Path(path), [text.encode()])
 
 
 def flatten(tree: dict, whole: tuple = (), prefix: str = "", lists: bool = False) -> dict:
@@ -344,4 +346,39 @@ def fit(value, default, key: str):
     raise ValueError(f"'{key}' must be {expected}, not {value!r} ({type(value).__name__})")
 
 
-__getattr__ = moved_from(__name__, ".files.arguments", ".earlier.commands")
+# ------------------------------------------------------------------------------ other scripts
+
+
+def parser(doc: str | None, epilog: str | None = None) -> argparse.ArgumentParser:
+    """For the options of a script, whose --help shows its docstring as it stands."""
+    script = getattr(sys.modules["__main__"], "__spec__", None)
+    prog = f"python -m {script.name}" if script else None
+    form = argparse.RawDescriptionHelpFormatter
+    return argparse.ArgumentParser(prog=prog, description=doc, epilog=epilog, formatter_class=form)
+
+
+def number(kind: type, low: float, high: float = math.inf):
+    """A type for argparse: int or float from `low` to `high`."""
+
+    def convert(text: str):
+        value = kind(text)
+        if not low <= value <= high:
+            limit = f" and at most {high}" if high < math.inf else ""
+            raise argparse.ArgumentTypeError(f"{text}: must be at least {low}{limit}")
+        return value
+
+    convert.__name__ = kind.__name__  # argparse names it where the text is no number
+    return convert
+
+
+def commands(words: list[str], **renamed: str) -> list[str]:
+    """The words of tools/data.py, which may be those of dataset.py, where its commands were options
+    before: `--check ROOT ...` is `check ROOT ...`. renamed: commands of another name today.
+    """
+    for i, word in enumerate(words):
+        option, *root = word.split("=", 1)
+        if option in ("--check", "--pack", "--convert", "--cache"):
+            command = option.removeprefix("--")
+            rest = [*root, *words[i + 1 :]]
+            return [renamed.get(command, command), *rest[:1], *words[:i], *rest[1:]]
+    return words

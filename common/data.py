@@ -16,6 +16,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from . import dist, watch
+from .errors import reason_of
+from .files.packed import use_cache
 
 # ------------------------------------------------------------------------------ positions
 
@@ -83,8 +85,6 @@ class Guarded:
             try:
                 return {**self.read(key, attempt), "position": position, "bad": bad}
             except Exception as error:  # broken files raise anything; a bug fails everywhere
-                from .errors import reason_of
-
                 bad.append(reason_of(error)[:500])
                 last_error = error
         reasons = "; ".join(dict.fromkeys(bad))
@@ -99,9 +99,7 @@ class Batches:
 
     def __init__(self, read: Callable[..., dict], plan: Iterable[list], step: int, cfg, log):
         if cfg.remote_cache:
-            from .files import shards
-
-            shards.use_cache(cfg.remote_cache, cfg.remote_cache_gb)  # before workers are forked
+            use_cache(cfg.remote_cache, cfg.remote_cache_gb)  # before workers are forked
         self.loader = loader(Guarded(read), plan, cfg.workers)
         self.next_step = step
         self.cfg = cfg

@@ -6,8 +6,10 @@ Small tensors are reduced on the CPU through gloo, gradients on the GPU through 
 
 import ctypes
 import gc
+import itertools
 import math
 import os
+import socket
 import sys
 import time
 import warnings
@@ -19,15 +21,20 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from . import moved_from, watch
+from . import watch
+from .errors import Failure, reason_of, tell
+from .gpu import check_gpu
+from .rendezvous import join
 
-DRIVER = "/proc/driver/nvidia/version"
+# Released versions had these here
+from .errors import ROOT, is_own, message_for, report  # noqa: F401
+from .gpu import DRIVER  # noqa: F401
+from .rendezvous import own_store  # noqa: F401
 
-
-class Failure(RuntimeError):
-    """What ends a run though the code is right, with a text for the user."""
+CALLS = itertools.count()  # of `first`, the same on all ranks
 
 
 def run(main: Callable[[], None]) -> None:
@@ -36,8 +43,6 @@ def run(main: Callable[[], None]) -> None:
         main()
         finish()
     except Exception as error:
-        from .errors import tell
-
         is_mistake = tell(error)
         leave(5)
         if is_mistake:
@@ -67,10 +72,25 @@ def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
     """
     if world_size() == 1:
         work()
-    else:
-        from . import machine
-
-        machine.first(work, on_each_machine)
+        return
+    store = watch.ranks["store"]
+    key = f"first/{next(CALLS)}/{socket.gethostname() if on_each_machine else 'all'}"
+    if is_first_on_machine() if on_each_machine else is_main():
+        fault = ""
+        try:
+            work()
+        except Exception as error:
+            fault = reason_of(error)
+            raise
+        finally:
+            store.set(key, fault)
+        return
+    while not store.check([key]):
+        time.sleep(0.05)
+    fault = store.get(key).decode()
+    if fault:
+        lost = f"rank {rank()} cannot go on without the first one"
+        raise Failure(f"{lost}, which failed: {fault}")
 
 
 def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
@@ -93,16 +113,11 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
         mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
-    if device.type == "cuda" or os.path.exists(DRIVER):
-        from . import machine
-
-        machine.check_gpu(device)
+    check_gpu(device)
     if deterministic:
         torch.use_deterministic_algorithms(True, warn_only=True)  # names what has no such form
     if "RANK" in os.environ and not torch.distributed.is_initialized():
-        from . import machine
-
-        machine.join(timeout)
+        join(timeout)
     watch.start(timeout)
     return device
 
@@ -146,6 +161,25 @@ def is_split(value: object) -> bool:
     """Whether a tensor is split (fully_shard). Before its module, slow to import, there is none."""
     module = sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(value, module.DTensor)
+
+
+def split_like(value: Tensor, target: Tensor) -> Tensor:
+    """The value, divided among the processes where the target is (fully_shard)."""
+    if not is_split(target) or is_split(value):
+        return value
+    from torch.distributed.tensor import distribute_tensor  # takes a second to import
+
+    places = (target.device_mesh, target.placements)
+    return distribute_tensor(value.to(target.device), *places, src_data_rank=None)
+
+
+def machines(device: torch.device) -> DeviceMesh | None:
+    """The ranks for fully_shard, a row a machine, which holds the whole model; None: one row."""
+    row = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    if row in (1, world_size()):
+        return None
+    shape = (world_size() // row, row)
+    return init_device_mesh(device.type, shape, mesh_dim_names=("machine", "rank"))
 
 
 def accumulate(net: nn.Module, more: bool):
@@ -222,6 +256,3 @@ def autocast_dtype(amp: str | bool, device: torch.device) -> torch.dtype | None:
     if amp not in ("on", use) and is_main():
         print(f"amp: {use} instead of {amp} on {device}", flush=True)
     return torch.bfloat16 if use == "bf16" else torch.float16
-
-
-__getattr__ = moved_from(__name__, ".machine", ".errors")

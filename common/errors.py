@@ -6,16 +6,19 @@ import re
 import sys
 import time
 import traceback
+from collections.abc import Mapping
 from pathlib import Path
-
-from torch import Tensor
+from typing import Any
 
 from . import watch
-from .dist import Failure
 
 # What gloo and NCCL say in the middle of a step where another process is gone
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
 ROOT = Path(__file__).resolve().parents[1]  # of the repository, or of the installed package
+
+
+class Failure(RuntimeError):
+    """What ends a run though the code is right, with a text for the user."""
 
 
 def tell(error: Exception) -> bool:
@@ -80,7 +83,7 @@ def report(text: str) -> None:
         Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(json.dumps(content))
 
 
-def misfit(own: dict[str, Tensor], weights: dict[str, Tensor]) -> str:
+def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:
     """Why weights do not fit a model with `own` ones: the likeliest reason, if there is one."""
     shared = own.keys() & weights.keys()
     resized = [name for name in shared if own[name].shape != weights[name].shape]

@@ -22,9 +22,13 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from . import config, dist, moved_from
-from .files.storage import write_whole
-from .images import write_image
+from . import config, dist
+from .draw import show_points
+from .files.disk import write_whole
+from .files.images import write_image
+
+# Released versions had these here
+from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
 
 
 def on_main_rank(write):
@@ -110,9 +114,11 @@ class Logger:
         step = self.first_step + 1 if self.first_step else 0
         path = self.folder / "metrics.jsonl"
         kept = []
-        for line in path.read_text().splitlines(True) if path.exists() else []:
-            with suppress(ValueError):  # cut short
-                kept += [line] if json.loads(line)["step"] < step else []
+        if path.exists():
+            for line in path.read_text().splitlines(True):
+                with suppress(ValueError):  # cut short
+                    if json.loads(line)["step"] < step:
+                        kept.append(line)
         write_whole(path, ["".join(kept).encode()])
         self.board = SummaryWriter(self.folder / "tb", purge_step=step)
         self.board.add_text("config", f"```yaml\n{text}```", self.first_step)
@@ -138,8 +144,6 @@ class Logger:
     @on_main_rank
     def points(self, step: int, tag: str, points, colours, poses) -> None:
         """A point cloud and cameras to TensorBoard's 3-D view; see `show_points`."""
-        from .files.scene_view import show_points
-
         show_points(self.board, step, tag, points, colours, poses)
 
     @on_main_rank
@@ -290,6 +294,3 @@ def lock(folder: Path):
     file.truncate(0)
     print(f"host {socket.gethostname()} pid {os.getpid()}", end="", file=file, flush=True)
     return file
-
-
-__getattr__ = moved_from(__name__, ".files.scene_view")

@@ -1,10 +1,14 @@
-"""Optimizers from a config's section, and moving averages of weights."""
+"""Optimizers from a config's section, their saved state, and moving averages of weights."""
 
 import copy
 from fnmatch import fnmatchcase
 
 import torch
 from torch import Tensor, nn
+
+from .dist import split_like
+
+REMEDY = "choose another workspace, or `init` from its weights"
 
 
 def parameter_groups(model: nn.Module, groups: list[dict], no_decay_1d: bool = False) -> list[dict]:
@@ -98,3 +102,43 @@ def update_ema(ema: nn.Module, model: nn.Module, decay: float, skipped: Tensor) 
     change = torch._foreach_sub(values, averages)
     torch._foreach_mul_(change, (1 - skipped) * (1 - decay))
     torch._foreach_add_(averages, change)
+
+
+# ------------------------------------------------------------------------------ in checkpoints
+
+
+def numbered(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
+    """The optimizer's parameters in its order, by name; by number what is not the model's."""
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return {names.get(value, str(number)): value for number, value in enumerate(parameters)}
+
+
+def optimizer_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:
+    """`optimizer.state_dict()` with the parameters' names, by which later versions find moments."""
+    state = optimizer.state_dict()
+    names = list(numbered(model, optimizer))
+    for group in state["param_groups"]:
+        group["param_names"] = [names[number] for number in group["params"]]
+    return state
+
+
+def load_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer, saved: dict) -> None:
+    """Load saved moments by their parameters' names. Rates and decays stay as in the config."""
+    then = [name for group in saved["param_groups"] for name in group["param_names"]]
+    parameters = numbered(model, optimizer)
+    lost = sorted(set(then) - set(parameters))
+    if lost:
+        fault = f"trained {len(lost)} parameters that are not trained now, such as {lost[0]}"
+        raise ValueError(f"the checkpoint's optimizer {fault}: {REMEDY}")
+    numbers = {name: number for number, name in enumerate(parameters)}
+    state = {}
+    for number, moments in saved["state"].items():
+        name = then[number]
+        state[numbers[name]] = dict(moments)
+        for key, value in moments.items():
+            if isinstance(value, Tensor):
+                value = split_like(value, parameters[name]) if value.ndim else value
+                state[numbers[name]][key] = value.clone()  # of a part of a file
+    groups = optimizer.state_dict()["param_groups"]
+    optimizer.load_state_dict({"state": state, "param_groups": groups})

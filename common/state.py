@@ -9,7 +9,7 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 
-from . import dist, moved_from
+from . import dist
 from .log import Logger
 
 HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
@@ -150,7 +150,7 @@ def begins_trained(cfg) -> bool:
 
 @dataclass
 class NoValidation:
-    """In place of a `finetune.validation.Validation` where no samples are held out."""
+    """In place of a `validation.Validation` where no samples are held out."""
 
     cfg: Any
     log: Logger
@@ -164,7 +164,8 @@ class NoValidation:
                 f" helps. {HELD_OUT}"
             )
 
-    run = finish = lambda self, *_: None
+    def run(self, step: float) -> None:
+        """There is nothing to score."""
 
-
-__getattr__ = moved_from(__name__, ".finetune.progress")
+    def finish(self, step: int) -> None:
+        """There is nothing to report."""

@@ -6,7 +6,7 @@ Wherever a script takes weights (`checkpoint`, `init`, eval.py, infer.py) they m
                                   none, or none but those that it started from were scored
     a run's folder:STEP           its checkpoint of that step
     latest.pt                     the checkpoint that it stands for
-    owner/name                    on Hugging Face, see hub.py
+    owner/name                    on Hugging Face, see zoo/hub.py
 Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA factors are merged.
 """
 
@@ -15,109 +15,30 @@ import json
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 import torch
 from safetensors import safe_open
+from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from . import moved_from, dist
+from .dist import split_like
+from .errors import misfit
+from .zoo import hub, lora, pretrained
+from .zoo.find import find_weights
+from .zoo.hub import Network, source_of
+
+# Released versions had these here
+from .zoo.find import FORMER, find_best, find_checkpoint, scores_of  # noqa: F401
+from .zoo.messages import NAMES, advise, config_of_run, describe, tell_weights  # noqa: F401
 
 # Beside weights, official training files hold numpy scalars, whose module has had two names, and an
 # argparse.Namespace.
 _scalar = np.float64(0).__reduce__()[0]
 HARMLESS = [argparse.Namespace, np.dtype, _scalar, (_scalar, "numpy.core.multiarray.scalar")]
 HARMLESS += [type(np.dtype(kind)) for kind in "?bhilqBHILQefd"]
-FORMER = ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt")  # names of best.pt
 # What DistributedDataParallel, torch.compile and Lightning put before every name
 PREFIXES = ("module", "_orig_mod", "model")
-
-
-class Network(NamedTuple):
-    """A published network. source: its name on Hugging Face, or the address of a page."""
-
-    name: str  # a short one
-    source: str
-    size: str
-    terms: str  # of use
-
-
-def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str | Path:
-    """What `small`, `base` and the names of published networks stand for; other names stay."""
-    base = small.with_name("base.safetensors")
-    if name == "small":
-        return small
-    if name == "base" and base.is_file():
-        return base
-    for network in networks:
-        if name == network.name and not Path(name).exists():
-            if network.source.startswith("https:"):
-                raise FileNotFoundError(f"{name}: name a file that you have from {network.source}")
-            return network.source
-    return name
-
-
-def find_weights(name: str | Path) -> Path:
-    """The file that a name means (above). FileNotFoundError or ValueError where there is none."""
-    path = Path(name)
-    if path.is_file() and path.name != "latest.pt":
-        return path
-    if path.name in FORMER and path.with_name("best.pt").is_file():
-        return path.with_name("best.pt")
-    for published in ("model.safetensors", "pytorch_model.bin"):
-        if (path / published).is_file():
-            return path / published
-    found = find_checkpoint(name)
-    best = find_best(path)
-    if best and not (found and list(scores_of(best)) == ["0"]):
-        return best
-    from .files import hub
-
-    if hub.is_name(name):
-        return hub.download(name)
-    if found is None:
-        raise FileNotFoundError(f"weights {name}: no such file or folder with checkpoints")
-    folder, step = found
-    if step == "latest":
-        try:
-            step = torch.load(folder / "latest.pt", weights_only=True)["step"]
-        except Exception as error:  # a damaged archive raises anything
-            raise ValueError(f"{folder}/latest.pt is damaged, name a step: {error}") from None
-    for path in (folder / f"{int(step):08d}_ema.pt", folder / f"{int(step):08d}.pt"):
-        if path.is_file():
-            return path
-    raise FileNotFoundError(f"{folder} has no checkpoint of step {step}")
-
-
-def find_best(run: Path) -> Path | None:
-    """The best weights in a run's folder, perhaps those of its start; None where there are none."""
-    paths = (run / "checkpoint" / "best.pt", run / "best.pt")
-    return next(filter(Path.is_file, paths), None)
-
-
-def scores_of(best: Path) -> dict[str, dict]:
-    """{step: scores} of the run that has written a best.pt; {} where they are unknown."""
-    try:
-        text = (best.absolute().parents[1] / "progress.json").read_text()
-        return dict(json.loads(text)["scores"])
-    except (OSError, ValueError, TypeError, KeyError):
-        return {}
-
-
-def find_checkpoint(name: str | Path) -> tuple[Path, str] | None:
-    """(folder, step or "latest") where a name means a checkpoint of ours; None elsewhere."""
-    folder, _, step = str(name).rpartition(":")
-    if not (step.isdigit() and Path(folder).is_dir()):
-        folder, step = str(name), "latest"
-    path = Path(folder)
-    if path.is_dir():
-        path = path / "checkpoint" if (path / "checkpoint").is_dir() else path
-        has_checkpoints = any(file.stem.isdigit() for file in path.glob("*.pt"))
-        return (path, step) if has_checkpoints else None
-    if path.is_file() and (path.stem == "latest" or path.stem.isdigit()):
-        return path.parent, path.stem
-    return None
 
 
 def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
@@ -128,14 +49,10 @@ def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
     path = find_weights(name)
     weights, about = read_tensors(path)
     if "encoder" in about:
-        from .files import pretrained
-
         prefix = about.pop("encoder")
         encoder = pretrained.encoder_weights()
         weights = {prefix + name: value for name, value in encoder.items()} | weights
     if any(".lora_" in key for key in weights):
-        from .finetune import lora
-
         if all(lora.is_factor(key) for key in weights):
             remedy = "merge them by tools/convert.py --lora"
             raise ValueError(f"{path} holds LoRA factors alone: {remedy}")
@@ -151,8 +68,6 @@ def read_named(
     try:
         return read_weights(source)
     except FileNotFoundError as error:
-        from .files import hub
-
         if source != name or hub.is_name(name):
             raise
         published = f"the published network: `{networks[0].name}`, {networks[0].source}"
@@ -220,8 +135,6 @@ def fit_weights(
     wrong = [line for name, line in differences.items() if not allowed(name)]
     if wrong:
         named = "; ".join(wrong[:10]) + (" ..." if len(wrong) > 10 else "")
-        from .errors import misfit
-
         fault = f"the weights of {origin} do not fit the model{misfit(own, weights)}"
         raise ValueError(f"{fault}, {len(wrong)} differences: {named}")
     fitting = [name for name in own if name not in differences]
@@ -230,14 +143,14 @@ def fit_weights(
     return list(differences.values())
 
 
-def split_like(value: Tensor, target: Tensor) -> Tensor:
-    """The value, divided among the processes where the target is (fully_shard)."""
-    if not dist.is_split(target) or dist.is_split(value):
-        return value
-    from torch.distributed.tensor import distribute_tensor  # takes a second to import
-
-    places = (target.device_mesh, target.placements)
-    return distribute_tensor(value.to(target.device), *places, src_data_rank=None)
-
-
-__getattr__ = moved_from(__name__, ".files.named")
+def write_small(name: str | Path, path: str | Path, encoder: str | None = None) -> None:
+    """Write a model in 16 bits as safetensors. encoder: prefix of pretrained weights to omit."""
+    weights, about = read_weights(name)
+    metadata = {"config": json.dumps(about["config"])}
+    if encoder is not None:
+        weights = pretrained.without_encoder(weights, encoder)
+        metadata["encoder"] = encoder
+    small = {}
+    for key, value in weights.items():
+        small[key] = (value.half() if value.is_floating_point() else value).contiguous()
+    save_file(small, path, metadata)

@@ -3,7 +3,7 @@
 import cv2
 import numpy as np
 
-from common.images import contact_sheet
+from common.draw import contact_sheet
 
 BITS = 4  # OpenCV takes fixed-point places
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from common import config
-from common.weights import find_checkpoint
+from common.zoo.find import find_checkpoint
 
 
 def workspace(name: str, default: str) -> str:

@@ -21,9 +21,9 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist, watch
-from common.files.named import NAMES, tell_weights
 from common.files.results import write_results
-from common.finetune.progress import Result
+from common.progress import Result
+from common.zoo.messages import NAMES, tell_weights
 
 from . import agreement, baselines
 from .draw import held_out_row

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from common import config, dist
-from common.files.export import OnnxFile, export
-from common.files.named import NAMES, tell_weights
+from common.export import OnnxFile, export
+from common.zoo.messages import NAMES, tell_weights
 
 from .model import LBM, at_frame, at_queries, closeness, encode
 from .nets.backbone import sample_tokens

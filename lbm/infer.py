@@ -22,15 +22,15 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist
-from common.files import hub
-from common.files.frames import IMAGES
-from common.files.named import NAMES, advise
+from common.draw import sheet
+from common.files.disk import blame
+from common.files.images import IMAGES
 from common.files.npy import load_npy
-from common.files.photographs import list_photographs, read_video
-from common.files.pictures import sheet
-from common.files.storage import blame
+from common.files.photographs import list_photographs
 from common.files.tables import read_table
-from common.images import read_image, write_image
+from common.images import read_image, read_video, write_image
+from common.zoo import hub
+from common.zoo.messages import NAMES, advise
 
 from . import baselines
 from .draw import Drawing, colours

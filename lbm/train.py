@@ -21,16 +21,20 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import config, data, dist
+from common import config, data, dist, replay
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
+from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
-from common.weights import find_checkpoint
+from common.validation import Validation, warn_if_shared
+from common.zoo.find import find_checkpoint
+from common.zoo.lora import add_lora
 
 from . import earlier
 from .baselines import lucas_kanade
 from .dataset import open_data
 from .draw import draw_batch
+from .eval import check, table, validate
 from .loss import total_loss
 from .model import LBM, compile_step
 from .readers import elements, find_files
@@ -75,8 +79,6 @@ def main() -> None:
     if saved is None:
         initial_weights(model, cfg, dataset, log.text)
     if cfg.lora:
-        from common.finetune.lora import add_lora
-
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     keeping = []  # parts that keep their batch statistics
     if cfg.trained_stages is not None:
@@ -95,8 +97,6 @@ def main() -> None:
         named = cfg.init or checkpoints.started_from not in ("latest", "none")
         if not cfg.val.root or not (step or named):
             raise ValueError("validation needs val.root, and a checkpoint or init to score")
-        from .eval import table, validate
-
         result = validate(model, cfg.val.root, cfg)
         log.text(table({cfg.val.dataset: result.means}))
         return
@@ -143,10 +143,6 @@ def parse(words: list[str]) -> config.Config:
 
 def check_held_out(dataset, cfg, log: Logger) -> None:
     """See whether the videos for validation are sound, and none of them is trained on."""
-    from common.finetune.validation import warn_if_shared
-
-    from .eval import check
-
     text = check(cfg.val.root, cfg.val.dataset, "data.check false uses them anyway")
     log.text(f"validation: {cfg.val.root}, {text}")
     trained = (name.rpartition("_")[0] for name in getattr(dataset, "names", []))
@@ -156,8 +152,6 @@ def check_held_out(dataset, cfg, log: Logger) -> None:
 
 def with_replay(dataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which also gives clips of the data set that `data.replay_from` names."""
-    from common.finetune import replay
-
     clips = lambda folder, generated: folder / "movi_f" if generated else folder
     other = lambda *source: open_data(cfg, root=clips(*source), check=False)
     scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
@@ -168,10 +162,6 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the videos of `val.root`."""
     if not cfg.val.root:
         return NoValidation(cfg, state.log)
-    from common.finetune.validation import Measure, Validation
-
-    from .eval import validate
-
     file = lambda folder, generated: str(folder / "tapvid_davis.pkl" if generated else folder)
     measures = [
         Measure("aj", "AJ", higher_is_better=True),

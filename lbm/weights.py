@@ -9,7 +9,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from common.weights import Network, fit_weights, read_named, read_weights, source_of
+from common.weights import fit_weights, read_named, read_weights
+from common.zoo.hub import Network, source_of
 
 from .dataset import KubricDataset
 from .model import LBM, resize_time_embedding

@@ -1,5 +1,6 @@
 """Does a map look like depth? Surfaces are flat, edges lie on those of the image, and neighbouring
-frames of a film fit together only if the files are read as what they are: see common/files/fit.py.
+frames of a film fit together only if the files are read as what they are: see
+common/sets/consistency.py.
 The sizes of rooms and streets are known, and normals that come with depth must be those of it.
 """
 
@@ -11,9 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files import fit
 from common.files.depth import STRETCHED
-from common.images import safe_join
+from common.files.disk import safe_join
+from common.sets import consistency as fit
 
 from .draw import normals_of, unproject
 from .readers import read_instance

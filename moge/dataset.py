@@ -14,8 +14,9 @@ import numpy as np
 import torch
 
 from common import data
-from common.images import safe_join
+from common.files.disk import safe_join
 
+from .agreement import check_set
 from .augment import AUGMENTATIONS, training_sample
 from .readers import read_index, read_instance
 
@@ -55,8 +56,6 @@ class Source:
 
     def check(self) -> str:
         """A line with figures of some instances; ValueError where their depth cannot be right."""
-        from .agreement import check_set
-
         names = [name.decode() for name in self.names]
         unit = self.options["depth_unit"]
         line = check_set(self.root, names, self.depth, unit, "--data.check false trains")

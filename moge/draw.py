@@ -7,7 +7,8 @@ import cv2
 import numpy as np
 import torch
 
-from common.images import colorize, contact_sheet, write_image
+from common.draw import colorize, contact_sheet
+from common.images import write_image, write_ply
 
 from .nets.geometry import depth_to_points, points_to_normal
 
@@ -62,8 +63,6 @@ def write_point_cloud(
     path: Path, points: np.ndarray, image: np.ndarray, keep: np.ndarray, normal: np.ndarray = None
 ) -> None:
     """Write the pixels where `keep` is set, in the axes of OpenGL."""
-    from common.files.scene_view import write_ply
-
     if image.shape[:2] != points.shape[:2]:
         image = cv2.resize(image, points.shape[1::-1], interpolation=cv2.INTER_AREA)
     if normal is not None:

@@ -26,12 +26,14 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
-from common.files.named import NAMES, tell_weights
-from common.files.pretrained import included
+from common.draw import contact_sheet
+from common.files.disk import safe_join
 from common.files.results import write_results
-from common.finetune.progress import Result
-from common.finetune.validation import chosen
-from common.images import contact_sheet, safe_join, write_image
+from common.images import write_image
+from common.progress import Result
+from common.validation import chosen
+from common.zoo.messages import NAMES, tell_weights
+from common.zoo.pretrained import included
 
 from .agreement import check_set
 from .augment import evaluation_sample

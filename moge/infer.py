@@ -28,15 +28,14 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist
-from common.files import hub
+from common.draw import sheet, write_points
 from common.files.faults import noting
-from common.files.frames import IMAGES
-from common.files.memory import free_memory
-from common.files.named import NAMES, advise
+from common.files.images import IMAGES
 from common.files.photographs import list_photographs, result_names
-from common.files.pictures import sheet
-from common.files.scene_view import write_ply, write_points
-from common.images import read_image, write_image
+from common.images import read_image, write_image, write_ply
+from common.memory import free_memory
+from common.zoo import hub
+from common.zoo.messages import NAMES, advise
 
 from .draw import depth_edges, depth_picture, disparity_limits
 from .draw import normal_picture, write_point_cloud

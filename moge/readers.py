@@ -15,9 +15,11 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files import storage
+from common.files import depth as maps, storage
+from common.files.disk import safe_join
+from common.files.images import read_png16
 from common.files.png import write_depth, write_png16
-from common.images import read_image, read_png16, safe_join, write_image
+from common.images import read_image, write_image
 
 NORMAL_SIGNS = np.float32([1, -1, -1])  # normals are stored in the axes of OpenGL
 
@@ -94,8 +96,6 @@ def read_meta(path: str | Path) -> dict:
 def read_depth(path: str | Path) -> np.ndarray:
     """Depth (H, W) float32, NaN where unknown; infinite for sky, which `write_depth` can store."""
     if Path(path).suffix.lower() != ".png":
-        from common.files import depth as maps
-
         stored = maps.read_depth(path)
         return np.where(stored > 0, stored, np.nan).astype(np.float32)
     codes, text = read_png16(path)

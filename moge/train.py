@@ -23,13 +23,19 @@ import numpy as np
 import torch
 from torch import nn
 
-from common import config, data, dist, optim, schedule
+from common import config, data, dist, optim, replay, schedule
 from common.checkpoint import Checkpoints
+from common.files import storage
 from common.log import Logger, due, warn_if_short
+from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.validation import Validation, warn_if_shared
+from common.zoo.lora import add_lora
 
+from .baselines import constant_plane
 from .dataset import MoGeDataset, open_data
 from .draw import draw_predictions, draw_truth
+from .eval import open_held_out, open_set, predictor, validate
 from .loss import check_table, total_loss
 from .model import MoGe
 from .weights import adopt_encoder, arguments_of, build_model, initial_weights, read_network
@@ -59,8 +65,6 @@ def main() -> None:
         log.text(source.check())
     held_out = []
     if cfg.val.datasets:
-        from .eval import open_held_out
-
         held_out = open_held_out(cfg, check)
     last_step = min(cfg.steps, cfg.max_steps or cfg.steps)
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
@@ -70,8 +74,6 @@ def main() -> None:
     if saved is None:
         initial_weights(model, cfg, log.text)
     if cfg.lora:
-        from common.finetune.lora import add_lora
-
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     state = build_state(model.to(device), cfg, log)
     step = checkpoints.restore(saved, state)
@@ -126,7 +128,6 @@ def parse(words: list[str]) -> config.Config:
 
 def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which also gives images of the data set that `data.replay_from` names."""
-    from common.finetune import replay
 
     def other(folder: Path, generated: bool) -> MoGeDataset:
         label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
@@ -141,12 +142,6 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     """What scores the sets that are held out."""
     if not held_out:
         return NoValidation(cfg, state.log)
-    from common.files import storage
-    from common.finetune.validation import Measure, Validation, warn_if_shared
-
-    from .baselines import constant_plane
-    from .eval import open_set, predictor, validate
-
     trained = (f"{it.root}/{name.decode()}" for it in dataset.sources for name in it.names)
     scored = (f"{Path(it['path'])}/{name}" for it in held_out for _, name in it["images"])
     warn_if_shared(state.log, trained, scored)

@@ -10,7 +10,10 @@ import torch
 from torch import Tensor
 
 from common import config
-from common.weights import Network, fit_weights, read_named, read_weights, source_of
+from common.weights import fit_weights, read_named, read_weights
+from common.zoo import hub
+from common.zoo.hub import Network, source_of
+from common.zoo.pretrained import published_names
 
 from .model import MoGe, MoGeV1, MoGeV2
 from .nets.dinov2 import SIZES
@@ -94,8 +97,6 @@ def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
         if "embed_dim" in (encoder_section(cfg.model).get("encoder_options") or {}):
             remedy = "give --init with a MoGe checkpoint, or --allow_random_backbone"
             raise ValueError(f"{encoder} of this size would start from random weights: {remedy}")
-        from common.files import hub
-
         size, words = ENCODERS[encoder.removeprefix("dinov2_")[:4]]
         registers = "-with-registers" if encoder.endswith("_reg") else ""
         file = f"facebook/dinov2{registers}-{size}/model.safetensors"
@@ -167,6 +168,4 @@ def encoder_section(section: dict) -> dict:
 
 def read_encoder(name: str | Path) -> dict[str, Tensor]:
     """Weights of DINOv2: the published files, those of `transformers` and timm."""
-    from common.files.pretrained import published_names
-
     return published_names(read_weights(name)[0])

@@ -25,11 +25,11 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
-from common.files.named import NAMES, tell_weights
 from common.files.results import write_results
-from common.finetune.progress import Result
 from common.images import write_image
+from common.progress import Result
 from common.state import TrainState
+from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .augment import compose

@@ -24,11 +24,11 @@ from PIL import Image
 from torch import Tensor
 
 from common import config, data, dist
-from common.files import hub
+from common.draw import sheet
 from common.files.faults import noting
-from common.files.named import advise
-from common.files.pictures import sheet
 from common.images import write_image
+from common.zoo import hub
+from common.zoo.messages import advise
 
 from .augment import background_color
 from .dataset import PRED_TYPES

@@ -26,9 +26,11 @@ import torch
 from PIL import Image, ImageOps
 
 from common.files import storage
+from common.files.images import IMAGES, read_rgba
 from common.files.index import listed
+from common.files.photographs import list_photographs
 from common.files.storage import read_json
-from common.images import IMAGES, read_image
+from common.images import read_image
 
 from .nets import clip
 from .nets.camera import DOMAINS
@@ -312,8 +314,6 @@ def read_input(
     assume_foreground: without alpha all of it is the object. size, crop_size, published: see
     `frame_object`. ValueError or OSError names the file.
     """
-    from common.files.photographs import read_rgba
-
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_rgba(path))
     if not has_alpha(image) and not assume_foreground:
         remedy = "cut the object out first, or use --assume_foreground"
@@ -331,8 +331,6 @@ def read_input(
 
 def list_pictures(path: Path) -> dict[str, Path]:
     """{name: file} of a picture, or of all in a folder. Where names are alike, endings stay."""
-    from common.files.photographs import list_photographs
-
     files = list_photographs(path, once=False) if path.is_dir() else [path]
     if not files:
         raise FileNotFoundError(f"{path}: no picture in it ({', '.join(IMAGES)})")

@@ -20,19 +20,30 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import config, data, dist, optim
+from common import config, data, dist, optim, replay
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
+from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.validation import Validation, warn_if_shared
 from common.weights import fit_weights, read_tensors
 
 from .augment import compose
+from .baselines import repeat_input
 from .dataset import list_objects, open_data, open_objects, open_scored, read_pictures
+from .eval import sample_others, sampler, validate
 from .loss import group_errors, total_loss
 from .model import Frozen, UNet
 from .noise import add_noise, draw_step, object_generators
-from .weights import build_unet, build_unet_config, load_frozen, stored_config, weights_folders
-from .weights import start_pipeline, write_part
+from .weights import (
+    build_unet,
+    build_unet_config,
+    load_frozen,
+    start_pipeline,
+    stored_config,
+    weights_folders,
+    write_part,
+)
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Sections of other trainers' files that mean nothing here, whatever is in them
@@ -72,8 +83,6 @@ def main() -> None:
             log.text(f"for validation: {held_out.check()}")
     pictures = read_pictures(cfg, frozen)
     if cfg.val.root and held_out:
-        from common.finetune.validation import warn_if_shared
-
         trained = (f"{cfg.data.root}/{name}" for name in dataset.names)
         warn_if_shared(log, trained, (f"{cfg.val.root}/{name}" for name in held_out.names))
     objects = data.samples_a_step(cfg)
@@ -106,8 +115,6 @@ def main() -> None:
 
     def show(step: int, scores: bool = True) -> None:
         if held_out or others or pictures:
-            from .eval import sample_others
-
             sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
 
     unet.train()
@@ -156,8 +163,6 @@ def parse(words: list[str]) -> config.Config:
 
 def with_replay(dataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which also gives objects of the data set that `data.replay_from` names."""
-    from common.finetune import replay
-
     if cfg.data.cache:
         raise ValueError("data.replay needs pictures, data.cache has none: set only one of them")
     size = cfg.data.resolution
@@ -170,11 +175,6 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
     """What scores the objects that are held out."""
     if not (held_out and cfg.validate_every):
         return NoValidation(cfg, state.log)
-    from common.finetune.validation import Measure, Validation
-
-    from .baselines import repeat_input
-    from .eval import sampler, validate
-
     device = next(state.model.parameters()).device
     size = cfg.data.resolution
     reference = lambda folder, _: open_scored(cfg, frozen, str(folder), list_objects(str(folder)))

@@ -26,7 +26,11 @@ from torch import Tensor, nn
 
 from common import data
 from common.log import Logger
-from common.weights import Network, find_best, find_checkpoint, fit_weights, read_weights, source_of
+from common.weights import fit_weights, read_weights
+from common.zoo import hub
+from common.zoo.find import find_best, find_checkpoint
+from common.zoo.hub import Network, source_of
+from common.zoo.lora import add_lora, merge
 
 from .draw import to_uint8
 from .model import Frozen, UNet, sampler
@@ -111,8 +115,6 @@ def part_folder(name: str | Path, part: str) -> Path:
     for folder in (root / part, root / "pipeline" / part, root):
         if any(folder.glob("*config.json")):
             return folder
-    from common.files import hub
-
     if hub.is_name(name):
         return hub.download(name, [f"{part}/{config_name(part)}"]).parent
     raise FileNotFoundError(f"{name}: no such weights folder, with {part}/ in it")
@@ -128,8 +130,6 @@ def part_file(root: str | Path, part: str) -> Path:
     for pattern in ("*model.safetensors", "*model.bin", "*.safetensors", "*.bin"):
         for path in sorted(folder.glob(pattern)):
             return path
-    from common.files import hub
-
     if hub.is_name(folder_of(root)):
         return hub.download(folder_of(root), [f"{part}/{file}" for file in PUBLISHED])
     raise FileNotFoundError(f"{folder}: no .safetensors or .bin file with weights")
@@ -336,8 +336,6 @@ def build_unet(unet_config: dict, cfg, roots: dict[str, str], log: Logger) -> UN
         for line in initial_weights(unet, roots["unet"]):
             log.text(line)
     if cfg.lora:
-        from common.finetune.lora import add_lora
-
         log.text(add_lora(unet, cfg.lora, cfg.lora_layers))
     if cfg.trainable_modules:
         train_only(unet, cfg.trainable_modules)
@@ -405,8 +403,6 @@ def write_part(folder: Path, part: str, config: dict, network: nn.Module) -> Non
     """Write FOLDER/part/ with config.json and weights, LoRA factors merged."""
     weights = network.state_dict()
     if any(".lora_" in key for key in weights):
-        from common.finetune.lora import merge
-
         weights = merge(weights)
     name = "model" if part == "image_encoder" else "diffusion_pytorch_model"
     path = folder / part / f"{name}.safetensors"

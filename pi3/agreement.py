@@ -1,5 +1,5 @@
 """Do the cameras and depth of a sequence fit together? Points of one view, moved by depth, camera
-matrix and poses, must lie where another view shows them: see common/files/fit.py.
+matrix and poses, must lie where another view shows them: see common/sets/consistency.py.
 
 Files hold poses of two directions and of several kinds of axes, lengths in any unit. Each of them
 is tried, and what is in use must fit best.
@@ -13,10 +13,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy.spatial.transform import Rotation
 
-from common.files import fit
+from common.draw import at_height, contact_sheet
 from common.files.depth import STRETCHED
-from common.files.fit import Frames, Match, Reading, View
-from common.images import at_height, contact_sheet
+from common.sets import consistency as fit
+from common.sets.consistency import Frames, Match, Reading, View
 
 from .draw import label
 from .formats.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv

@@ -6,7 +6,7 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.images import colorize, contact_sheet
+from common.draw import colorize, contact_sheet
 
 from .nets.geometry import transform
 

@@ -32,13 +32,14 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
+from common.draw import contact_sheet
 from common.files.faults import noting
-from common.files.named import NAMES, tell_weights
-from common.files.pretrained import included
 from common.files.results import write_results
-from common.finetune.progress import Result
-from common.images import contact_sheet, write_image
+from common.images import write_image
+from common.progress import Result
 from common.state import TrainState
+from common.zoo.messages import NAMES, tell_weights
+from common.zoo.pretrained import included
 
 from . import baselines, metrics
 from .agreement import examine_some, remedy

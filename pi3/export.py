@@ -20,8 +20,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, dist
-from common.files.export import export
-from common.files.named import NAMES, tell_weights
+from common.export import export
+from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, Pi3, Pi3X
 from .weights import file_of, load_model

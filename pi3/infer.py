@@ -21,19 +21,18 @@ import torch
 from scipy.special import expit
 
 from common import config, dist
-from common.files import hub
+from common.draw import sheet, write_points
+from common.export import OnnxFile
 from common.files.depth import in_metres, list_depths, read_depth
-from common.files.export import OnnxFile
 from common.files.faults import noting
-from common.files.frames import IMAGES
-from common.files.memory import is_exhausted
-from common.files.named import NAMES, advise, tell_weights
-from common.files.photographs import list_photographs, read_video, result_names
-from common.files.pictures import sheet
-from common.files.pretrained import included
-from common.files.scene_view import write_ply, write_points
+from common.files.images import IMAGES
+from common.files.photographs import list_photographs, result_names
 from common.files.tables import read_intrinsics, read_numbers, read_pose
-from common.images import read_image, write_image
+from common.images import read_image, read_video, write_image, write_ply
+from common.memory import is_exhausted
+from common.zoo import hub
+from common.zoo.messages import NAMES, advise, tell_weights
+from common.zoo.pretrained import included
 
 from .draw import depth_limits, depth_pictures, top_down
 from .eval import predict_scene

@@ -6,10 +6,17 @@ What is wrong with a file is a ValueError or an OSError that names it.
 
 from pathlib import Path
 
-from common import moved_from
-from common.files import rgbd
+from common.sets import tartanair
 
+from .formats import public
+from .formats.folder import RGBDFolder
 from .formats.sampling import Reader, tartanair_frames
+
+# Released versions had these here
+from common.sets.folders import read_frame  # noqa: F401
+from common.sets.rgbd import Frame  # noqa: F401
+from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F401
+from .formats.public import CO3D, ScanNet  # noqa: F401
 
 
 def open_reader(kind: str, root: str | Path, split: str = "train", **options) -> Reader:
@@ -17,21 +24,14 @@ def open_reader(kind: str, root: str | Path, split: str = "train", **options) ->
     if kind == "tartanair":
         return TartanAir(root, **options)
     if kind == "folder":
-        from .formats.folder import RGBDFolder
-
         return RGBDFolder(root, **options)
-    from .formats import public
-
     layouts = {"scannet": public.ScanNet, "co3d": public.CO3D}
     layouts |= {"wai": public.WAI, "vggt_omega": public.VGGTOmega}
     return layouts[kind](root, split, **options)
 
 
-class TartanAir(Reader, rgbd.TartanAir):
+class TartanAir(Reader, tartanair.TartanAir):
     """Flights. Depth from 80 m on is not used, as published."""
 
     z_far = 80.0
     choose = staticmethod(tartanair_frames)
-
-
-__getattr__ = moved_from(__name__, ".formats.folder", ".formats.public")

@@ -24,13 +24,18 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import Tensor, nn
 
-from common import config, data, dist
+from common import config, data, dist, replay
 from common.checkpoint import Checkpoints
 from common.log import Logger, due
+from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.validation import Validation, warn_if_shared
+from common.zoo.lora import add_lora
 
+from . import agreement
 from .dataset import REFERENCE, Mixture, open_data, plan, prepare, sequences_of
 from .draw import draw_batch, points_of
+from .eval import validate
 from .model import Pi3
 from .nets import blocks, dinov2
 from .readers import open_reader
@@ -52,8 +57,6 @@ def main() -> None:
     dataset, held_out = open_data(cfg)
     saved = checkpoints.find(cfg.checkpoint)
     if cfg.data.check and checkpoints.is_new_run:
-        from . import agreement
-
         for line in agreement.check(dataset.readers):
             log.text(line)
     total_steps = cfg.epochs * cfg.iters_per_epoch
@@ -68,8 +71,6 @@ def main() -> None:
         for line in initial_weights(model, cfg):
             log.text(line)
     if cfg.lora:
-        from common.finetune.lora import add_lora
-
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     model = model.to(device)
     sharded = shard(model, cfg)
@@ -132,7 +133,6 @@ def parse(words: list[str]) -> config.Config:
 
 def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which also gives sequences of the data set that `data.replay_from` names."""
-    from common.finetune import replay
 
     def other(folder: Path, generated: bool) -> Mixture:
         reader = open_reader("tartanair" if generated else "folder", folder)
@@ -146,10 +146,6 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
     """What scores the sequences that are held out. ready: see `train_step`."""
     if not held_out:
         return NoValidation(cfg, state.log)
-    from common.finetune.validation import Measure, Validation, warn_if_shared
-
-    from .eval import validate
-
     warn_if_shared(state.log, sequences_of([dataset]), sequences_of(held_out.values()))
 
     def reference(folder: Path, generated: bool) -> dict[str, Mixture]:
@@ -204,15 +200,13 @@ def shard(model: Pi3, cfg) -> bool:
         raise ValueError(f"parallel fsdp needs PyTorch 2.10 or newer, this is {torch.__version__}")
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # takes a second to import
 
-    from common.machine import machines
-
     device = next(model.parameters()).device
     dtype = dist.autocast_dtype(cfg.amp, device)
     if dtype == torch.float16:
         raise ValueError("parallel fsdp needs amp bf16 or off: no process sees every overflow")
     sent = torch.bfloat16 if cfg.bf16_gradients else torch.float32
     frozen = {parameter for parameter in model.parameters() if not parameter.requires_grad}
-    options = {"mesh": machines(device), "ignored_params": frozen}
+    options = {"mesh": dist.machines(device), "ignored_params": frozen}
     gathered = dtype if device.type == "cuda" else None  # a CPU's norms need float32 weights
     in_blocks = MixedPrecisionPolicy(gathered, reduce_dtype=sent, cast_forward_inputs=False)
     for block in transformer_blocks(model):

@@ -13,8 +13,12 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from common.weights import Network, find_checkpoint, find_weights, fit_weights
-from common.weights import read_named, read_weights, source_of
+from common.weights import fit_weights, read_named, read_weights
+from common.zoo import hub
+from common.zoo.find import find_checkpoint, find_weights
+from common.zoo.hub import Network, source_of
+from common.zoo.messages import config_of_run
+from common.zoo.pretrained import published_names
 
 from .model import Pi3, Pi3X, freeze
 from .nets.segformer import SegFormer
@@ -64,8 +68,6 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
     fit_weights(model, weights, allow=CONDITIONS, origin=name)
     if stored:
         if "resolution" not in stored:  # runs of earlier versions have it in their config.yaml
-            from common.files.named import config_of_run
-
             written = config_of_run(file_of(name))
             stored = written.get("train") or written.get("data") or {}
         model.resolution = stored.get("resolution") and tuple(stored["resolution"])
@@ -153,16 +155,12 @@ def initial_weights(model: Pi3, cfg) -> list[str]:
     if cfg.model.train_conf and cfg.conf_freeze:
         raise ValueError("stage conf needs a trained network: set init= to that of stage highres")
     if cfg.load_vggt:
-        from common.files import hub
-
         path = cfg.vggt_path or (VGGT_FILE if VGGT_FILE.exists() else hub.fetch(VGGT, "vggt_path"))
         lines = load_vggt(model, path)
         if not cfg.data.resolution:
             lines.append("WARNING: stage highres starts from stage lowres: set init= to its run")
         return lines
     if cfg.encoder_weights:
-        from common.files.pretrained import published_names
-
         weights = published_names(read_weights(cfg.encoder_weights)[0])
         weights = {f"encoder.{name}": value for name, value in weights.items()}
         new = [name for name in model.state_dict() if not name.startswith("encoder.")]

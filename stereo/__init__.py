@@ -1,14 +1,12 @@
-"""FoundationStereo. Modules can be imported by their old names, too."""
+"""FoundationStereo, stereo matching."""
 
 from contextlib import suppress
+from pathlib import Path
 
-with suppress(ImportError):  # where the network alone was copied
-    if "." in __name__:  # in a package of another project
-        from ..common import moved
-        from ..common.earlier.modules import use_common_beside
+__path__.append(str(Path(__file__).with_name("compat")))  # module paths of released versions
+
+if "." in __name__:  # copied into a package of another project
+    with suppress(ImportError):  # the network alone, without common/
+        from ..common.vendored import use_common_beside
 
         use_common_beside(__name__)
-    else:
-        from common import moved
-
-    moved(__name__, sizes="eval")

@@ -6,7 +6,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common.images import colorize, write_image
+from common.draw import colorize
+from common.images import write_image
 
 
 def draw_disparity(disparity: np.ndarray, like: np.ndarray | None = None) -> np.ndarray:

@@ -22,10 +22,11 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist, watch
-from common.files.memory import free_memory
-from common.files.named import NAMES, tell_weights
 from common.files.results import write_results
-from common.finetune.progress import Result
+from common.memory import free_memory
+from common.progress import Result
+from common.validation import chosen
+from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .dataset import StereoSet
@@ -169,8 +170,6 @@ def validate(
     run: Method, sets: list[StereoSet], cfg, drawn: int = 0, say: Callable[[str], None] = print
 ) -> Result:
     """Scores of a method on the validation sets, with pictures of some pairs of the first one."""
-    from common.finetune.validation import chosen
-
     limit = cfg.data.max_disparity or cfg.model.max_disp
     first = sets[0].pairs[: cfg.val.pairs]
     rows = {first[place].left: row for row, place in enumerate(chosen(len(first), drawn))}

@@ -19,8 +19,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, dist
-from common.files.export import OnnxFile, export
-from common.files.named import NAMES, tell_weights
+from common.export import OnnxFile, export
+from common.zoo.messages import NAMES, tell_weights
 
 from .model import FoundationStereo, padding
 from .nets.depth_anything import vit_input_size

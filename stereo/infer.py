@@ -27,15 +27,14 @@ from scipy.spatial import cKDTree
 from tqdm import tqdm
 
 from common import config, dist
-from common.files import hub
+from common.draw import sheet, write_points
+from common.files.disk import tell_once
 from common.files.faults import noting
-from common.files.named import NAMES, advise, tell_weights
 from common.files.photographs import list_photographs
-from common.files.pictures import sheet
 from common.files.png import encode_kitti, write_png16
-from common.files.scene_view import write_ply, write_points
-from common.files.storage import tell_once
-from common.images import write_image
+from common.images import write_image, write_ply
+from common.zoo import hub
+from common.zoo.messages import NAMES, advise, tell_weights
 
 from .draw import disparity_limits, draw_disparity, unproject
 from .eval import add_network_options, choose_scale, predictor

@@ -19,6 +19,7 @@ import numpy as np
 
 from common.files import storage
 from common.files.index import listed
+from common.files.tables import read_names
 from common.images import read_image
 
 from .formats.agreement import check
@@ -119,8 +120,6 @@ def named_rows(lines: Sequence[str], names: str | list[str], option: str) -> set
     """The lines of pairs that are named, or lie in a named folder: in a list, or in a text file."""
     title = set()
     if isinstance(names, str):
-        from common.files.tables import read_names
-
         option += f" {names}"
         names = read_names(names)
         title = {name for name in names[:1] if " " in name}

@@ -21,14 +21,18 @@ import numpy as np
 import torch
 from torch import nn
 
-from common import config, data, dist, optim, schedule
+from common import config, data, dist, optim, replay, schedule
 from common.checkpoint import Checkpoints
-from common.images import contact_sheet
+from common.draw import contact_sheet
 from common.log import Logger, due, warn_if_short
+from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.validation import Validation, warn_if_shared
 
+from .baselines import sgbm
 from .dataset import StereoDataset, StereoSet, open_data, open_held_out, open_sets
 from .draw import points_of, write_sample
+from .eval import predictor, validate
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .weights import DEFAULTS, build_model
@@ -107,7 +111,6 @@ def parse(words: list[str]) -> config.Config:
 
 def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which also gives pairs of the data set that `data.replay_from` names."""
-    from common.finetune import replay
 
     def other(folder: Path, generated: bool) -> StereoDataset:
         path = str(folder / "train" if generated else folder)
@@ -122,11 +125,6 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     """What scores the sets that are held out."""
     if not held_out:
         return NoValidation(cfg, state.log)
-    from common.finetune.validation import Measure, Validation, warn_if_shared
-
-    from .baselines import sgbm
-    from .eval import predictor, validate
-
     images = lambda sets: (str(pair.left) for source in sets for pair in source.pairs)
     warn_if_shared(state.log, images(dataset.sets), images(held_out))
 
@@ -194,8 +192,6 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
 
 
 def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> None:
-    from .eval import predictor
-
     run = predictor((state.ema or state.model).eval(), cfg.val.iters, state.dtype)
     samples = data.Guarded(dataset.read)
     pictures = []

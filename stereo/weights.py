@@ -8,7 +8,11 @@ from torch import Tensor, nn
 
 from common import config, dist
 from common.log import Logger
-from common.weights import Network, find_weights, fit_weights, read_named, read_weights, source_of
+from common.weights import fit_weights, read_named, read_weights
+from common.zoo import hub
+from common.zoo.find import find_weights
+from common.zoo.hub import Network, source_of
+from common.zoo.lora import add_lora
 
 from .model import FoundationStereo
 
@@ -107,8 +111,6 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
         for line in initial_weights(model, weights, cfg):
             log.text(line)
     if cfg.lora:
-        from common.finetune.lora import add_lora
-
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     if dist.world_size() > 1 and torch.cuda.is_available():
         # On the GPU first: a later move would part the buffers of a norm that has two names.
@@ -120,8 +122,6 @@ def started_from_weights(cfg, saved: dict | None) -> bool:
     """Whether the run has begun with trained weights of this network, which may be gone by now."""
     if cfg.init or (saved and "optimizer" not in saved):
         return True
-    from common.files import hub
-
     path = Path(saved["optimizer"].get("started_from", "latest") if saved else "latest")
     if hub.is_name(path):
         return True
@@ -136,8 +136,6 @@ def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, 
         return [*lines, f"weights from {cfg.init}"]
     vit, cnn = cfg.vit_checkpoint, cfg.cnn_checkpoint
     if not vit and cfg.model.vit_size and not cfg.allow_random_vit:  # as the recipe has it
-        from common.files import hub
-
         vit = hub.fetch(BRANCHES[cfg.model.vit_size], "vit_checkpoint")
         sizes = config.read(DEFAULTS).model
         if not cnn and all(cfg.model[key] == sizes[key] for key in ("cnn_dims", "cnn_depths")):

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.storage import write_whole
+from common.files.disk import write_whole
 from synth import output
 from synth.scene import render, sample_points, tracks
 from synth.world import make_clip, rng_of

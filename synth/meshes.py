@@ -9,8 +9,8 @@ import cv2
 import numpy as np
 
 from common.files import storage
-from common.files.photographs import read_rgba
-from common.files.storage import tell_once
+from common.files.disk import tell_once
+from common.files.images import read_rgba
 from synth import gltf
 from synth.polygons import complete_normals, triangulate
 

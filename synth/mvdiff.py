@@ -24,7 +24,7 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.storage import write_whole
+from common.files.disk import write_whole
 from synth import output, raster, shapes
 from synth.photos import find_photos, show_photos
 from synth.scene import Body, Camera, Posed, Scene, cast, render, turn, unit_vector

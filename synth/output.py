@@ -17,7 +17,7 @@ import cv2
 import numpy as np
 from tqdm import tqdm
 
-from common.files.storage import write_whole
+from common.files.disk import write_whole
 from synth.scene import RENDERER
 
 JPEG = (cv2.IMWRITE_JPEG_QUALITY, 96)

@@ -3,7 +3,7 @@
 import numpy as np
 from scipy.sparse import csr_array
 
-from common.files.storage import tell_once
+from common.files.disk import tell_once
 
 ROUND = np.cos(np.deg2rad(40))  # of the largest angle by which a round surface bends at an edge
 

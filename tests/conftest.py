@@ -49,7 +49,7 @@ def fetch(monkeypatch):
     """
     from huggingface_hub import constants
 
-    from common.files import hub
+    from common.zoo import hub
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
 

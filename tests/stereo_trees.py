@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 from open_scenes import exr_bytes
 
-from common.images import write_png16
+from common.files.png import write_png16
 from stereo.codes import encode_fsd, encode_kitti, encode_pfm
 
 # Twice as large as the disparities of random_pair(0), of which it holds every second row and column

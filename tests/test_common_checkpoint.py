@@ -17,11 +17,12 @@ from runs import ROOT
 
 from common import checkpoint, config
 from common.checkpoint import Checkpoints
-from common.earlier.checkpoints import check_moments
-from common.finetune.validation import write_weights
 from common.log import Logger
+from common.migrate import check_moments
 from common.state import new_state
-from common.weights import find_weights, fit_weights, read_weights
+from common.validation import write_weights
+from common.weights import fit_weights, read_weights
+from common.zoo.find import find_weights
 
 
 def parts(step: int) -> dict:

@@ -20,7 +20,7 @@ def write_script(tmp_path, script: str) -> None:
         from pathlib import Path
         import torch
         from common import dist, watch
-        from common.finetune.validation import broadcast_buffers
+        from common.validation import broadcast_buffers
         from common.guard import StepGuard
         flag = lambda value: dist.all_sum({"flag": float(value)})["flag"] > 0
         torch.set_num_threads(1)

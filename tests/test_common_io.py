@@ -20,7 +20,7 @@ from PIL import Image, PngImagePlugin
 
 from common import images as io
 from common.files.depth import read_depth
-from common.files.photographs import read_rgba
+from common.files.images import read_rgba
 from lbm.readers import load_npy, load_pickle
 
 RNG = np.random.default_rng(0)

@@ -6,8 +6,8 @@ import systems
 import torch
 from torch import nn
 
-from common.finetune import convert, lora
 from common.weights import read_tensors, read_weights
+from common.zoo import convert, lora
 
 
 def network() -> nn.Module:

@@ -3,26 +3,26 @@
 import pytest
 import torch
 
-from common import machine
+from common import gpu, rendezvous
 
 NEWEST = ["sm_75", "sm_80", "sm_86", "sm_90a", "sm_120", "compute_120"]
 
 
 def test_a_card_without_code_is_refused_with_the_build_to_install():
     for capability in ((7, 5), (8, 0), (8, 9), (9, 0), (12, 1), (13, 0)):
-        machine.check_code("GPU", capability, NEWEST)
+        gpu.check_code("GPU", capability, NEWEST)
     with pytest.raises(
         ValueError, match=r"no code for Tesla V100 \(compute capability 7\.0\).*cu126"
     ):
-        machine.check_code("Tesla V100", (7, 0), NEWEST)
+        gpu.check_code("Tesla V100", (7, 0), NEWEST)
 
 
 def test_a_driver_that_torch_cannot_use_is_told(tmp_path, capsys):
-    machine.tell_of_unused_gpu(tmp_path / "none")
+    gpu.tell_of_unused_gpu(tmp_path / "none")
     assert capsys.readouterr().out == ""
     text = "NVRM version: NVIDIA UNIX x86_64 Kernel Module  470.57.02  2021"
     (tmp_path / "version").write_text(text)
-    machine.tell_of_unused_gpu(tmp_path / "version")
+    gpu.tell_of_unused_gpu(tmp_path / "version")
     said = capsys.readouterr().out
     assert "WARNING: running on the CPU" in said and "NVIDIA driver is version 470.57.02:" in said
 
@@ -34,7 +34,7 @@ def test_nccl_is_for_ranks_with_a_gpu_each(gpus, own):
     """By the GPU's unique name, whatever number it has in its process."""
     store = torch.distributed.HashStore()
     store.set("gpu/1", gpus[1] or "none")
-    assert machine.each_has_a_gpu(store, 0, 2, gpus[0]) == own
+    assert rendezvous.each_has_a_gpu(store, 0, 2, gpus[0]) == own
 
 
 def test_the_interface_to_the_main_machine(tmp_path, monkeypatch):
@@ -45,8 +45,8 @@ def test_the_interface_to_the_main_machine(tmp_path, monkeypatch):
         slow0 0000000A 00000000 0001 0 0 100 000000FF 0 0 0
         fast0 0002010A 00000000 0001 0 0 100 00FFFFFF 0 0 0"""
     (tmp_path / "route").write_text(routes)
-    monkeypatch.setattr(machine, "ROUTES", tmp_path / "route")
-    assert machine.interface_to("10.1.2.9") == "fast0"
-    assert machine.interface_to("10.1.3.9") == machine.interface_to("127.0.1.1") == "slow0"
-    monkeypatch.setattr(machine, "ROUTES", tmp_path / "none")
-    assert machine.interface_to("127.0.0.1") is None
+    monkeypatch.setattr(rendezvous, "ROUTES", tmp_path / "route")
+    assert rendezvous.interface_to("10.1.2.9") == "fast0"
+    assert rendezvous.interface_to("10.1.3.9") == rendezvous.interface_to("127.0.1.1") == "slow0"
+    monkeypatch.setattr(rendezvous, "ROUTES", tmp_path / "none")
+    assert rendezvous.interface_to("127.0.0.1") is None

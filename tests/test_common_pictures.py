@@ -2,8 +2,7 @@
 
 import numpy as np
 
-from common.files.pictures import BAR, HEIGHT, TITLE, sheet
-from common.images import colorize
+from common.draw import BAR, HEIGHT, TITLE, colorize, sheet
 
 
 def test_pictures_are_large_and_have_their_scale():

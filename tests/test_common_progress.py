@@ -5,10 +5,10 @@ import json
 import pytest
 
 from common import schedule
-from common.finetune.progress import Measure, Progress, Result, aligned
-from common.finetune.validation import warn_if_shared, warn_if_short
-from common.log import Logger
+from common.log import Logger, warn_if_short
 from common.optim import ema_decay
+from common.progress import Measure, Progress, Result, aligned
+from common.validation import warn_if_shared
 
 ERROR = Measure("rel", "error", "%", 100)
 AJ = Measure("aj", "AJ", higher_is_better=True)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from common import config
-from common.finetune.replay import reference_set, with_replay
 from common.log import Logger
+from common.replay import reference_set, with_replay
 
 
 def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
@@ -24,7 +24,7 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     assert found() == (str(tmp_path / "generated"), True)
     assert (tmp_path / "generated" / ".val.txt").read_text() == "val/0000\n"
     assert log.early_lines[-1].endswith("which takes a while")
-    monkeypatch.setattr("common.finetune.replay.util.find_spec", lambda name: None)
+    monkeypatch.setattr("common.replay.util.find_spec", lambda name: None)
     assert found() is None
     assert "no scenes to score: there is no `synth`" in log.early_lines[-1]
 

@@ -10,11 +10,11 @@ import torch
 
 from common import config
 from common.checkpoint import Checkpoints
-from common.finetune.progress import Measure, Result
-from common.finetune.validation import Validation, chosen
 from common.images import read_image
 from common.log import Logger
+from common.progress import Measure, Result
 from common.state import new_state
+from common.validation import Validation, chosen
 
 ERROR = Measure("error", "error", "px")
 

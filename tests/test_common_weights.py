@@ -10,8 +10,10 @@ import torch
 from runs import ROOT
 from torch import nn
 
-from common.files import hub
-from common.weights import advise, describe, find_weights, fit_weights, read_weights, write_small
+from common.weights import fit_weights, read_weights, write_small
+from common.zoo import hub
+from common.zoo.find import find_weights
+from common.zoo.messages import advise, describe
 
 FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
 

@@ -22,8 +22,7 @@ import torch
 from runs import ROOT, call
 from torch import nn
 
-from common import config
-from common.files import export as exporting
+from common import config, export as exporting
 from common.images import read_video, write_image
 
 MOGE_ENCODER = {"embed_dim": 16, "depth": 1, "num_heads": 2, "img_size": 56}
@@ -117,7 +116,7 @@ class Session:
 
 
 def keep(path, graph, inputs, free, checks, limits, about) -> None:
-    """What common.files.export.export does, without the conversion to ONNX."""
+    """What common.export.export does, without the conversion to ONNX."""
     dynamic = [dict.fromkeys(free.get(name, {}), torch.export.Dim.DYNAMIC) for name in inputs]
     program = torch.export.export(
         graph, tuple(inputs.values()), dynamic_shapes=tuple(dynamic), strict=False

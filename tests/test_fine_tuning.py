@@ -14,8 +14,8 @@ import torch
 
 from bench import finetune
 from common import config
-from common.files.held_out import split
 from common.images import write_image
+from common.sets.held_out import split
 from lbm.readers import load_pickle
 from lbm.tools import data as lbm_data
 from stereo.readers import list_pairs

@@ -13,9 +13,10 @@ from huggingface_hub import constants, errors
 from safetensors.torch import save_file
 
 from common.config import Config
-from common.files import hub, pretrained
-from common.files.pretrained import published_names
-from common.weights import find_weights, fit_weights
+from common.weights import fit_weights
+from common.zoo import hub, pretrained
+from common.zoo.find import find_weights
+from common.zoo.pretrained import published_names
 from lbm.model import LBM
 from lbm.weights import load_resnet18
 from moge.model import MoGeV1

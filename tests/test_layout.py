@@ -2,9 +2,12 @@
 
 import ast
 import functools
+import graphlib
+import importlib.util
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from runs import QUICK_START, ROOT, run
@@ -38,16 +41,94 @@ def test_no_folder_imports_another():
         assert not imported(path) & {*FOLDERS, "synth", "bench", "tests"}, path
 
 
+# Imports of own modules inside functions: each of these needs an optional package
+LATE = {
+    ("lbm.nets.deform_attn", "lbm.nets.msda_triton"),
+    ("lbm.nets.deform_attn", "lbm.nets.msda_mmcv"),
+    ("synth.rooms.scenes", "synth.rooms.blender"),
+}
+
+
+@functools.cache
+def modules() -> dict[str, ast.Module]:
+    """The sources of the product by their module names, without the forwarding files."""
+    found = {}
+    for folder in (*FOLDERS, "common", "synth"):
+        for path in (ROOT / folder).rglob("*.py"):
+            parts = path.relative_to(ROOT).with_suffix("").parts
+            if "compat" not in parts:
+                found[".".join(parts)] = ast.parse(path.read_text())
+    return found
+
+
+def own_imports(module: str, tree: ast.AST) -> set[str]:
+    """The project's modules that a part of a module imports, wherever in it."""
+    names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            names |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            above = module.split(".")[: -node.level] if node.level else []
+            base = ".".join([*above, *filter(None, [node.module])])
+            names |= {base, *(f"{base}.{alias.name}" for alias in node.names)}
+    return {name for name in names if name in modules() or name in forwarders()}
+
+
+@functools.cache
+def forwarders() -> set[str]:
+    """Module paths of released versions that are files in a compat/ folder today."""
+    paths = [path for name in (*FOLDERS, "common") for path in (ROOT / name).rglob("*.py")]
+    names = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths]
+    return {name.replace(".compat.", ".") for name in names if ".compat." in name}
+
+
+def test_imports_form_no_circle():
+    graph = {module: own_imports(module, tree) for module, tree in modules().items()}
+    assert "common.errors" in graph["common.dist"] and "lbm.model" in graph["lbm.train"]
+    order = list(graphlib.TopologicalSorter(graph).static_order())  # CycleError names a circle
+    assert order.index("common.files.disk") < order.index("common.files.storage")
+
+
+def test_own_modules_are_imported_at_the_top():
+    late = set()
+    for module, tree in modules().items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef):
+                late |= {(module, name) for name in own_imports(module, node)}
+    assert late == LATE
+
+
+def test_forwarding_files_are_only_for_old_programs():
+    assert {"common.files.hub", "common.finetune.lora", "pi3.sampling"} <= forwarders()
+    assert not forwarders() & set(modules())
+    for module, tree in modules().items():
+        assert not own_imports(module, tree) & forwarders(), module
+
+
+def test_no_module_answers_to_every_name():
+    """A module's __getattr__ would hide typos from type checkers."""
+    for module, tree in modules().items():
+        for node in tree.body:
+            names = [target.id for target in getattr(node, "targets", []) if hasattr(target, "id")]
+            assert "__getattr__" not in [*names, getattr(node, "name", "")], module
+
+
+def test_old_module_paths_are_real_modules():
+    assert importlib.util.find_spec("pi3.sampling").origin == str(ROOT / "pi3/compat/sampling.py")
+    assert importlib.util.find_spec("moge.decoder") is None  # it never existed
+    names = {}
+    exec("from common.guard import *", names)
+    assert names["StepGuard"].__module__ == "common.state"
+
+
 def test_imports_point_down():
     """Tools and scripts use data sets, weights and networks, and not the other way round."""
     upper = {"tools", "train", "eval", "infer", "export"}
     for name in FOLDERS:
         for file in ("dataset.py", "weights.py", "readers.py", "augment.py", *LIFTED):
-            for node in ast.parse((ROOT / name / file).read_text()).body:
-                if isinstance(node, ast.ImportFrom) and node.level == 1:
-                    parts = (node.module or "").split(".")[:1]
-                    names = parts if node.module else [alias.name for alias in node.names]
-                    assert not upper & set(names), (name, file, names)
+            module = f"{name}.{Path(file).stem}"
+            for other in own_imports(module, modules()[module]):
+                assert other.startswith("common") or other.split(".")[1] not in upper, module
 
 
 def test_all_folders_have_the_same_shape():
@@ -167,3 +248,31 @@ def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory)
     words = [f"experiments/{script}", option, f"experiments/{config}", *words]
     run(*words, cwd=tmp_path)
     assert (tmp_path / "run" / "checkpoint" / "00000001.pt").exists()
+
+
+ADDED = """
+import common.config
+import common.config as same
+import os, common.errors
+from common import config
+
+assert common.config is same is config and not hasattr(config, "MINE")
+assert common.errors.__name__ == "experiments.common.errors"
+"""
+
+
+def test_a_copied_folder_takes_every_kind_of_import(tmp_path):
+    """However a module of the user's imports `common`, it gets the one beside the folder; and a
+    compiled extension in the folder is found.
+    """
+    for folder in ("lbm", "common"):
+        shutil.copytree(ROOT / folder, tmp_path / "experiments" / folder)
+    (tmp_path / "common").mkdir()
+    (tmp_path / "common" / "config.py").write_text("MINE = True\n")
+    (tmp_path / "experiments" / "lbm" / "added.py").write_text(ADDED)
+    extension = Path(importlib.util.find_spec("yaml._yaml").origin)
+    shutil.copy(extension, tmp_path / "experiments" / "lbm")
+    code = "import experiments.lbm.added, importlib.util as u"
+    code += "; print(type(u.find_spec('experiments.lbm._yaml').loader).__name__)"
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
+    assert output == "ExtensionFileLoader\n"

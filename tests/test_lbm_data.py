@@ -21,7 +21,8 @@ from runs import call, script
 from torchvision.transforms import functional as TF
 
 from common import config, data
-from common.images import contact_sheet, read_image, write_image
+from common.draw import contact_sheet
+from common.images import read_image, write_image
 from lbm import agreement, augment, baselines, dataset, draw, metrics
 from lbm.dataset import KubricDataset
 from lbm.eval import both_ways, check

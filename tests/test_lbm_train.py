@@ -20,7 +20,8 @@ from torchvision.models import resnet18
 import lbm.weights
 from common import config
 from common.config import Config
-from common.images import list_photographs, read_image, read_video
+from common.files.photographs import list_photographs
+from common.images import read_image, read_video
 from common.weights import read_weights
 from lbm import baselines, earlier, infer, train
 from lbm.eval import score, tracker

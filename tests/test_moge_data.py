@@ -10,7 +10,9 @@ from runs import call, generated
 
 from common import data
 from common.config import Config, read
-from common.images import read_image, read_png16, write_image, write_png16
+from common.files.images import read_png16
+from common.files.png import write_png16
+from common.images import read_image, write_image
 from moge import agreement, readers, vis_data
 from moge.augment import draw_view
 from moge.dataset import MoGeDataset

@@ -24,7 +24,8 @@ from runs import (
 )
 
 from common import config, dist, schedule, watch
-from common.images import read_image, read_png16, write_image
+from common.files.images import read_png16
+from common.images import read_image, write_image
 from moge import eval, infer, train
 from moge.draw import comparison, depth_picture, normal_picture
 from moge.loss import check_table

@@ -11,8 +11,8 @@ from types import ModuleType
 from runs import ROOT, run
 from test_readme import SHORT
 
-from common.files.pretrained import ENCODER
 from common.images import read_image
+from common.zoo.pretrained import ENCODER
 
 
 def test_notebook(tmp_path, monkeypatch, fetch):

@@ -16,7 +16,7 @@ import torch
 from runs import generated, run, script
 
 from common import config, data
-from common.files.rgbd import load_tartanair_poses
+from common.sets.tartanair import load_tartanair_poses
 from pi3 import augment, sampling
 from pi3.dataset import Mixture, plan, unpack
 from pi3.loss import total_loss

@@ -17,9 +17,9 @@ from test_pi3_own import walk, write_arkitscenes, write_colmap
 from test_pi3_own import write_polycam, write_record3d, write_sequence, write_tum
 from test_pi3_train import NET, WIDTHS
 
-from common.files import folders
-from common.files.rgbd import SET_LIST, co3d_camera
 from common.images import read_image, write_image
+from common.sets import folders
+from common.sets.co3d import SET_LIST, co3d_camera
 from common.weights import read_weights
 from pi3 import agreement, infer, train
 from pi3 import eval as evaluation

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from common import config
-from common.files import hub
 from common.weights import read_weights
+from common.zoo import hub
 from pi3.eval import predict
 from pi3.loss import total_loss
 from pi3.model import Pi3, Pi3X, freeze

@@ -16,7 +16,8 @@ from scipy.spatial.transform import Rotation
 from test_pi3_train import NET, WIDTHS
 from test_pi3_train import call as run_script
 
-from common.images import write_image, write_png16
+from common.files.png import write_png16
+from common.images import write_image
 from pi3 import agreement, train
 from pi3.dataset import open_split
 from pi3.infer import usable

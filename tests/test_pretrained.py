@@ -7,10 +7,10 @@ import torch
 from runs import generated
 from safetensors.torch import load_file, save_file
 
-from common.files import pretrained
 from common.config import read
-from common.finetune.lora import add_lora, is_factor, merge
 from common.weights import read_weights, write_small
+from common.zoo import pretrained
+from common.zoo.lora import add_lora, is_factor, merge
 from moge.dataset import MoGeDataset
 from moge.weights import build
 

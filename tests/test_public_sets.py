@@ -17,9 +17,9 @@ from test_pi3_data import write_co3d, write_folder, write_scannet
 from torch import nn
 
 from common import config
-from common.files.rgbd import Frame, Reader
-from common.files.scenes import WAI, VGGTOmega, read_names
 from common.images import write_image
+from common.sets.rgbd import Frame, Reader
+from common.sets.scenes import WAI, VGGTOmega, read_names
 from moge import readers as moge_readers
 from moge import train as moge_train
 from moge.tools import data as moge_data

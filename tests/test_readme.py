@@ -10,7 +10,7 @@ import pytest
 from runs import ROOT, call, manual_commands, readme_commands, run
 from systems import SYSTEMS
 
-from common.files.pretrained import ENCODER
+from common.zoo.pretrained import ENCODER
 from demo import demo
 
 # {script: options that make a command of the demo short}

@@ -11,7 +11,7 @@ from runs import call, generated
 from stereo_trees import forms, put, random_pair
 
 from common import data
-from common.files import index, storage
+from common.files import index
 from common.images import write_image
 from stereo import agreement, augment, baselines
 from stereo.codes import decode, encode_fsd, encode_kitti, encode_pfm, read_disparity
@@ -308,7 +308,7 @@ def test_the_switch_flips_both_ways_with_the_truth_of_the_left_view_alone(pairs,
 @pytest.mark.parametrize("form", forms(*random_pair(0)))
 @pytest.mark.parametrize("packed", [False, True])
 def test_every_form_is_found_and_read(form, packed, tmp_path, monkeypatch):
-    monkeypatch.setattr(storage, "PACKED", {})
+    monkeypatch.setattr("common.files.packed.PACKED", {})
     monkeypatch.setattr(index, "home", lambda: tmp_path / "home")
     left, right, d = random_pair(0)
     step, files = forms(left, right, d)[form]

@@ -22,8 +22,8 @@ from stores import BUCKET, Store
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data
-from common.files import index, shards, storage
-from common.files.index import Lines
+from common.files import index, packed as shards, storage
+from common.files.lines import Lines
 
 
 @pytest.fixture(scope="module")
@@ -41,8 +41,8 @@ def address(store, monkeypatch, tmp_path):
         monkeypatch.setenv(key, value)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(shards, "WAITS", (0.01, 0.01, 0.01))
-    monkeypatch.setattr(storage, "PACKED", {})
-    monkeypatch.setattr(storage, "CACHE", {"folder": None, "bytes": 0.0})
+    monkeypatch.setattr(shards, "PACKED", {})
+    monkeypatch.setattr(shards, "CACHE", {"folder": None, "bytes": 0.0})
     storage.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     return store.upload(tmp_path / "packed", tmp_path.name)
 
@@ -94,7 +94,7 @@ def test_leftovers_of_other_systems_are_no_files(tmp_path):
 
 
 def test_shards_end_at_their_size_and_are_complete(tmp_path, monkeypatch):
-    monkeypatch.setattr(shards, "SHARD_BYTES", 2000)
+    monkeypatch.setattr(storage, "SHARD_BYTES", 2000)
     storage.pack(make_set(tmp_path / "set"), tmp_path / "packed")
     assert len(list((tmp_path / "packed").glob("*.tar"))) > 2
     assert everything(storage.open_root(tmp_path / "packed")) == everything(tmp_path / "set")
@@ -175,10 +175,10 @@ def test_a_server_without_byte_ranges_is_named_at_once(tmp_path):
 def test_the_cache_keeps_a_share_of_the_files(address, store, tmp_path):
     root = storage.open_root(address)
     everything(root)
-    size = storage.PACKED[str(root)].bytes
+    size = shards.PACKED[str(root)].bytes
     requests = {}
     for share in (0.0, 0.5, 1.0):
-        storage.use_cache(tmp_path / "cache", share * size / 1e9)
+        shards.use_cache(tmp_path / "cache", share * size / 1e9)
         first = everything(root)
         before = store.requests
         assert everything(root) == first
@@ -284,7 +284,7 @@ def test_samples_from_a_store_equal_those_from_a_folder(
     address = store.upload(tmp_path / "packed", f"samples-{name}")
     for key, value in {**store.env, "XDG_CACHE_HOME": str(tmp_path / "home")}.items():
         monkeypatch.setenv(key, value)
-    monkeypatch.setattr(storage, "PACKED", {})
+    monkeypatch.setattr(shards, "PACKED", {})
 
     def take(read, plan, *_):
         raise Begun(read(next(iter(plan))[0], 0))
@@ -328,7 +328,7 @@ def test_training_from_a_store_equals_training_from_a_folder(
 
 
 def test_text_files_need_no_torch_and_keep_their_umlauts(tmp_path, capsys):
-    code = "import sys; from common.files import storage; print(sorted(sys.modules))"
+    code = "import sys; from common.files import disk; print(sorted(sys.modules))"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
     assert "'json'" in loaded
     assert not {"'torch'", "'fsspec'", "'numpy'"} & set(loaded.strip("[]\n").split(", "))

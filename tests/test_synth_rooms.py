@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 import pytest
 
-from common.files.rgbd import TartanAir
+from common.sets.tartanair import TartanAir
 from synth.__main__ import main
 from synth.polygons import face_normals, unit
 from synth.rooms import scenes, shapes, things, truth, views

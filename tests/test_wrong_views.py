@@ -6,9 +6,9 @@ import pytest
 from scipy.spatial.transform import Rotation
 from test_pi3_own import HEIGHT, WIDTH, walk
 
-from common.files import fit
-from common.files.fit import View
 from common.images import read_image
+from common.sets import consistency as fit
+from common.sets.consistency import View
 from moge import agreement as moge
 from pi3 import agreement as pi3
 from pi3.readers import RGBDFolder

@@ -8,14 +8,15 @@ from pathlib import Path
 
 import numpy as np
 
-from ..images import read_png16
 from . import storage
+from .disk import blame, tell_once
 from .frames import list_frames
+from .images import read_png16
 from .npy import load_npy
-from .rgbd import in_metres, is_known, without_marks  # noqa: F401 - for all who read depth
-from .storage import blame, tell_once
 
 DEPTHS = (".png", ".tif", ".tiff", ".npy", ".npz", ".exr", ".pfm")
+FARTHEST = 1e9  # depth in any unit; Blender writes 1e10 where there is nothing,
+HALF = 65504  # or the largest number of 16-bit floats
 STRETCHED = "each was stretched by itself, so they have no common unit: save depth as it is"
 
 
@@ -48,6 +49,38 @@ def read_stored(path: str | Path) -> np.ndarray:
         found = f"{values.dtype} values of the shape {values.shape}"
         raise ValueError(f"{path}: {found}, but depth must be one plane of 16 bits or more")
     return values
+
+
+def is_known(values: np.ndarray) -> np.ndarray:
+    """Where a map holds depth: not 0, negative, not finite, its type's largest, or a background."""
+    if values.dtype.kind == "f":
+        values = values.astype(np.float32, copy=False)
+        return (values > 0) & (values < FARTHEST) & (values != HALF)
+    return (values > 0) & (values < np.iinfo(values.dtype).max)
+
+
+def without_marks(values: np.ndarray) -> np.ndarray:
+    """A stored map (H, W) with 0 wherever depth is unknown; floats become float32."""
+    known = is_known(values)
+    if values.dtype.kind == "f":
+        values = values.astype(np.float32)
+    return np.where(known, values, values.dtype.type(0))
+
+
+def in_metres(stored: np.ndarray, scale: float = 1000.0) -> np.ndarray:
+    """Stored depth as float32, 0 where it is unknown. scale: of whole numbers, units a metre."""
+    depth = stored.astype(np.float32)
+    if stored.dtype.kind in "iu":
+        depth /= scale
+    return np.where(is_known(stored), depth, np.float32(0))
+
+
+def map_matrix(path: Path) -> np.ndarray:
+    """A matrix in a .npy file, of which only what is used is read."""
+    depth = storage.load_array(path).squeeze()
+    if depth.ndim != 2:
+        raise ValueError(f"{path}: an array of shape {depth.shape}, expected a matrix")
+    return depth
 
 
 def some_stored(paths: list[Path]) -> list[np.ndarray]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from .memory import is_exhausted
+from ..memory import is_exhausted
 
 
 @contextmanager

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from decimal import Decimal
 from pathlib import Path
 
-from ..images import HEIF, IMAGES, REMEDY, UNREAD  # noqa: F401 - they stood here
 from . import storage
+from .images import HEIF, IMAGES, REMEDY, UNREAD  # noqa: F401 - released versions had HEIF here
 
 
 def in_order(names: Iterable[str | Path]) -> list:

@@ -7,55 +7,20 @@ So what a reader finds is kept as a text file with a line for each sample.
 import hashlib
 import json
 import os
-import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 
-import numpy as np
-
-from .. import dist, moved_from
-from .storage import packed_at, write_whole
+from .. import dist
+from .disk import write_whole
+from .lines import Lines, home
+from .packed import packed_at
+from .storage import open_root
 
 Listing = tuple[Iterable[str], Sequence[Path]]  # a line for each sample, the folders looked into
 WATCHED = 64  # folders whose times are compared before a list is used again
-
-
-class Lines(Sequence):
-    """The lines of a text file, read where they lie: a million take 8 MB, which workers share."""
-
-    def __init__(self, path: str | Path, first: int = 0):
-        self.text = np.memmap(path, np.uint8, "r")
-        self.starts = np.append(0, np.flatnonzero(self.text == ord("\n")) + 1)
-        self.first = first
-
-    def __len__(self) -> int:
-        return len(self.starts) - 1 - self.first
-
-    def __iter__(self) -> Iterator[str]:
-        """Ten times as fast as by their numbers."""
-        with open(self.text.filename, encoding="utf-8", newline="\n") as file:
-            for line in islice(file, self.first, None):
-                yield line[:-1]
-
-    def __getitem__(self, item):
-        numbers = range(len(self))[item]
-        if isinstance(item, slice):
-            return [self[number] for number in numbers]
-        start, end = self.starts[numbers + self.first :][:2]
-        return self.text[start : end - 1].tobytes().decode()
-
-
-def home() -> Path:
-    """The user's folder for what is known of data sets; a temporary one where there is no home."""
-    with suppress(OSError, RuntimeError):
-        folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "vision_data")
-        folder.mkdir(parents=True, exist_ok=True)
-        if os.access(folder, os.W_OK):
-            return folder
-    return Path(tempfile.gettempdir(), f"vision_data_{os.getuid()}")
 
 
 def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
@@ -111,4 +76,15 @@ def times_of(root: Path, folders: Iterable[str]) -> dict[str, int | None]:
     return times
 
 
-__getattr__ = moved_from(__name__, ".shards")
+def forget(root: str | Path) -> None:
+    """Have a data set looked through anew, when it is opened next."""
+    for path in place_of(open_root(root))[0].glob("*.txt"):
+        path.unlink()
+
+
+def keep(root: str | Path) -> None:
+    """Have a data set looked through anew, and the lists kept in ROOT/.index, for all machines."""
+    root = open_root(root)
+    if packed_at(root)[0] is None and root.is_dir() and os.access(root, os.W_OK):
+        (root / ".index").mkdir(exist_ok=True)
+    forget(root)

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from . import storage
+from .disk import write_whole
 
 
 def load_npy(path: str | Path, load_objects: Callable | None = None) -> np.ndarray:
@@ -30,4 +31,4 @@ def write_arrays(path: Path, save: Callable, *array: np.ndarray, **arrays: np.nd
     """save(file, ...), np.save or np.savez, of a file that others see whole or not at all."""
     file = io.BytesIO()
     save(file, *array, **arrays)
-    storage.write_whole(path, [file.getbuffer()])
+    write_whole(path, [file.getbuffer()])

@@ -1,22 +1,19 @@
-"""Photographs and films of people: which of the files they are, and in which orientation."""
+"""Which files of a folder are the images, and which are their masks and depth maps."""
 
-import io
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import cv2
 import numpy as np
-from PIL import Image, ImageOps
 
 from .. import dist
-from ..images import read_image
-from . import storage
-from .frames import HEIF, IMAGES, REMEDY, UNREAD, in_order, list_frames, unread
-from .storage import tell_once
+from .frames import in_order, list_frames, unread
+from .images import IMAGES, read_image
+
+# Released versions had these here
+from .images import read_rgba, read_video  # noqa: F401
 
 MAPS = "mask|matte|alpha|depth|disparity|normals?|segmentation"  # in names of files beside others
 MAP_NAME = re.compile(f"(?<![a-z])({MAPS})(?![a-z])", re.IGNORECASE)
@@ -28,18 +25,6 @@ def has_aspect(image: np.ndarray, size: tuple[int, ...]) -> bool:
     height, width = image.shape[:2]
     ratio = (width * size[1]) / (height * size[0])
     return abs(ratio - 1) * min(height, width, *size) <= 1
-
-
-def read_rgba(path: str | Path, oriented: bool = True) -> np.ndarray:
-    """`read_image` with the alpha of the file, (H, W, 4) uint8; 255 where it has none."""
-    rgb = read_image(path, oriented)
-    alpha = np.full(rgb.shape[:2], 255, np.uint8)
-    with Image.open(io.BytesIO(storage.read_bytes(path))) as picture:
-        if "A" in picture.getbands() or "transparency" in picture.info:
-            if oriented:
-                picture = ImageOps.exif_transpose(picture)
-            alpha = np.asarray(picture.convert("RGBA").getchannel("A"))
-    return np.dstack([rgb, alpha])
 
 
 def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
@@ -100,21 +85,3 @@ def result_names(images: list[Path]) -> list[str]:
     root = os.path.commonpath([os.path.abspath(image.parent) for image in images])
     path = lambda image: re.sub("[/.]", "_", os.path.relpath(image, root))
     return [image.stem if stems[image.stem] == 1 else path(image) for image in images]
-
-
-def read_video(path: str | Path) -> Iterator[np.ndarray]:
-    """The frames of a video, (H, W, 3) uint8 RGB. Tells where many of them cannot be read."""
-    if Path(path).suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
-        raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
-    video = cv2.VideoCapture(str(path))
-    announced = int(video.get(cv2.CAP_PROP_FRAME_COUNT))
-    found, frame = video.read()
-    if not found:
-        raise ValueError(f"{path}: OpenCV cannot open this video: it may be damaged or cut short")
-    count = 0
-    while found:
-        count += 1
-        yield cv2.cvtColor(frame, cv2.COLOR_BGR2RGB)
-        found, frame = video.read()
-    if count < min(announced - 3, 0.98 * announced):  # a few missing at the end are usual
-        tell_once(f"WARNING: {path}: {count} of {announced} frames could be read: it is damaged")

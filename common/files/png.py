@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 from PIL.PngImagePlugin import PngInfo, putchunk
 
-from ..images import write_bytes
+from .disk import write_bytes
 
 
 def write_png16(path: str | Path, values: np.ndarray, text: dict[str, str] | None = None) -> None:

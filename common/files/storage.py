@@ -1,31 +1,27 @@
 """Files of data sets, wherever they lie: in a folder, or packed into shards, here or in a store.
 
-`open_root` is called once for each data set; the functions here then take any path below it. What
-only packed data or arrays need is imported late: a configuration is read through here, too.
+`open_root` is called once for each data set; the functions here then take any path below it.
 """
 
-from __future__ import annotations
-
-import codecs
 import io
 import json
 import os
-import re
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from functools import cache
+import tarfile
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from .. import moved_from
+import numpy as np
+from tqdm import tqdm
 
-if TYPE_CHECKING:
-    import numpy as np
+from .disk import blame, decode_text, read_file
+from .packed import FILES, RECORD, open_packed, packed_at
 
-    from .shards import Packed
+# Released versions had these here
+from .disk import tell_once, write_whole  # noqa: F401
+from .packed import CACHE, PACKED, use_cache  # noqa: F401
 
-RECORD = "shards.json"  # in the folder of a packed data set
-PACKED: dict[str, Packed] = {}  # by root, as a system keeps the disks that are mounted
+SHARD_BYTES = 10**9
 # What Windows and network drives leave among people's files; and Macs, beside names with ._
 LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
 LEFTOVERS |= {"__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "System Volume Information"}
@@ -37,87 +33,25 @@ def open_root(root: str | Path) -> Path:
     """
     path = Path(root)
     if ":/" in str(path) or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
-        from .shards import open_packed
-
         open_packed(path)
     return path
-
-
-def packed_at(path: str | Path) -> tuple[Packed | None, str]:
-    """(the packed data set that holds a path, the path inside it), or (None, "")."""
-    text = str(path)
-    for root, packed in PACKED.items():
-        if text == root:
-            return packed, ""
-        if text.startswith(f"{root}/"):
-            return packed, text[len(root) + 1 :]
-    return None, ""
 
 
 def read_bytes(path: str | Path) -> bytes:
     """The content of a file. OSError names it."""
     packed, name = packed_at(path)
-    if packed:
-        return packed.read(name)
-    try:
-        return Path(path).read_bytes()
-    except FileNotFoundError:
-        fault = "no such file"
-        if os.path.islink(path):
-            fault = f"its link to {os.readlink(path)} is broken: copy the data by cp -rL"
-        raise FileNotFoundError(f"{path}: {fault}") from None
-
-
-@contextmanager
-def blame(path: str | Path, fault: str = "") -> Iterator[None]:
-    """Errors in the block are due to what this file contains: they name it, and the fault."""
-    try:
-        yield
-    except (FileNotFoundError, PermissionError):
-        raise
-    except Exception as error:  # libraries raise any kind where a file is damaged
-        if not isinstance(error, ValueError):
-            fault = fault or "does not follow the format"
-        reason = repr(error) if isinstance(error, LookupError) else str(error)
-        reason = re.sub(" <.* at 0x.*>", "", reason)  # an object's address, another one each time
-        raise ValueError(": ".join(filter(None, (str(path), fault, reason)))) from None
-
-
-def write_whole(path: Path, parts: Iterable[bytes | memoryview]) -> None:
-    """Write a file that others see whole or not at all, and its folder."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with open(temporary, "wb") as file:
-            file.writelines(parts)
-        os.replace(temporary, path)
-    except BaseException:  # a key press, too
-        temporary.unlink(missing_ok=True)
-        raise
+    return packed.read(name) if packed else read_file(path)
 
 
 def read_text(path: str | Path) -> str:
-    """The content of a text file in UTF-8, UTF-16 or else Windows-1252. Lines end with \\n."""
-    data = read_bytes(path)
-    is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError:
-        tell_once(f"{path}: not UTF-8, read as Windows-1252")
-        text = data.decode("cp1252", errors="replace")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    """The content of a text file; see `decode_text`."""
+    return decode_text(read_bytes(path), path)
 
 
 def read_json(path: str | Path):
     """The content of a JSON file. ValueError names the file."""
     with blame(path, "not valid JSON"):
         return json.loads(read_text(path))
-
-
-@cache
-def tell_once(line: str) -> None:
-    """Print a line that would come again."""
-    print(line)
 
 
 def is_file(path: str | Path) -> bool:
@@ -155,8 +89,6 @@ def list_kinds(folder: str | Path) -> tuple[list[str], list[str]]:
 
 def walk(root: str | Path) -> tuple[list[str], list[Path]]:
     """All files below a root, as sorted relative paths, and the folders on the way, each once."""
-    from tqdm import tqdm
-
     files = []
     folders = {}  # by where they really are: links may lead in a circle
     waiting = [""]
@@ -177,8 +109,6 @@ def walk(root: str | Path) -> tuple[list[str], list[Path]]:
 
 def load_array(path: str | Path) -> np.ndarray:
     """The array of a .npy file; of one in a folder only what is used is read."""
-    import numpy as np
-
     packed, _ = packed_at(path)
     with blame(path, "not a readable npy file"):
         if packed:
@@ -186,4 +116,43 @@ def load_array(path: str | Path) -> np.ndarray:
         return np.load(str(path), mmap_mode="r", allow_pickle=False)  # a Path costs 13 calls more
 
 
-__getattr__ = moved_from(__name__, ".shards")
+def pack(root: str | Path, out: str | Path) -> None:
+    """Write all files of a data set as shards, which every reader takes in its place."""
+    root, out = open_root(root), Path(out)
+    files, _ = walk(root)
+    if not files:
+        raise FileNotFoundError(f"{root}: no such folder, or nothing in it")
+    out.mkdir(parents=True, exist_ok=True)
+    if (out / RECORD).exists():
+        raise ValueError(f"{out} already contains a packed data set: choose another folder")
+    lines = []
+    total = 0
+    shards = 0
+    waiting = iter(tqdm(files, "pack", unit="file"))
+    while len(lines) < len(files):
+        name = f"{shards:05d}.tar"
+        shards += 1
+        with tarfile.open(out / name, "w") as shard:
+            for path in waiting:
+                if "\t" in path or "\n" in path:
+                    raise ValueError(f"{path!r}: rename it: tabs and line breaks cannot be packed")
+                data = read_bytes(root / path)
+                member = tarfile.TarInfo(path)
+                member.size = len(data)
+                shard.addfile(member, io.BytesIO(data))
+                first = shard.offset - -(-len(data) // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE
+                lines.append(f"{path}\t{name}\t{first}\t{len(data)}\n")
+                total += len(data)
+                if shard.offset >= SHARD_BYTES:
+                    break
+    (out / FILES).write_text("".join(sorted(lines)), encoding="utf-8", newline="\n")
+    record = {"files": len(lines), "bytes": total, "shards": shards}
+    (out / RECORD).write_text(json.dumps(record))
+    print(f"train with {out} in the place of {root}, or where you copy that folder to")
+
+
+def add_command(add_parser: Callable) -> None:
+    """The command `pack ROOT OUT` of every tools/data.py."""
+    command = add_parser("pack", help="pack the data set into a few large files")
+    command.add_argument("root")
+    command.add_argument("out")

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from . import storage
+from .disk import tell_once
 
 THOUSANDS = re.compile(r"[-+]?[1-9]\d?\d?(,\d{3})+(\.\d*)?")  # 1,320.5
 NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?|[-+]?(nan|inf)", re.IGNORECASE)
@@ -213,7 +214,7 @@ def matrix_of(numbers: np.ndarray, fits: Callable, name: str) -> np.ndarray:
     matrix, turned = numbers.reshape(rows, -1), numbers.reshape(-1, rows).T
     if fits(matrix) or not fits(turned):
         return matrix
-    storage.tell_once(f"{name} are written column by column")
+    tell_once(f"{name} are written column by column")
     return turned
 
 

@@ -18,7 +18,7 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
-from common.files.photos import detailed_place, read_photos
+from common.sets.collage import detailed_place, read_photos
 
 from .data import write_sequence
 

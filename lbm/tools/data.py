@@ -29,12 +29,12 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
-from common.earlier import commands as earlier
-from common.files import shards
+from common.draw import contact_sheet
+from common.files import index, storage
+from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
-from common.files.shards import write_whole
-from common.images import contact_sheet, read_image, write_image
+from common.images import read_image, write_image
 
 from .. import agreement
 from ..dataset import KubricDataset, open_data
@@ -265,16 +265,16 @@ def main() -> None:
     add("--stride", type=positive, default=12, help="frames between the starts of two clips")
     words = "hold out the last N videos for validation; of a single video its last third"
     add("--val", type=config.number(int, 0), default=0, help=words)
-    shards.add_command(commands.add_parser)
+    storage.add_command(commands.add_parser)
     commands.add_parser("index", help="list the sequences again").add_argument("root")
-    args, rest = parser.parse_known_args(earlier.commands(sys.argv[1:], pack="prepare"))
+    args, rest = parser.parse_known_args(config.commands(sys.argv[1:], pack="prepare"))
     if rest and args.command != "check":
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     bad = []
     if args.command == "pack":
-        shards.pack(args.root, args.out)
+        storage.pack(args.root, args.out)
     elif args.command == "index":
-        shards.keep(args.root)
+        index.keep(args.root)
         print(f"{len(list_sequences(args.root))} sequences")
     elif args.command == "convert":
         clips, bad = convert(args.source, args.out, args.frames, args.stride, args.val)

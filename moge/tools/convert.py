@@ -17,7 +17,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 
 from common import dist
-from common.finetune import convert
+from common.zoo import convert
 
 from ..weights import arguments_of, file_of
 

@@ -35,11 +35,12 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
-from common.earlier import commands as earlier
-from common.files import shards, storage
+from common.draw import contact_sheet
+from common.files import storage
+from common.files.disk import safe_join
 from common.files.faults import noting
-from common.files.held_out import split
-from common.images import contact_sheet, safe_join, write_image
+from common.images import write_image
+from common.sets.held_out import split
 
 from .. import agreement
 from ..draw import instance_row
@@ -178,8 +179,8 @@ def main() -> None:
     add("--masks", nargs="*", help=words)
     add = commands.add_parser("index", help="find the instances and write .index.txt").add_argument
     add("root")
-    shards.add_command(commands.add_parser)
-    args = vars(parser.parse_args(earlier.commands(sys.argv[1:])))
+    storage.add_command(commands.add_parser)
+    args = vars(parser.parse_args(config.commands(sys.argv[1:])))
     chosen = args.pop("command")
     problems = []
     if chosen == "index":
@@ -190,7 +191,7 @@ def main() -> None:
         write_lines(Path(args["root"], ".index.txt"), names)
         print(f"{len(names)} instances")
     elif chosen == "pack":
-        shards.pack(args["root"], args["out"])
+        storage.pack(args["root"], args["out"])
     elif chosen == "convert":
         names, problems = convert(**args)
         print(f"{len(names)} instances in {args['out']}")

@@ -10,15 +10,23 @@ import numpy as np
 from PIL import Image
 from tqdm import tqdm
 
-from common.files.depth import STRETCHED, check_scale, is_known, is_stretched, read_stored
-from common.files.depth import some_stored, unit, without_marks
+from common.files.depth import (
+    STRETCHED,
+    check_scale,
+    is_known,
+    is_stretched,
+    read_stored,
+    some_stored,
+    unit,
+    without_marks,
+)
 from common.files.faults import noting
-from common.files.fit import other_size, usual_unit
-from common.files.folders import camera_of, list_pairs, read_frame
 from common.files.frames import in_order
-from common.files.rgbd import is_metric
 from common.files.storage import list_folders
 from common.files.tables import Camera, normalised
+from common.sets.consistency import other_size, usual_unit
+from common.sets.folders import camera_of, list_pairs, read_frame
+from common.sets.rgbd import is_metric
 
 from .. import agreement
 from ..draw import unproject

@@ -10,12 +10,13 @@ from pathlib import Path
 import numpy as np
 from tqdm import tqdm
 
-from common.files.co3d import CO3D
 from common.files.faults import noting
-from common.files.rgbd import Reader, TartanAir
-from common.files.scannet import ScanNet
-from common.files.scenes import WAI, VGGTOmega
 from common.files.tables import normalised
+from common.sets.co3d import CO3D
+from common.sets.rgbd import Reader
+from common.sets.scannet import ScanNet
+from common.sets.scenes import WAI, VGGTOmega
+from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
 from .folders import convert_folder, jpeg_of

@@ -15,8 +15,8 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
 from common import dist
-from common.finetune import convert
 from common.weights import fit_weights
+from common.zoo import convert
 
 from ..model import UNet
 from ..weights import folder_of, folders_of, load_frozen, read_unet, unet_arguments

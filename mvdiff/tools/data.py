@@ -28,12 +28,12 @@ from PIL import Image
 from tqdm import tqdm
 
 from common import config, data, dist, watch
-from common.earlier import commands as earlier
-from common.files import shards
+from common.files import index, storage
+from common.files.disk import write_whole
 from common.files.faults import noting
+from common.files.images import read_rgba
 from common.files.npy import write_arrays
-from common.files.photographs import MAP_NAME, read_rgba
-from common.files.storage import write_whole
+from common.files.photographs import MAP_NAME
 from common.images import write_image
 
 from ..augment import compose
@@ -42,6 +42,7 @@ from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
 from ..nets.camera import AZIMUTHS, DOMAINS
 from ..readers import RECORD, clear_veil, has_alpha, list_objects, list_pictures
+from ..train import parse
 from ..weights import load_frozen, weights_folders
 
 
@@ -163,8 +164,6 @@ def prepare(dataset: MultiViewDataset, out: str | Path) -> list[str]:
 
 def write_cache(root: str, options: list[str]) -> list[str]:
     """Encode the objects of a training, but for what is current. Returns a line for each fault."""
-    from ..train import parse  # the whole training, whose options these are
-
     cfg = parse([*options, "--data.cache", "null", "--data.pred_type", "joint"])
     if cfg.debug:
         raise ValueError("debug trains on noise, which cannot be cached: leave it out")
@@ -229,15 +228,15 @@ def main() -> None:
     add = command("cache", help="store the output of the frozen encoders").add_argument
     add("root", help="folder of the cache")
     add("options", nargs=argparse.REMAINDER, help="options of train.py")
-    shards.add_command(command)
+    storage.add_command(command)
     command("index", help="rebuild the index of objects, in ROOT/.index").add_argument("root")
-    args = parser.parse_args(earlier.commands(sys.argv[1:], pack="prepare"))
+    args = parser.parse_args(config.commands(sys.argv[1:], pack="prepare"))
 
     bad = []
     if args.command == "pack":
-        shards.pack(args.root, args.out)
+        storage.pack(args.root, args.out)
     elif args.command == "index":
-        shards.keep(args.root)
+        index.keep(args.root)
         print(f"{len(list_objects(args.root))} objects")
     elif args.command == "cache":
         bad = write_cache(args.root, args.options)

@@ -8,11 +8,12 @@ import numpy as np
 
 from common.files import storage
 from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
-from common.files.folders import camera_of, list_pairs, read_frame
+from common.files.index import Listing
 from common.files.photographs import has_aspect
-from common.files.rgbd import Frame, Listing
 from common.files.storage import list_folders
 from common.files.tables import read_pose, with_pose
+from common.sets.folders import camera_of, list_pairs, read_frame
+from common.sets.rgbd import Frame
 
 from . import sampling
 

@@ -6,12 +6,13 @@ from pathlib import Path
 import numpy as np
 from numpy.random import Generator
 
-from common.files import co3d, scannet, storage
-from common.files import scenes as layouts
-from common.files.rgbd import Frame, map_matrix
-from common.files.scenes import inside, read_omega, read_wai
-from common.files.storage import blame
-from common.images import read_png16
+from common.files import storage
+from common.files.depth import map_matrix
+from common.files.disk import blame
+from common.files.images import read_png16
+from common.sets import co3d, scannet, scenes as layouts
+from common.sets.rgbd import Frame
+from common.sets.scenes import inside, read_omega, read_wai
 
 from . import sampling
 
@@ -58,7 +59,7 @@ class CO3D(sampling.Reader, co3d.CO3D):
 
 class Scenes(sampling.Reader):
     """Posed scenes. scenes, test_scenes: files with the names of those of a split, see
-    `common.files.scenes.read_names`. z_far: depth from there on is not used; 0: all is. The other
+    `common.sets.scenes.read_names`. z_far: depth from there on is not used; 0: all is. The other
     options are those of the layout.
     """
 

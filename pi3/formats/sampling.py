@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.random import Generator
 
-from common.files import rgbd
-from common.files.rgbd import is_metric
+from common.sets import rgbd
+from common.sets.rgbd import is_metric
 
 PATCH = 14  # sides of images are multiples of it
 

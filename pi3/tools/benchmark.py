@@ -29,8 +29,9 @@ from PIL import Image
 
 from common import config, dist
 from common.files.depth import read_npz
+from common.files.disk import safe_join
 from common.files.storage import read_json
-from common.images import read_image, safe_join
+from common.images import read_image
 
 from ..augment import nearest
 from ..eval import PAIRS, predict_scene, report, score_all

@@ -16,13 +16,15 @@ import cv2
 import numpy as np
 
 from common.files.depth import fit_depth, in_metres, list_depths, read_depth, read_exr
-from common.files.folders import read_frame
+from common.files.disk import blame
 from common.files.frames import in_order
+from common.files.images import read_png16
 from common.files.photographs import list_photographs
-from common.files.rgbd import Frame
-from common.files.storage import blame, read_json
+from common.files.storage import read_json
 from common.files.tables import Camera, pinhole, read_camera, read_table
-from common.images import read_image, read_png16
+from common.images import read_image
+from common.sets.folders import read_frame
+from common.sets.rgbd import Frame
 
 from ..formats.folder import RGBDFolder, to_opencv
 from .colmap import Capture, colmap, make_pose  # noqa: F401 - colmap stood here before

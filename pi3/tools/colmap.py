@@ -15,11 +15,12 @@ import numpy as np
 from scipy.spatial.transform import Rotation
 
 from common.files import storage
-from common.files.folders import read_view
+from common.files.depth import in_metres
+from common.files.disk import safe_join
 from common.files.frames import in_order, order_of
-from common.files.rgbd import Frame, in_metres
 from common.files.tables import Camera, pinhole
-from common.images import safe_join
+from common.sets.folders import read_view
+from common.sets.rgbd import Frame
 
 SIDE = 800  # pixels, the longer side of an image that is written, where nothing else is asked for
 

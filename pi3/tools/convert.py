@@ -18,7 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 from safetensors.torch import save_file
 
 from common import dist
-from common.finetune import convert
+from common.zoo import convert
 
 from ..weights import file_of
 

@@ -27,15 +27,15 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, data, dist
-from common.earlier import commands as earlier
-from common.files import shards, storage
+from common.draw import contact_sheet
+from common.files import index, storage
 from common.files.depth import fit_depth, unit
 from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.png import write_png16
-from common.files.rgbd import Frame, is_metric
-from common.files.scenes import resize
-from common.images import contact_sheet, write_image
+from common.images import write_image
+from common.sets.rgbd import Frame, is_metric
+from common.sets.scenes import resize
 
 from ..agreement import UNSURE, examine, remedy
 from ..dataset import Mixture, unpack
@@ -293,15 +293,15 @@ def main() -> None:
     words = "hold out the last N captures in OUT/val; of a single one its last quarter"
     add("--val", type=config.number(int, 0), default=0, help=words)
     add_folder_options(command)
-    shards.add_command(commands.add_parser)
+    storage.add_command(commands.add_parser)
     commands.add_parser("index", help="rebuild ROOT/.index of the sequences").add_argument("root")
-    args = parser.parse_args(earlier.commands(sys.argv[1:]))
+    args = parser.parse_args(config.commands(sys.argv[1:]))
 
     if args.command == "pack":
-        shards.pack(args.root, args.out)
+        storage.pack(args.root, args.out)
         return
     if args.command == "index":
-        shards.keep(args.root)
+        index.keep(args.root)
         for name, reader in find_readers(args.root, {}).items():
             print(f"{name}: {len(reader)} sequences")
         return

@@ -19,10 +19,15 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common import moved_from
-from common.files import storage
-from common.files.storage import tell_once
-from common.images import read_png16
+from common.files import depth, storage
+from common.files.disk import tell_once
+from common.files.images import read_png16
+
+from .hdf5 import decode_hdf5
+
+# Released versions had these here
+from common.files.depth import decode_pfm  # noqa: F401
+from common.files.png import encode_fsd, encode_kitti, in_steps  # noqa: F401
 
 FLOATS = (".npy", ".npz", ".pfm", ".exr", ".dsp5")  # files of numbers, not pictures
 # Factors of R, G and B, and a divisor. All sums are whole numbers that a float32 holds exactly.
@@ -128,9 +133,7 @@ def read_values(path: Path) -> np.ndarray:
 
 
 def read_floats(path: Path) -> np.ndarray:
-    """The array in a file of numbers. Most data sets do without what reads these."""
-    from common.files import depth
-
+    """The array in a file of numbers."""
     if path.suffix == ".npy":
         return depth.load_npy(path)
     if path.suffix == ".exr":
@@ -140,8 +143,6 @@ def read_floats(path: Path) -> np.ndarray:
     data = storage.read_bytes(path)
     with storage.blame(path, "not readable"):
         if path.suffix == ".dsp5":  # Spring: twice as large as the images, in pixels of these
-            from .hdf5 import decode_hdf5
-
             return decode_hdf5(data)[::2, ::2]
         with np.load(io.BytesIO(data), allow_pickle=False) as arrays:
             named = [name for name in arrays.files if "disp" in name.lower()]
@@ -150,4 +151,6 @@ def read_floats(path: Path) -> np.ndarray:
             return arrays[(named or arrays.files)[0]]
 
 
-__getattr__ = moved_from(__name__, "..codec")
+def decode_fsd(rgb: np.ndarray, channels: str = "RGB") -> np.ndarray:
+    """(H, W, 3) uint8 -> disparities (H, W) float32. channels: their order in the file."""
+    return decode(rgb, "fsd" if channels == "RGB" else f"fsd:{channels}")

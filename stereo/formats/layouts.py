@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from common.images import IMAGES
+from common.files.images import IMAGES
 
 from .codes import FLOATS
 

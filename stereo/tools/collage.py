@@ -20,7 +20,7 @@ from numpy.random import Generator
 from tqdm import tqdm
 
 from common import config, dist
-from common.files.photos import detailed_place, read_photos
+from common.sets.collage import detailed_place, read_photos
 
 from .data import check_new, noise, write_pair
 

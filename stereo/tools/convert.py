@@ -18,7 +18,7 @@ import torch
 import yaml
 
 from common import dist
-from common.finetune import convert
+from common.zoo import convert
 
 from ..weights import arguments_of, file_of
 

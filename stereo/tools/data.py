@@ -27,12 +27,14 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
-from common.earlier.commands import commands
-from common.files import shards
+from common.config import commands
+from common.draw import contact_sheet
+from common.files import index, storage
+from common.files.disk import write_bytes
 from common.files.faults import noting
-from common.files.held_out import split
 from common.files.png import encode_fsd, write_png16
-from common.images import contact_sheet, write_bytes, write_image
+from common.images import write_image
+from common.sets.held_out import split
 
 from ..draw import draw_disparity, move_right
 from ..formats import agreement
@@ -180,10 +182,10 @@ def main() -> None:
     add("out", type=Path)
     add("--pairs", type=config.number(int, 1), default=400)
     add("--seed", type=int, default=0)
-    shards.add_command(command)
+    storage.add_command(command)
     args = parser.parse_args(commands(sys.argv[1:]))
     if args.command == "pack":
-        shards.pack(args.root, args.out)
+        storage.pack(args.root, args.out)
         return
     if args.command == "textures":
         check_new(args.out)
@@ -197,9 +199,9 @@ def main() -> None:
         recode(args.source, args.target, codec)
         return
     if args.command == "index":
-        shards.keep(args.root)
+        index.keep(args.root)
     if args.command == "check":  # files may have been repaired in their places
-        shards.forget(args.root)
+        index.forget(args.root)
     pairs = list_pairs(args.root, args.format, args.codec, x_offset=args.x_offset)
     if args.command == "index":
         print(f"{len(pairs)} pairs")

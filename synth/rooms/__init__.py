@@ -12,7 +12,8 @@ import os
 import sys
 from pathlib import Path
 
-from common.images import contact_sheet, read_image
+from common.draw import contact_sheet
+from common.images import read_image
 from synth import lbm, moge, output, pi3, stereo
 from synth.photos import find_photos
 from synth.rooms.scenes import PLACES, Rooms

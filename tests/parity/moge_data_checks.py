@@ -12,7 +12,7 @@ import torch
 from golden import close
 from torch import Tensor
 
-from common.images import read_png16
+from common.files.images import read_png16
 from moge import augment, panorama, readers
 from moge import draw as pictures
 from moge.loss import harmonic_mean, weighted_mean

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from common.files.pretrained import published_names
+from common.zoo.pretrained import published_names
 from moge.nets import dinov2
 
 

@@ -15,7 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, data
-from common.files import rgbd
+from common.sets import co3d, tartanair
 from pi3 import augment, metrics, readers, sampling
 from pi3 import loss as losses
 from pi3.dataset import Mixture, unpack
@@ -742,18 +742,18 @@ def check_loaders(case: dict, arrays: dict, tmp_path: Path) -> None:
     checked = {"tartan_pose_rows", "co3d_camera", "co3d_depth", "unproj", "frame_selection"}
     assert values.keys() <= checked | {"tartan_sample", "tartan_tree"}
     if "tartan_pose_rows" in values:
-        poses = rgbd.tartanair_poses(np.array(values["tartan_pose_rows"]))
+        poses = tartanair.tartanair_poses(np.array(values["tartan_pose_rows"]))
         golden.close(poses, arrays["tartan_c2w"], atol=1e-4, what="TartanAir poses")
     if "co3d_camera" in values:
         c = values["co3d_camera"]
         size = c["image_hw"][::-1]
-        pose, K = rgbd.co3d_camera(c["R"], c["T"], c["focal"], c["principal"], size)
+        pose, K = co3d.co3d_camera(c["R"], c["T"], c["focal"], c["principal"], size)
         K[:2, 2] += 0.5  # officially counted from the corner of the first pixel, not its centre
         golden.close(pose, c["c2w"], atol=1e-4, what="CO3D pose")
         golden.close(np.linalg.inv(pose), c["w2c"], atol=1e-4, what="CO3D world to camera")
         golden.close(K, c["K"], rtol=1e-4, what="CO3D intrinsics")
     if "co3d_depth" in values:
-        depth = rgbd.co3d_depth(np.array(values["co3d_depth"]["u16"], np.uint16))
+        depth = co3d.co3d_depth(np.array(values["co3d_depth"]["u16"], np.uint16))
         golden.close(depth, values["co3d_depth"]["depth"], atol=1e-4, what="CO3D depth")
     if "unproj" in values:
         u = values["unproj"]

@@ -263,8 +263,10 @@ def scene_readers() -> list[Reader]:
     from open_scenes import exr_bytes, render_scene, write_wai
 
     from common.files.depth import read_exr
-    from common.files.rgbd import co3d_lines, map_matrix, read_resized
-    from common.files.scenes import WAI, read_names
+    from common.files.depth import map_matrix
+    from common.sets.co3d import co3d_lines
+    from common.sets.scannet import read_resized
+    from common.sets.scenes import WAI, read_names
     from common.files.tables import read_pose
 
     with tempfile.TemporaryDirectory() as folder:

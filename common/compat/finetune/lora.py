@@ -1,0 +1,1 @@
+from ..zoo.lora import *

@@ -1,0 +1,1 @@
+from .files.frames import *

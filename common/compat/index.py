@@ -1,0 +1,1 @@
+from .files.index import *

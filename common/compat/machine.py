@@ -1,0 +1,3 @@
+from .dist import *
+from .gpu import *
+from .rendezvous import *

@@ -1,0 +1,1 @@
+from .files.results import *

@@ -1,0 +1,1 @@
+from .sets.scenes import *

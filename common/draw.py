@@ -1,0 +1,130 @@
+"""Drawing results: colour maps, contact sheets, and point clouds for TensorBoard's 3-D view."""
+
+import shlex
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import torch
+
+MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
+HEIGHT = 400  # of a picture, at least
+TITLE = 34  # height of the strip with it
+BAR = 120  # width of the strip with the colours
+BLACK = (0, 0, 0)
+
+
+def colorize(values: np.ndarray, lo: float, hi: float) -> np.ndarray:
+    """(H, W) numbers as (H, W, 3) uint8 RGB, turbo from lo to hi; those not finite are black."""
+    finite = np.isfinite(values)
+    level = np.clip((np.where(finite, values, lo) - lo) / max(hi - lo, 1e-12), 0, 1)
+    bgr = cv2.applyColorMap(np.uint8(np.rint(255 * level)), cv2.COLORMAP_TURBO)
+    return bgr[..., ::-1] * np.uint8(finite)[..., None]
+
+
+def at_height(image: np.ndarray, height: int) -> np.ndarray:
+    """An image (H, W, 3), resized to this height."""
+    size = max(1, round(image.shape[1] * height / image.shape[0])), height
+    how = cv2.INTER_AREA if height < image.shape[0] else cv2.INTER_NEAREST
+    return cv2.resize(image, size, interpolation=how)
+
+
+def contact_sheet(
+    images: list[np.ndarray], columns: int | None = None, gap: int = 4, height: int | None = None
+) -> np.ndarray:
+    """Lay images (h, w, 3) uint8 out in rows on white; scaled to `height` first."""
+    if not images:
+        raise ValueError("a contact sheet needs at least one image")
+    images = [at_height(image, height) for image in images] if height else images
+    columns = min(columns or int(np.ceil(np.sqrt(len(images)))), len(images))
+    rows = -(-len(images) // columns)
+    high, wide = (max(image.shape[axis] for image in images) + gap for axis in (0, 1))
+    sheet = np.full((rows * high - gap, columns * wide - gap, 3), 255, np.uint8)
+    for i, image in enumerate(images):
+        y, x = i // columns * high, i % columns * wide
+        sheet[y : y + image.shape[0], x : x + image.shape[1]] = image
+    return sheet
+
+
+def sheet(
+    pictures: dict[str, np.ndarray], columns: int, scale: list[str] | None = None
+) -> np.ndarray:
+    """Pictures (h, w, 3) uint8 under titles, in rows, beside the values of their colours."""
+    cells = []
+    for title, picture in pictures.items():
+        height, width = picture.shape[:2]
+        if height < HEIGHT:
+            size = (round(width * HEIGHT / height), HEIGHT)
+            picture = cv2.resize(picture, size, interpolation=cv2.INTER_LINEAR)
+        strip = np.full((TITLE, picture.shape[1], 3), 255, np.uint8)
+        write(strip, title, (4, 24))
+        cells.append(np.concatenate([strip, picture]))
+    result = contact_sheet(cells, columns, gap=8)
+    if scale:
+        height = len(cells[0]) - TITLE
+        bar = np.full((len(result), BAR, 3), 255, np.uint8)
+        bar[-height:, 8:32] = colorize(np.linspace(1, 0, height)[:, None].repeat(24, 1), 0, 1)
+        for place, text in zip(np.linspace(14, height - 6, len(scale)), scale, strict=True):
+            write(bar[-height:], text, (38, round(place)), 0.5)
+        result = np.concatenate([result, bar], 1)
+    return result
+
+
+def write(picture: np.ndarray, text: str, place: tuple[int, int], size: float = 0.65) -> None:
+    """Put a line of text into a picture; place: (x, y) of its left lower corner."""
+    cv2.putText(picture, text, place, cv2.FONT_HERSHEY_SIMPLEX, size, BLACK, 1, cv2.LINE_AA)
+
+
+# ------------------------------------------------------------------------------ 3-D view
+
+
+def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, poses: Any) -> None:
+    """Write a point cloud and cameras for the 3-D view of `board`, a SummaryWriter. points (n, 3),
+    thinned out, those not finite left out; colours (n, 3) uint8; poses (c, 4, 4) camera-to-world,
+    OpenCV's axes. The first camera is red, and the scene is seen from behind it.
+    """
+    poses = np.asarray(poses, np.float32)
+    points = np.asarray(points, np.float32)
+    known = np.flatnonzero(np.isfinite(points).all(1))
+    if not len(known) or not np.isfinite(poses).all():
+        return
+    known = known[:: len(known) // MAX_POINTS + 1]
+    points, colours = points[known], np.asarray(colours)[known]
+    middle = np.median(points, 0)
+    size = max(np.percentile(np.abs(points - middle).max(1), 90), 1e-6)
+    for number, pose in enumerate(poses):
+        lines = camera_lines(pose, 0.1 * size)
+        colour = np.array([[40, 80, 255] if number else [255, 40, 40]], np.uint8)
+        points = np.concatenate([points, lines])
+        colours = np.concatenate([colours, colour.repeat(len(lines), 0)])
+    turned = (points - middle) @ poses[0, :3, :3]  # into the axes of the first camera
+    material = {"cls": "PointsMaterial", "size": max(0.02, 2 / len(known) ** 0.5)}
+    board.add_mesh(
+        tag,
+        torch.from_numpy(turned / size * np.array([1, -1, -1], np.float32))[None],  # y is up there
+        torch.from_numpy(colours)[None],
+        config_dict={"material": material},
+        global_step=step,
+    )
+
+
+def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
+    """Write {tag: what `show_points` takes} to a folder for TensorBoard, and say how to look."""
+    from torch.utils.tensorboard import SummaryWriter  # takes a second to import
+
+    with SummaryWriter(folder, purge_step=0) as board:  # in place of what is there
+        for tag, scene in scenes.items():
+            show_points(board, 0, tag, *scene)
+    print(f"the points in 3-D: tensorboard --logdir {shlex.quote(str(folder))}")
+
+
+def camera_lines(pose: np.ndarray, size: float) -> np.ndarray:
+    """Points (n, 3) along the edges of a camera's pyramid."""
+    x, y, z = size * np.array([1, 0.75, 1.5], np.float32)
+    corners = np.array([[-x, -y, z], [x, -y, z], [x, y, z], [-x, y, z]])
+    along = np.linspace(0, 1, 60, dtype=np.float32)[:, None]
+    edges = [along * corner for corner in corners]
+    nexts = np.roll(corners, 1, 0)
+    edges += [along * a + (1 - along) * b for a, b in zip(corners, nexts, strict=True)]
+    return np.concatenate(edges) @ pose[:3, :3].T + pose[:3, 3]

@@ -1,0 +1,1 @@
+from ..sets.co3d import *

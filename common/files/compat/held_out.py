@@ -1,0 +1,1 @@
+from ..sets.held_out import *

@@ -1,0 +1,1 @@
+from ..zoo.hub import *

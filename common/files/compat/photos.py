@@ -1,0 +1,1 @@
+from ..sets.collage import *

@@ -1,0 +1,1 @@
+from ..zoo.pretrained import *

@@ -1,0 +1,2 @@
+from ..draw import *
+from .ply import *

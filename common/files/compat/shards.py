@@ -1,0 +1,3 @@
+from .index import *
+from .storage import *
+from .packed import *

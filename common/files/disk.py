@@ -1,0 +1,78 @@
+"""Files on a local disk: atomic writes, text encodings, errors that name the file. No torch."""
+
+import codecs
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+
+def read_file(path: str | Path) -> bytes:
+    """The content of a file. OSError names it."""
+    try:
+        return Path(path).read_bytes()
+    except FileNotFoundError:
+        fault = "no such file"
+        if os.path.islink(path):
+            fault = f"its link to {os.readlink(path)} is broken: copy the data by cp -rL"
+        raise FileNotFoundError(f"{path}: {fault}") from None
+
+
+def decode_text(data: bytes, path: str | Path) -> str:
+    """The bytes of a text file in UTF-8, UTF-16 or else Windows-1252. Lines end with \\n."""
+    is_utf16 = data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+    try:
+        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError:
+        tell_once(f"{path}: not UTF-8, read as Windows-1252")
+        text = data.decode("cp1252", errors="replace")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def write_bytes(path: str | Path, *parts: bytes) -> None:
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_bytes(b"".join(parts))
+
+
+def write_whole(path: Path, parts: Iterable[bytes | memoryview]) -> None:
+    """Write a file that others see whole or not at all, and its folder."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with open(temporary, "wb") as file:
+            file.writelines(parts)
+        os.replace(temporary, path)
+    except BaseException:  # a key press, too
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def safe_join(root: str | Path, relative: str) -> Path:
+    """root/relative; ValueError where that leaves the root. Links in it are the owner's choice."""
+    normal = os.path.normpath(relative)
+    if os.path.isabs(normal) or normal.split(os.sep)[0] == ".." or "\0" in normal:
+        raise ValueError(f"path {relative!r} leaves its root {root}")
+    return Path(root) / normal
+
+
+@contextmanager
+def blame(path: str | Path, fault: str = "") -> Iterator[None]:
+    """Errors in the block are due to what this file contains: they name it, and the fault."""
+    try:
+        yield
+    except (FileNotFoundError, PermissionError):
+        raise
+    except Exception as error:  # libraries raise any kind where a file is damaged
+        if not isinstance(error, ValueError):
+            fault = fault or "does not follow the format"
+        reason = repr(error) if isinstance(error, LookupError) else str(error)
+        reason = re.sub(" <.* at 0x.*>", "", reason)  # an object's address, another one each time
+        raise ValueError(": ".join(filter(None, (str(path), fault, reason)))) from None
+
+
+@cache
+def tell_once(line: str) -> None:
+    """Print a line that would come again."""
+    print(line)

@@ -1,0 +1,180 @@
+"""Reading a data set that is packed into a few large files, for disks and stores that are slow with
+small ones.
+
+    shards.json         how many files and bytes there are; written last
+    files.txt           a line for each file, sorted: PATH, SHARD, FIRST BYTE, LENGTH, with tabs
+    00000.tar ...       the files, about 1 GB in each
+
+`storage.pack` writes them. They are read by ranges of bytes, from a folder or from any address that
+fsspec opens: s3:// (pip install s3fs), https:// (pip install aiohttp), gs:// ...
+"""
+
+import hashlib
+import json
+import os
+import re
+import time
+import zlib
+from bisect import bisect_left
+from contextlib import suppress
+from pathlib import Path
+
+from .. import dist
+from .disk import write_whole
+from .lines import Lines, home
+
+RECORD = "shards.json"  # in the folder of a packed data set
+PACKED: dict[str, "Packed"] = {}  # by root, as a system keeps the disks that are mounted
+FILES = "files.txt"
+CACHE = {"folder": None, "bytes": 0.0}  # see `use_cache`
+WAITS = (0.5, 1, 2, 4, 8, 16, 32)  # seconds before another try at a store that fails
+
+
+def address_of(root: str | Path) -> str:
+    """The root as text. A Path has lost one of the slashes of s3://."""
+    return re.sub(r"^(\w\w+):/+", r"\1://", str(root)).rstrip("/")
+
+
+def use_cache(folder: str | None, gigabytes: float) -> None:
+    """Keep files of remote data sets in a folder, which may be deleted at any time."""
+    CACHE.update(folder=folder, bytes=gigabytes * 1e9)
+
+
+def open_packed(path: Path) -> None:
+    """Register the packed data set that a path lies in. FileNotFoundError: an address has none."""
+    if packed_at(path)[0]:
+        return
+    is_remote = "://" in address_of(path)
+    for root in (path, *path.parents):
+        if is_remote and len(root.parts) < 2:
+            packed = "which `tools/data.py pack` writes: nothing else at an address can be read"
+            raise FileNotFoundError(f"{address_of(path)}: no {RECORD} there, {packed}")
+        record = f"{address_of(root)}/{RECORD}"
+        found = False
+        # Without the right to list, S3 denies what is not there
+        with suppress(FileNotFoundError, PermissionError):
+            found = bool(fetch(record)) if is_remote else os.path.isfile(record)
+        if found:
+            PACKED[str(root)] = Packed(root)
+            return
+
+
+def packed_at(path: str | Path) -> "tuple[Packed | None, str]":
+    """(the packed data set that holds a path, the path inside it), or (None, "")."""
+    text = str(path)
+    for root, packed in PACKED.items():
+        if text == root:
+            return packed, ""
+        if text.startswith(f"{root}/"):
+            return packed, text[len(root) + 1 :]
+    return None, ""
+
+
+class Packed:
+    """The files of a packed data set. Paths are relative to its root, with /, "" being itself."""
+
+    def __init__(self, root: str | Path):
+        self.address = address_of(root)
+        self.is_remote = "://" in self.address
+        record = self.load(RECORD)
+        if self.is_remote:
+            self.load(RECORD, 0, 1)  # an error now where the server cannot send parts of files
+        self.version = hashlib.sha256(record).hexdigest()[:16]
+        self.bytes = json.loads(record)["bytes"]
+        files = Path(self.address, FILES)
+        if self.is_remote:  # a copy of the list, made by one process of each machine
+            files = home() / self.version / FILES
+            copy = lambda: files.exists() or write_whole(files, [self.load(FILES)])
+            dist.first(copy, on_each_machine=True)
+        self.files = Lines(files)
+
+    def load(self, name: str, first: int | None = None, last: int | None = None) -> bytes:
+        """The bytes `first` up to `last` of one of the large files, or all. OSError names it."""
+        path = f"{self.address}/{name}"
+        if self.is_remote:
+            return fetch(path, first, last)
+        with open(path, "rb") as file:
+            file.seek(first or 0)
+            return file.read() if first is None else file.read(last - first)
+
+    def find(self, path: str) -> tuple[str, int, int] | None:
+        """(shard, first byte, length) of a file, None where there is none."""
+        place = bisect_left(self.files, f"{path}\t")
+        if place == len(self.files):
+            return None
+        name, shard, first, length = self.files[place].split("\t")
+        return (shard, int(first), int(length)) if name == path else None
+
+    def read(self, path: str) -> bytes:
+        """The content of a file, of remote data sets by way of the cache. Every file is read once
+        an epoch: those stay whose hash is below the share that there is room for. FileNotFoundError
+        or OSError names it or its shard.
+        """
+        copy = None
+        if self.is_remote and CACHE["folder"]:
+            total = sum(packed.bytes for packed in PACKED.values() if packed.is_remote)
+            if zlib.crc32(path.encode()) / 2**32 < CACHE["bytes"] / total:
+                copy = Path(CACHE["folder"], self.version, path)
+        if copy and copy.exists():
+            return copy.read_bytes()
+        found = self.find(path)
+        if found is None:
+            raise FileNotFoundError(f"{self.address}/{path}: no such file in the packed data set")
+        shard, first, length = found
+        data = self.load(shard, first, first + length) if length else b""  # stores refuse 0 bytes
+        if len(data) != length:
+            raise OSError(f"{self.address}/{shard} is cut short: {path} is missing in it")
+        if copy:
+            with suppress(OSError):  # a full disk is no reason to go without the file
+                write_whole(copy, [data])
+        return data
+
+    def is_dir(self, path: str) -> bool:
+        prefix = f"{path}/" if path else ""
+        place = bisect_left(self.files, prefix)
+        return place < len(self.files) and self.files[place].startswith(prefix)
+
+    def list(self, folder: str) -> tuple[list[str], list[str]]:
+        """Names of the files and of the folders in a folder, each sorted."""
+        files, folders = [], []
+        prefix = f"{folder}/" if folder else ""
+        place = bisect_left(self.files, prefix)
+        while place < len(self.files) and self.files[place].startswith(prefix):
+            path = self.files[place].split("\t")[0]
+            name, slash, _ = path[len(prefix) :].partition("/")
+            if slash:
+                folders.append(name)
+                after = f"{prefix}{name}" + chr(ord("/") + 1)  # the least text after all in it
+                place = bisect_left(self.files, after, place)
+            else:
+                files.append(name)
+                place += 1
+        return sorted(files), sorted(folders)
+
+
+def fetch(address: str, first: int | None = None, last: int | None = None) -> bytes:
+    """As `Packed.load`, from a store. Tries for a minute where that fails."""
+    import fsspec
+
+    for wait in (*WAITS, None):
+        try:
+            system, path = fsspec.core.url_to_fs(address)
+            data = system.cat_file(path, start=first, end=last)
+        except (FileNotFoundError, PermissionError) as error:
+            raise type(error)(f"{address}: {error}") from None
+        except ImportError as error:
+            raise ValueError(f"{address}: {error}") from None
+        except Exception as error:  # each store has kinds of its own
+            if getattr(error, "status", None) in (401, 403):  # of a web server
+                raise PermissionError(f"{address}: {error}") from None
+            problem = f"{type(error).__name__}: {error}"
+        else:
+            if first is None or len(data) == last - first:
+                return data
+            if len(data) > last - first:
+                fault = "the server sends whole files where parts are asked for (no byte ranges)"
+                raise OSError(f"{address}: {fault}: copy the data set, or use another server")
+            problem = f"{len(data)} of {last - first} bytes came"
+        if wait:
+            time.sleep(wait)
+    raise OSError(f"{address}: {len(WAITS) + 1} tries failed, the last with {problem}")

@@ -1,0 +1,47 @@
+"""Can the installed torch use this machine's GPU?"""
+
+import os
+import re
+from pathlib import Path
+
+import torch
+
+DRIVER = "/proc/driver/nvidia/version"
+OLDER_TORCH = "pip install torch --index-url https://download.pytorch.org/whl/cu126"
+
+
+def check_gpu(device: torch.device) -> None:
+    """ValueError for a GPU that torch has no code for; a warning of one that it cannot use."""
+    if device.type == "cpu" and os.environ.get("RANK", "0") == "0":
+        tell_of_unused_gpu()
+    if device.type == "cuda" and not torch.version.hip:
+        name, capability = torch.cuda.get_device_name(), torch.cuda.get_device_capability()
+        check_code(name, capability, torch.cuda.get_arch_list())
+
+
+def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> None:
+    """ValueError where the installed torch has no code for a GPU. compiled: names such as sm_80,
+    for the capabilities 8.0 to 8.9, and compute_90, which the driver translates for later ones.
+    """
+    for target in compiled:
+        kind, number = target.split("_")
+        least = divmod(int(re.match(r"\d+", number)[0]), 10)
+        if least <= capability and (kind == "compute" or least[0] == capability[0]):
+            return
+    gpu = f"{name} (compute capability {capability[0]}.{capability[1]})"
+    remedy = f"install a build that has, such as `{OLDER_TORCH}`"
+    raise ValueError(f"torch {torch.__version__} has no code for {gpu}: {remedy}")
+
+
+def tell_of_unused_gpu(driver: str = DRIVER) -> None:
+    """Warn where there is an NVIDIA driver, and torch cannot use it."""
+    if not os.path.exists(driver) or os.environ.get("CUDA_VISIBLE_DEVICES") == "":
+        return
+    version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text())
+    build = f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else "is built for CPUs"
+    print(
+        f"WARNING: running on the CPU, as torch {torch.__version__} finds no GPU. It {build}, and"
+        f" the NVIDIA driver is version {version[0] if version else 'unknown'}: update the driver,"
+        f" or install another build, such as `{OLDER_TORCH}`",
+        flush=True,
+    )

@@ -1,0 +1,84 @@
+"""Checkpoints that lack the names of the optimizer's parameters:
+
+8b84466    numbers of its own order, see `order_in_8b84466`; averages of mvdiff under "shadows"
+4edcd63, and the official trainers of LBM and MoGe    the order that the config makes
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .optim import REMEDY, numbered
+
+# Released versions had this here
+from .optim import optimizer_state  # noqa: F401
+
+
+def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:
+    """The checkpoint with all that today's have. ValueError for the moments of other parameters."""
+    if "format" in saved[""] and "started_from" not in saved["optimizer"]:
+        saved = from_8b84466(saved)
+        names = order_in_8b84466(saved, model, optimizer)
+    else:
+        names = list(numbered(model, optimizer))
+        check_moments(optimizer, saved["optimizer"]["optimizer"])
+    groups = [{"params": list(range(len(names))), "param_names": names}]
+    moments = saved["optimizer"]["optimizer"] | {"param_groups": groups}
+    return saved | {"optimizer": saved["optimizer"] | {"optimizer": moments}}
+
+
+def check_moments(optimizer: torch.optim.Optimizer, saved: dict) -> None:
+    """ValueError unless saved moments have the groups and shapes of the optimizer's parameters."""
+    groups = [group["params"] for group in optimizer.param_groups]
+    if [len(group["params"]) for group in saved["param_groups"]] != list(map(len, groups)):
+        raise ValueError(f"the checkpoint's optimizer has other parameter groups: {REMEDY}")
+    parameters = [parameter for group in groups for parameter in group]
+    for number, moments in saved["state"].items():
+        shape = parameters[number].shape
+        for value in moments.values():
+            if isinstance(value, Tensor) and value.ndim and value.shape != shape:
+                fault = f"parameter {number} is not of its shape {tuple(shape)}"
+                raise ValueError(f"the checkpoint's optimizer state of {fault}")
+
+
+def from_8b84466(saved: dict) -> dict:
+    """The checkpoint with all that today's have, but for the order of the moments."""
+    run = saved["optimizer"]
+    if "shadows" in saved.get("ema", {}):  # mvdiff: of what is trained
+        saved = saved | {"ema": {"model": saved[""]["model"] | saved["ema"]["shadows"]}}
+    window = run.get("window", [])  # each rank's sums since the last log line
+    if window and not isinstance(window[0], dict):  # mvdiff: sums and counts in this order
+        names = [f"loss/{name}" for name in ("loss", "color", "normal", "t0", "t1", "t2", "t3")]
+        window = [dict(zip(names, zip(*sums, strict=True), strict=True)) for sums in window]
+    return saved | {"optimizer": run | {"window": window}}
+
+
+def group_in_8b84466(name: str, parameter: Tensor, network: dict[str, nn.Parameter]) -> Any:
+    """What that version sorted parameters by where an entry of the config made several groups."""
+    if any(other.startswith("class_embedding.") for other in network):
+        return name.startswith("class_embedding.")
+    if any(other.startswith("encoder.") for other in network):
+        return not name.startswith("encoder."), parameter.ndim > 1 and not name.endswith(".bias")
+    return parameter.ndim <= 1 or name.endswith("temperature")
+
+
+def order_in_8b84466(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> list[str]:
+    """Names of the parameters in that version's order: by groups, then as in the file's weights."""
+    run = saved["optimizer"]
+    parameters = dict(model.named_parameters())
+    entries = [group.get("entry", 0) for group in optimizer.param_groups for _ in group["params"]]
+    entry = dict(zip(numbered(model, optimizer), entries, strict=True))
+    # A parameter may have several names, and counted by the first of them
+    names = {parameter: name for name, parameter in parameters.items()}
+    every = {name: names[p] for name, p in model.named_parameters(remove_duplicate=False)}
+    stored = dict.fromkeys(every.get(name) for name in run.get("trained", saved[""]["model"]))
+    trained = [name for name in stored if name in entry]
+    groups = run["optimizer"]["param_groups"]
+    trained.sort(key=lambda name: entry[name])
+    if len(groups) > len({group.get("entry", 0) for group in groups}):
+        group = lambda name: group_in_8b84466(name, parameters[name], parameters)
+        trained.sort(key=lambda name: (entry[name], group(name)))
+    if len(trained) != sum(len(group["params"]) for group in groups):
+        raise ValueError(f"the checkpoint's optimizer trained other parameters: {REMEDY}")
+    return trained

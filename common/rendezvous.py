@@ -1,0 +1,80 @@
+"""Joining the process group: the store, the network interface and the back end."""
+
+import hashlib
+import os
+import socket
+import time
+import uuid
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch.distributed
+
+from . import watch
+
+ROUTES = "/proc/net/route"  # IPv4's; numbers are hexadecimal, with the first byte last
+
+
+def each_has_a_gpu(
+    store: torch.distributed.Store, number: int, world: int, gpu: str | None
+) -> bool:
+    """Whether every rank has a GPU of its own, as NCCL wants it. gpu: this rank's by its unique
+    name: its number may be 0 for all, where each process is shown one GPU only.
+    """
+    store.set(f"gpu/{number}", gpu or "none")
+    gpus = store.multi_get([f"gpu/{i}" for i in range(world)])
+    return b"none" not in gpus and len(set(gpus)) == world
+
+
+def interface_to(host: str) -> str | None:
+    """The network interface that leads to a host, for this machine that of the default route."""
+    routes = []
+    with suppress(OSError):
+        address = socket.inet_aton(socket.gethostbyname(host))
+        number = int.from_bytes(address, "little") if address[0] != 127 else 0
+        for line in Path(ROUTES).read_text().splitlines()[1:]:
+            name, target, _, _, _, _, metric, mask, *_ = line.split()
+            if number & int(mask, 16) == int(target, 16):
+                routes.append((int(mask, 16), -int(metric), name))
+    return max(routes)[2] if routes else None
+
+
+def join(timeout: float) -> None:
+    wait = timedelta(seconds=timeout)
+    store, number, world = next(torch.distributed.rendezvous("env://", timeout=wait))
+    store = own_store(store, number, world, time.monotonic() + timeout)
+    if world > int(os.environ.get("LOCAL_WORLD_SIZE", 1)):
+        # Gloo would take the address of this machine's name, which Debian maps to 127.0.1.1
+        interface = interface_to(os.environ["MASTER_ADDR"])
+        if interface:
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+    gpu = None
+    if torch.cuda.is_available():
+        gpu = str(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid)
+    own_gpus = each_has_a_gpu(store, number, world, gpu)  # NCCL wants it
+    backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"
+    wait += timedelta(seconds=15)  # after the watch, which can say where the others are
+    options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
+    torch.distributed.init_process_group(backend, **options)
+    watch.ranks.update(store=store, number=number, world=world)
+
+
+def own_store(
+    store: torch.distributed.Store, number: int, world: int, deadline: float
+) -> torch.distributed.Store:
+    """The part of torchrun's store that belongs to this start alone: after a restart it still holds
+    the addresses of the dead. It is named by a token of each process, and counts once every rank
+    has read the same ones.
+    """
+    store.set(f"token/{number}", uuid.uuid4().hex)
+    mine = None
+    while time.monotonic() < deadline:
+        tokens = store.multi_get([f"token/{i}" for i in range(world)])
+        name = hashlib.sha256(b"".join(tokens)).hexdigest()
+        if store.add(name, int(name != mine)) == world:
+            return torch.distributed.PrefixStore(name, store)
+        mine = name
+        time.sleep(0.02)
+    raise TimeoutError(f"rank {number}: not all of {world} ranks have started")

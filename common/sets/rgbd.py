@@ -1,0 +1,120 @@
+"""Sequences of images with depth and cameras: what all layouts share."""
+
+import json
+from collections.abc import Callable, Sequence
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from tqdm import tqdm
+
+from ..files import storage
+from ..files.depth import in_metres
+from ..files.index import Listing, listed
+
+
+class Frame(NamedTuple):
+    """A frame as it is stored."""
+
+    image: np.ndarray  # (H, W, 3) uint8 RGB
+    depth: np.ndarray  # (H, W), as `Reader.depth` takes it; perhaps a file map
+    intrinsics: np.ndarray  # (3, 3) pixels, whose centres are at whole numbers
+    pose: np.ndarray  # (4, 4) camera-to-world, OpenCV's axes
+    foreground: np.ndarray | None = None  # (H, W) bool, where the object is
+    sky: np.ndarray | None = None  # (H, W) bool
+    file: Path | None = None  # that of the image, where it is stored in just this size
+
+
+class Reader:
+    """A data set: sequences, each a folder. name: of the list of what is in it. keep(folder):
+    whether a sequence counts. A subclass has
+
+    find()                what `index.listed` keeps, see `look_into`
+    frames_in(folder)     usable frames of a sequence, and what is wrong with each of the others
+    frame(item, number)   a `Frame`
+    """
+
+    depth_scale = 1000.0  # of depth in whole numbers: units a metre
+    sky_depth = np.inf  # what stands for the sky, where it is stored as depth
+    z_far: float | None = None  # metres; depth from there on is not used
+    sought = ""  # what a data set must have, in words
+    fewest = 0  # sequences with fewer usable frames do not count
+
+    def __init__(self, root: str | Path, name: str, keep: Callable[[Path], bool] = bool):
+        self.root = storage.open_root(root)
+        self.found = listed(self.root, name, self.find)
+        self.parsed: tuple[int, list] = (-1, [])  # the last sequence and its frames
+        folders = [self.root / line.split("\t")[0] for line in self.found]
+        rows = [row for row, folder in enumerate(folders) if keep(folder)]
+        summaries = [json.loads(self.found[row].split("\t")[2]) for row in rows]
+        counts = [every - missing for missing, every, _ in summaries]
+        self.rows = [row for row, n in zip(rows, counts, strict=True) if n >= self.fewest]
+        self.sequences = [folders[row] for row in self.rows]
+        self.left_out = ""  # in words, how much of the data set cannot be used
+        missing = sum(count for count, _, _ in summaries)
+        short = len(rows) - len(self.rows)
+        if missing or short:
+            frames = f"{missing} of {missing + sum(counts)} frames"
+            what = f"{frames} and {short} whole sequences" if short else frames
+            first = next((reason for *_, reason in summaries if reason), "it has no frames")
+            self.left_out = f"{self.root}: {what} left out, the first: {first}"
+
+    def look_into(self, folders: list[Path], *parts: str) -> Listing:
+        """A line for each sequence; and what to watch: folders above, and these parts of each."""
+        if not folders:
+            raise FileNotFoundError(f"{self.root}: no {self.sought} in it")
+        bar = tqdm(folders, f"{self.root}: frames", unit="sequence", delay=1)
+        lines = [line_of(self.root, folder, *self.frames_in(folder)) for folder in bar]
+        above = dict.fromkeys(folder.parent for folder in folders if folder != self.root)
+        return lines, [self.root, *above, *(folder / part for folder in folders for part in parts)]
+
+    def __len__(self) -> int:
+        return len(self.sequences)
+
+    def usable(self, item: int) -> list:
+        """The usable frames of a sequence, as `frames_in` gives them."""
+        parsed = self.parsed
+        if parsed[0] != item:  # it takes long for 30,000 frames, and a sample asks for each view
+            parsed = self.parsed = (item, json.loads(self.found[self.rows[item]].split("\t")[1]))
+        return parsed[1]
+
+    def numbers(self, item: int) -> list[int]:
+        """The frames of a sequence that can be used, in order."""
+        return self.usable(item)
+
+    def name(self, item: int) -> str:
+        """What a sequence is called in messages and pictures."""
+        folder = self.sequences[item]
+        return folder.name if folder == self.root else str(folder.relative_to(self.root))
+
+    def depth(self, stored: np.ndarray) -> np.ndarray:
+        """Stored depth in metres, float32, 0 where there is none or it is too far."""
+        depth = in_metres(stored, self.depth_scale)
+        if self.z_far:
+            depth[depth >= self.z_far] = 0
+        return depth
+
+    def read(self, item: int, number: int) -> Frame:
+        """A frame whose parts fit together, or a ValueError."""
+        frame = self.frame(item, number)
+        where = f"{self.root}, sequence {self.name(item)}, frame {number}"
+        if frame.image.shape[:2] != frame.depth.shape:
+            sizes = f"image {frame.image.shape[:2]} and depth {frame.depth.shape}"
+            raise ValueError(f"{where}: {sizes} differ in size")
+        if not np.isfinite(frame.pose).all():
+            raise ValueError(f"{where}: the pose is not finite")
+        return frame
+
+
+def line_of(root: Path, folder: Path, usable: list, faults: Sequence[str] = ()) -> str:
+    """A line of `index.listed`: a sequence, its usable frames, what is wrong with others."""
+    summary = [len(faults), len(usable) + len(faults), "".join(faults[:1])]
+    return f"{folder.relative_to(root)}\t{json.dumps(usable)}\t{json.dumps(summary)}"
+
+
+@cache  # a request for each sequence, where it is far away
+def is_metric(folder: Path) -> bool:
+    """Whether lengths are in metres. tools/data.py notes where it had photographs alone."""
+    note = folder / "scene.json"
+    return storage.read_json(note).get("metric", True) if storage.is_file(note) else True

@@ -1,0 +1,66 @@
+"""Scenes of ScanNet: scene0000_00/{color/0.jpg, depth/0.png, pose/0.txt, intrinsic/}, perhaps in
+scans/, and its frames_25k.
+"""
+
+import io
+import re
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from ..files import storage
+from ..files.depth import read_depth
+from ..files.frames import list_frames
+from ..files.index import Listing
+from ..files.storage import list_folders
+from ..files.tables import read_camera, read_pose, with_pose
+from .rgbd import Frame, Reader
+
+SCENE = re.compile(r"scene(\d{4})_\d\d")
+
+
+class ScanNet(Reader):
+    """Depth in millimetres; the image is brought to its size. `root` holds the scenes, or scans/
+    and scans_test/. Scenes above 660 are the test split. Frames without a finite pose are left out.
+    """
+
+    sought = "ScanNet scene sceneXXXX_XX"
+
+    def __init__(self, root: str | Path, split: str = "train"):
+        is_train = lambda scene: int(SCENE.fullmatch(scene.name)[1]) <= 660
+        super().__init__(root, "scannet", lambda scene: is_train(scene) == (split == "train"))
+        if not self.sequences:
+            raise FileNotFoundError(f"{root}: no {self.sought} of the {split} split")
+
+    def find(self) -> Listing:
+        places = [self.root, self.root / "scans", self.root / "scans_test"]
+        folders = [place / name for place in places for name in list_folders(place)]
+        scenes = [folder for folder in folders if SCENE.fullmatch(folder.name)]
+        return self.look_into(scenes, "color", "pose")
+
+    def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
+        if not storage.is_dir(folder / "color"):
+            return [], [f"{folder}: no color/, which ScanNet's SensReader makes of the .sens file"]
+        images = list_frames(folder / "color", (".jpg",))
+        return with_pose(folder, {image.stem: int(image.stem) for image in images})
+
+    def frame(self, item: int, number: int) -> Frame:
+        folder = self.sequences[item]
+        name = str(number)
+        intrinsics = folder / "intrinsic" / "intrinsic_depth.txt"
+        if not storage.is_file(intrinsics):  # the frames_25k
+            name = f"{number:06d}"
+            intrinsics = folder / "intrinsics_depth.txt"
+        depth = read_depth(folder / "depth" / f"{name}.png")
+        image = read_resized(folder / "color" / f"{name}.jpg", depth.shape[::-1])
+        pose = read_pose(folder / "pose" / f"{name}.txt")
+        return Frame(image, depth, read_camera(intrinsics).K, pose)
+
+
+def read_resized(path: Path, size: tuple[int, int]) -> np.ndarray:
+    """An image (H, W, 3) uint8 RGB, brought to this (width, height)."""
+    data = io.BytesIO(storage.read_bytes(path))
+    with storage.blame(path, "not a readable image"), Image.open(data) as image:
+        image.draft("RGB", size)  # a JPEG twice as large is decoded at half its size
+        return np.asarray(image.convert("RGB").resize(size, Image.Resampling.LANCZOS))

@@ -1,0 +1,68 @@
+"""TartanAir: flights through rendered scenes, with depth and poses."""
+
+from functools import lru_cache
+from pathlib import Path
+
+import numpy as np
+from scipy.spatial.transform import Rotation
+
+from ..files import storage
+from ..files.depth import map_matrix
+from ..files.images import read_image
+from ..files.index import Listing
+from ..files.storage import list_files, list_folders
+from ..files.tables import read_table
+from .rgbd import Frame, Reader
+
+
+class TartanAir(Reader):
+    """ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}: images of 640x480, or made
+    smaller; depth in metres.
+    """
+
+    sought = "TartanAir sequence ENV/ENV/Easy/P000"
+    sky_depth = 10000.0
+
+    def __init__(self, root: str | Path):
+        super().__init__(root, "tartanair")
+
+    def find(self) -> Listing:
+        scenes = [self.root / name for name in list_folders(self.root)]
+        levels = [scene / scene.name / level for scene in scenes for level in ("Easy", "Hard")]
+        names = [level / name for level in levels for name in list_folders(level)]
+        folders = [folder for folder in names if folder.name.startswith("P")]
+        lines, watched = self.look_into(folders, "image_left")
+        return lines, [*levels, *watched]
+
+    def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
+        images = [name for name in list_files(folder / "image_left") if name.endswith("_left.png")]
+        return list(range(len(images))), []
+
+    def frame(self, item: int, number: int) -> Frame:
+        folder = self.sequences[item]
+        poses = load_tartanair_poses(folder / "pose_left.txt")
+        if number >= len(poses):
+            raise ValueError(f"{folder}/pose_left.txt has {len(poses)} lines, none for {number}")
+        image = read_image(folder / "image_left" / f"{number:06d}_left.png", oriented=False)
+        depth = map_matrix(folder / "depth_left" / f"{number:06d}_left_depth.npy")
+        scale = image.shape[1] / 640
+        intrinsics = np.diag([scale, scale, 1]) @ [[320, 0, 320.5], [0, 320, 240.5], [0, 0, 1]]
+        intrinsics[:2, 2] -= 0.5
+        return Frame(image, depth, intrinsics, poses[number])
+
+
+@lru_cache(maxsize=512)
+def load_tartanair_poses(path: Path) -> np.ndarray:
+    try:
+        rows = np.loadtxt(storage.read_text(path).split("\n"), usecols=range(7), ndmin=2)
+    except ValueError:  # as other programs write them, or damaged
+        rows = read_table(path, columns=7)
+    return tartanair_poses(rows)
+
+
+def tartanair_poses(rows: np.ndarray) -> np.ndarray:
+    """(n, 7) tx ty tz qx qy qz qw in north-east-down axes -> poses (n, 4, 4)."""
+    poses = np.tile(np.eye(4), (len(rows), 1, 1))
+    poses[:, :3, :3] = Rotation.from_quat(rows[:, [4, 5, 3, 6]]).as_matrix()
+    poses[:, :3, 3] = rows[:, [1, 2, 0]]
+    return poses

@@ -1,0 +1,279 @@
+"""What all trainers do with held-out samples: score them, show some, keep the weights that do best
+on them, and report at the end what the training has gained.
+
+    validation = Validation(cfg, state, checkpoints, MEASURES, own=samples, score=score)
+    validation.start(step, last_step)
+    while step < last_step and not validation.ended:
+        ...
+        if due(step, cfg.validate_every) or finished:
+            validation.run(step)
+    validation.finish(step)
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed
+from torch import nn
+
+from . import dist
+from .checkpoint import Checkpoints, snapshot, write_file
+from .draw import contact_sheet, write
+from .files.disk import write_whole
+from .files.images import read_image
+from .log import Logger, due
+from .progress import Measure, Progress, Result, aligned, label
+from .replay import Open, reference_set
+from .state import HELD_OUT, TrainState, begins_trained
+from .weights import fit_weights, read_tensors
+from .zoo.lora import A
+
+# Released versions had this here
+from .log import warn_if_short  # noqa: F401
+
+GAP = 4  # pixels between pictures
+BLENDS = 4  # to try: mostly the first or the second one is enough
+
+
+@dataclass
+class Validation:
+    """own: the validation samples, of any form that `score` takes. score(samples, drawn): the
+    result of the weights as they are, with pictures of so many samples.
+
+    For a run that starts from weights also: reference, which samples of the kind that the weights
+    were trained on are scored (`val.keep`), as `reference_set` takes it; and baseline, the name of
+    a method without training and a function that scores it. columns: what a sample's pictures show,
+    scaled to `height`; the first `given` of them are the same every time.
+    """
+
+    cfg: Any
+    state: TrainState
+    checkpoints: Checkpoints
+    measures: list[Measure]
+    own: Any
+    score: Callable[[Any, int], Result]
+    reference: tuple[str, str, Open]
+    baseline: tuple[str, Callable[[Any], Result]] | None = None
+    columns: Sequence[str] = ()
+    given: int = 2
+    height: int = 160
+
+    def __post_init__(self) -> None:
+        self.sets = {"own": self.own}
+        self.log = self.state.log
+        self.model = self.state.ema or self.state.model  # what is scored and kept
+        self.path = self.log.folder / "progress.json"
+        val = self.cfg.val
+        free = ["drawn", "first", "keep_within"]  # these change no score
+        free += ["keep"] if val.keep == "auto" else []  # as the run began
+        options = {key: value for key, value in val.items() if key not in free}
+        self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
+
+    @property
+    def ended(self) -> bool:
+        """Whether nothing better has been found for so long that the run ends."""
+        return self.progress.ended
+
+    @property
+    def best(self) -> float | None:
+        return self.progress.best
+
+    def start(self, step: int, last_step: int) -> None:
+        """Take up earlier scores; score the first weights, or a step that missed its turn."""
+        self.last_step = last_step
+        begins = step == 0 and begins_trained(self.cfg)
+        if step == 0 and dist.is_main():
+            self.path.unlink(missing_ok=True)  # of an earlier run
+        stored = self.path.read_text() if dist.is_main() and self.path.exists() else ""
+        if not self.progress.load(dist.gather(stored)[0]):
+            self.log.text(f"options in `val` have changed: the scores in {self.path} begin anew")
+            self.checkpoints.set_best_aside()
+        scores = self.progress.scores
+        if begins or 0 in scores:
+            reference = reference_set(self.cfg, self.log, *self.reference)
+            if reference:
+                self.sets["reference"] = reference
+        if begins and self.baseline:
+            name, method = self.baseline
+            found = {which: method(samples) for which, samples in self.sets.items()}
+            self.progress.add_baseline(name, found)
+        missed = due(step, self.cfg.validate_every) or step == last_step
+        if begins or (step and missed and step not in scores):
+            self.run(step)
+
+    def run(self, step: float) -> None:
+        """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
+        broadcast_buffers(self.model)  # the scores are those of the weights that are saved
+        training = [module for module in self.model.modules() if module.training]
+        self.model.eval()
+        drawn = {"own": self.cfg.val.drawn}
+        results = {name: self.score(data, drawn.get(name, 0)) for name, data in self.sets.items()}
+        for module in training:
+            module.training = True
+
+        is_best = self.progress.add(step, results)
+        own = results["own"]
+        score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
+        text = [f"{measure.title} {score(measure)}" for measure in self.measures]
+        self.log.text(f"{label(step)}: {', '.join(text)}")
+        if isinstance(step, int):
+            charts = {f"val/{name}": value for name, value in own.means.items()}
+            if "reference" in results:
+                means = results["reference"].means
+                charts |= {f"reference/{name}": value for name, value in means.items()}
+            self.log.scalars(step, charts)
+        self.draw(step, own.pictures)
+        if is_best or step == 0:
+            about = {"config": self.state.config, "step": step}
+            if isinstance(step, float):
+                about |= {"step": self.last_step, "share": step}
+            names = ["best.pt"] if is_best else []
+            names += ["start.pt"] if step == 0 else []
+            write_weights(self.checkpoints, self.model, about, *names)
+        self.save()
+
+    def save(self, verdict: str = "") -> None:
+        """Write progress.json, after the weights that it names."""
+        if dist.is_main():
+            text = self.progress.content(verdict).encode()
+            self.checkpoints.write("progress.json", write_whole, self.path, [text])
+
+    def finish(self, step: int) -> None:
+        """After the last step: where the last weights have lost too much on the reference, try some
+        between the first and the last ones; then report what was gained.
+        """
+        progress = self.progress
+        if self.state.guard.stopping or not progress.scores:
+            return
+        if self.ended:  # where no checkpoint was due
+            self.checkpoints.save(step, self.state)
+        last = progress.steps[-1]
+        self.checkpoints.wait()
+        starts = dist.gather((self.checkpoints.folder / "start.pt").exists())
+        if progress.forgets(last) and progress.allowed > 0 and starts[0]:
+            self.log.text("trying weights between the first and the last ones")
+            self.blend(last)
+        if dist.is_main():
+            self.report(last)
+
+    def blend(self, last_step: int) -> None:
+        """Score weights nearer and nearer to the first, until they have lost no more on the
+        reference than is allowed: on the way, a model mostly gains the new before it forgets the
+        old (Wortsman et al. 2021, arXiv 2109.01903).
+        """
+        start = self.checkpoints.folder / "start.pt"
+        last = {name: value.clone() for name, value in self.model.state_dict().items()}
+        fit_weights(self.model, read_tensors(start)[0], origin=str(start))
+        first = {name: value.clone() for name, value in self.model.state_dict().items()}
+        share: float = 1.0
+        lost = self.progress.lost(last_step)
+        for _ in range(BLENDS):
+            # Near the first weights, what is lost grows with the square of the way
+            share *= 0.95 * math.sqrt(self.progress.allowed / lost)
+            for name, value in self.model.state_dict().items():
+                value.copy_(last[name])
+                # Of LoRA's product B A, which begins with 0, only B changes in proportion
+                if value.is_floating_point() and not name.endswith(A):
+                    value.copy_(first[name] + share * (last[name] - first[name]))
+            if share not in self.progress.scores:  # of an earlier start
+                self.run(share)
+            if not self.progress.forgets(share):
+                return
+            lost = self.progress.lost(share)
+
+    def report(self, last: int) -> None:
+        if self.ended:
+            self.log.text(f"no better validation {self.progress.patience} times in a row: it ends")
+        verdict = self.progress.verdict()
+        table = aligned(self.progress.table())
+        for line in filter(None, [*table, verdict]):
+            self.log.text(line)
+        self.save(verdict)
+        text = "\n".join(["```", *table, "```", verdict])
+        self.log.board.add_text("val/result", text, last)
+        shown = [min(self.progress.scores), self.progress.best or 0, last]
+        picture = self.compare(list(dict.fromkeys(shown)))
+        if picture is not None:
+            self.log.image(last, "val/before_best_last", picture)
+
+    def draw(self, step: float, own: dict[int, list[np.ndarray]]) -> None:
+        """Show the same samples at every validation, a row each. own: those of this rank."""
+        rows = {number: row for part in dist.gather(own) for number, row in part.items()}
+        if not rows or not dist.is_main():
+            return
+        pictures = [picture for number in sorted(rows) for picture in rows[number]]
+        names = [*self.columns[: self.given]]
+        names += [f"{name}, {label(step)}" for name in self.columns[self.given :]]
+        sheet = contact_sheet(pictures, columns=len(names), gap=GAP, height=self.height)
+        self.log.image(*self.place(step), with_captions(sheet, names))
+
+    def place(self, step: float) -> tuple[int, str]:
+        """The step and the name of the samples' picture."""
+        if isinstance(step, int):
+            return step, "val/samples"
+        return self.last_step, f"val/samples_{100 * step:.0f}_percent"
+
+    def compare(self, steps: list[float]) -> np.ndarray | None:
+        """The samples as found at these steps, side by side; None where the pictures are gone."""
+        sheets = []
+        for step in steps:
+            number, name = self.place(step)
+            path = self.log.folder / "vis" / f"step_{number:08d}" / f"{name.replace('/', '_')}.png"
+            if not path.exists():
+                return None
+            sheets.append(read_image(path))
+        # With another `val.drawn` there are more rows, or fewer: the first ones are the same
+        height = min(map(len, sheets))
+        start = (sheets[0].shape[1] + GAP) * self.given // len(self.columns)
+        parts = [sheets[0][:height]]
+        for sheet in sheets[1:]:
+            parts += [np.full((height, GAP, 3), 255, np.uint8), sheet[:height, start:]]
+        return np.concatenate(parts, 1)
+
+
+def chosen(count: int, drawn: int) -> list[int]:
+    """Places of so many of `count` samples, from all over them, the first ones always the same."""
+    return np.random.default_rng(0).permutation(count)[:drawn].tolist()
+
+
+def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:
+    """Warn of samples that are also trained on. Of many training samples the first ones count."""
+    held_out = set(held_out)
+    both = held_out.intersection(islice(training, 20_000))
+    if both:
+        log.text(
+            f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as"
+            f" {min(both)}: their scores say nothing about others. {HELD_OUT}"
+        )
+
+
+def broadcast_buffers(model: nn.Module) -> None:
+    """Give all ranks the first one's buffers, which are saved: batch statistics differ by rank."""
+    if dist.world_size() > 1:
+        for buffer in model.buffers():
+            torch.distributed.broadcast(buffer, 0)
+
+
+def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *names: str) -> None:
+    """Write a model's weights and `about` them, under these names. All ranks call it."""
+    checkpoints.wait()
+    if checkpoints.is_new_run:
+        checkpoints.set_best_aside()
+    value = snapshot({"model": model.state_dict()} | about)
+    if not dist.is_main():
+        return
+    for name in names:
+        checkpoints.write(name, write_file, checkpoints.folder / name, value)
+
+
+def with_captions(sheet: np.ndarray, names: list[str]) -> np.ndarray:
+    """A contact sheet under the names of its columns."""
+    strip = np.full((20, sheet.shape[1], 3), 255, np.uint8)
+    for i, name in enumerate(names):
+        write(strip, name, ((sheet.shape[1] + GAP) * i // len(names) + 4, 14), 0.42)
+    return np.concatenate([strip, sheet])

@@ -1,0 +1,72 @@
+"""What the folders' tools/convert.py share: the command line, and LoRA factors in files of their
+own.
+"""
+
+import argparse
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+from safetensors.torch import save_file
+from torch import Tensor
+
+from ..config import parser
+from ..weights import read_tensors, read_weights
+from . import lora
+from .find import find_weights
+
+
+def parse(doc: str | None, file_of: Callable[[str], str | Path], output: str) -> argparse.Namespace:
+    """The arguments of a tools/convert.py. file_of: what names such as `small` stand for. With
+    --lora_only the factors are written here, and the script ends.
+    """
+    options = parser(doc)
+    add = options.add_argument
+    add("-i", "--input", "--ckpt", required=True, help="weights, named as for infer.py")
+    add("-o", "--output", "--export", required=True, type=Path, help=output)
+    add("--lora", type=Path, metavar="FILE", help="merge these LoRA factors into the weights")
+    add("--lora_only", action="store_true", help="write only the LoRA factors, a .safetensors file")
+    args = options.parse_args()
+    args.input = file_of(args.input)
+    args.output.parent.mkdir(parents=True, exist_ok=True)
+    if args.lora_only:
+        write_factors(args.input, args.output)
+        raise SystemExit
+    return args
+
+
+def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
+    """What `read_weights` finds in the input, with the factors of `--lora` merged."""
+    weights, about = read_weights(args.input)
+    if args.lora:
+        weights = add_factors(weights, args.lora)
+    return weights, about
+
+
+def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
+    """Plain weights with the LoRA factors of a file merged into them."""
+    factors, about = read_tensors(find_weights(path))
+    norms = about.get("config", {}).get("norms")
+    if not norms:
+        raise ValueError(f"{path} holds no LoRA factors: tools/convert.py --lora_only writes them")
+    for layer, norm in norms.items():
+        weight = weights.get(f"{layer}.weight")
+        if weight is None or abs(weight.float().norm().item() - norm) > norm / 100:
+            raise ValueError(f"{path} was trained on other weights than these: {layer} differs")
+    return lora.merge(weights | factors)
+
+
+def write_factors(name: str | Path, path: Path) -> None:
+    """Write a checkpoint's LoRA factors in 16 bits, with the norms that `add_factors` compares."""
+    weights, _ = read_tensors(find_weights(name))
+    factors = {}
+    norms = {}
+    for key, value in weights.items():
+        if lora.is_factor(key):
+            factors[key] = value.half().contiguous()
+            layer = key.rpartition(".lora_")[0]
+            norms[layer] = weights[f"{layer}.weight"].float().norm().item()
+    if not factors:
+        raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
+    save_file(factors, path, {"config": json.dumps({"norms": norms})})
+    print(f"{path}: LoRA factors of {len(norms)} layers, {path.stat().st_size / 1000:.0f} kB")

@@ -1,0 +1,70 @@
+"""The file that a name of weights means; common/weights.py lists the kinds of names."""
+
+import json
+from pathlib import Path
+
+import torch
+
+from . import hub
+
+FORMER = ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt")  # names of best.pt
+
+
+def find_weights(name: str | Path) -> Path:
+    """The file that a name means. FileNotFoundError or ValueError where there is none."""
+    path = Path(name)
+    if path.is_file() and path.name != "latest.pt":
+        return path
+    if path.name in FORMER and path.with_name("best.pt").is_file():
+        return path.with_name("best.pt")
+    for published in ("model.safetensors", "pytorch_model.bin"):
+        if (path / published).is_file():
+            return path / published
+    found = find_checkpoint(name)
+    best = find_best(path)
+    if best and not (found and list(scores_of(best)) == ["0"]):
+        return best
+    if hub.is_name(name):
+        return hub.download(name)
+    if found is None:
+        raise FileNotFoundError(f"weights {name}: no such file or folder with checkpoints")
+    folder, step = found
+    if step == "latest":
+        try:
+            step = torch.load(folder / "latest.pt", weights_only=True)["step"]
+        except Exception as error:  # a damaged archive raises anything
+            raise ValueError(f"{folder}/latest.pt is damaged, name a step: {error}") from None
+    for path in (folder / f"{int(step):08d}_ema.pt", folder / f"{int(step):08d}.pt"):
+        if path.is_file():
+            return path
+    raise FileNotFoundError(f"{folder} has no checkpoint of step {step}")
+
+
+def find_best(run: Path) -> Path | None:
+    """The best weights in a run's folder, perhaps those of its start; None where there are none."""
+    paths = (run / "checkpoint" / "best.pt", run / "best.pt")
+    return next(filter(Path.is_file, paths), None)
+
+
+def scores_of(best: Path) -> dict[str, dict]:
+    """{step: scores} of the run that has written a best.pt; {} where they are unknown."""
+    try:
+        text = (best.absolute().parents[1] / "progress.json").read_text()
+        return dict(json.loads(text)["scores"])
+    except (OSError, ValueError, TypeError, KeyError):
+        return {}
+
+
+def find_checkpoint(name: str | Path) -> tuple[Path, str] | None:
+    """(folder, step or "latest") where a name means a checkpoint of ours; None elsewhere."""
+    folder, _, step = str(name).rpartition(":")
+    if not (step.isdigit() and Path(folder).is_dir()):
+        folder, step = str(name), "latest"
+    path = Path(folder)
+    if path.is_dir():
+        path = path / "checkpoint" if (path / "checkpoint").is_dir() else path
+        has_checkpoints = any(file.stem.isdigit() for file in path.glob("*.pt"))
+        return (path, step) if has_checkpoints else None
+    if path.is_file() and (path.stem == "latest" or path.stem.isdigit()):
+        return path.parent, path.stem
+    return None

@@ -1,0 +1,115 @@
+"""Weights on Hugging Face, wherever weights are named:
+
+    owner/name                    the file with the weights of a model, see FILES
+    owner/name@revision           of a branch, a tag or a commit
+    owner/name/file               one of its files
+A file or folder of that name wins. huggingface_hub keeps what it fetches, and its variables count:
+HF_HOME, HF_TOKEN, HF_ENDPOINT for a mirror, HF_HUB_OFFLINE.
+"""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from .. import dist
+
+NAME = re.compile(r"(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[\w.-]+))?(/(?P<file>.+))?")
+NO_OWNERS = ("ckpts", "data", "outputs", "weights", "workspace")  # folders of our configs
+ENDINGS = (".bin", ".pt", ".pth", ".safetensors")
+# What models call their weights, the first one that is there counts
+FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")
+
+
+class Network(NamedTuple):
+    """A published network. source: its name on Hugging Face, or the address of a page."""
+
+    name: str  # a short one
+    source: str
+    size: str
+    terms: str  # of use
+
+
+def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str | Path:
+    """What `small`, `base` and the names of published networks stand for; other names stay."""
+    base = small.with_name("base.safetensors")
+    if name == "small":
+        return small
+    if name == "base" and base.is_file():
+        return base
+    for network in networks:
+        if name == network.name and not Path(name).exists():
+            if network.source.startswith("https:"):
+                raise FileNotFoundError(f"{name}: name a file that you have from {network.source}")
+            return network.source
+    return name
+
+
+def is_name(name: str | Path) -> bool:
+    found = NAME.fullmatch(str(name))
+    if found is None or Path(name).exists():
+        return False
+    owner, model = found["repo"].split("/")
+    return owner not in NO_OWNERS and not model.endswith(ENDINGS)
+
+
+def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
+    """The file in the cache that a name means, or the first of `files` that the model has."""
+    # Half a second, which most commands do not need
+    from huggingface_hub import errors, hf_hub_download
+
+    found = NAME.fullmatch(str(name))
+    if found is None:
+        raise ValueError(f"{name} is no name on Hugging Face: write owner/name")
+    by_hand = f"download {found['file'] or 'the weights'} from"
+    repo = found["repo"]
+    page = f"https://huggingface.co/{repo}"
+    missing = f"{name}: there is no such file or folder, and"
+    is_reached = True
+    for file in [found["file"]] if found["file"] else files:
+        try:
+            options = {"revision": found["revision"], "local_files_only": not is_reached}
+            return Path(hf_hub_download(repo, file, **options))
+        except errors.LocalEntryNotFoundError:
+            is_reached = False  # another one may be in the cache
+        except errors.EntryNotFoundError:
+            continue
+        except errors.GatedRepoError:
+            remedy = f"ask for access at {page}, then set HF_TOKEN to a token of yours"
+            raise FileNotFoundError(f"{name}: {remedy}") from None
+        except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
+            raise FileNotFoundError(f"{missing} no such model or revision at {page}") from None
+        except Exception as error:  # a full disk, or whatever the HTTP library raises
+            reason = " ".join(f"{type(error).__name__}: {error}".split())
+            remedy = f"the same command tries again, or {by_hand} {page}, and name the file"
+            raise OSError(f"{name}: the download broke off: {remedy} ({reason})") from None
+    if not is_reached:
+        missing += " Hugging Face cannot be reached, or HF_HUB_OFFLINE forbids it"
+        raise FileNotFoundError(f"{missing}: {by_hand} {page}, and name the file")
+    raise FileNotFoundError(f"{name}: name one of the files at {page}, as {repo}/FILE")
+
+
+def fetch(network: Network, option: str) -> str:
+    """Download the weights that a training starts from, and print what they are. Returns their
+    name. option: the one that names other weights. FileNotFoundError where they cannot be had.
+    """
+    if dist.is_main():
+        print(f"{network.name}: {network.source}, {network.size}; {network.terms}", flush=True)
+    try:
+        dist.first(lambda: download(network.source), on_each_machine=True)
+    except OSError as error:
+        raise FileNotFoundError(f"{error}, by --{option}") from None
+    return network.source
+
+
+def table(networks: Sequence[Network]) -> str:
+    """The published networks, for --help."""
+    lines = ["published networks, fetched from Hugging Face when --checkpoint names them:"]
+    by_hand = networks[0].source.startswith("https:")
+    if by_hand:
+        lines = ["published networks, for --checkpoint with the file's name:"]
+    width = max(len(network.source) for network in networks)
+    for name, source, size, terms in networks:
+        short = "" if by_hand else f"{name:12}"
+        lines.append(f"  {short}{source:{width}}  {size}; {terms}")
+    return "\n".join(lines)

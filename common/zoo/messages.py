@@ -1,0 +1,78 @@
+"""Weights described to the user: which ones a name means, and how good they are."""
+
+import shlex
+import sys
+from pathlib import Path
+
+import torch
+
+from .. import config, dist
+from . import hub
+from .find import find_checkpoint, find_weights, scores_of
+
+NAMES = (  # for --help
+    "weights: small, or base where there is one, which are included; a published network, as"
+    " infer.py --help names them; a file; a run's folder; FOLDER:STEP; owner/name on Hugging Face"
+)
+
+
+def config_of_run(name: str | Path) -> dict:
+    """The config.yaml of the run that weights are from; {} where they lie elsewhere."""
+    path = find_weights(name).absolute().parents[1] / "config.yaml"
+    return config.read(path) if path.is_file() else {}
+
+
+def tell_weights(name: str | Path) -> None:
+    """Print which weights a name means, once, as a run's folder leaves the step open."""
+    if dist.is_main():
+        print(f"weights: {describe(name)}", flush=True)
+
+
+def advise(
+    name: str | Path, quality: dict[str, str], network: hub.Network, refined: bool | None = None
+) -> None:
+    """Below results: how good an included model is, with the command for a published one, and whose
+    results these are. refined: whether OpenCV has improved them; None where it never does.
+    """
+    if not dist.is_main():
+        return
+    command = f"python {shlex.join(sys.orig_argv[1:])} --checkpoint {network.name}"
+    if network.source.startswith("https:"):
+        command = f"--checkpoint with a file from {network.source}"
+    if name in quality:
+        print(f"The included model {quality[str(name)]}. For real images: {command}")
+    weights = f"weights: {describe(name)}"
+    if refined:
+        weights += ", refined by OpenCV; --no-refine: the network alone"
+    elif refined is not None:
+        weights += ", the network alone"
+    print(weights)
+
+
+def describe(name: str | Path) -> str:
+    """The weights that a name means, in words."""
+    if Path(name).name in ("small.safetensors", "base.safetensors"):
+        return f"the included {Path(name).stem} model"
+    if hub.is_name(name):
+        return str(name)
+    try:
+        path = find_weights(name)
+    except FileNotFoundError:  # a folder with the parts of a pipeline
+        return str(name)
+    run = path.parents[1] if path.parent.name == "checkpoint" else path.parent
+    if path.name == "best.pt":
+        about = torch.load(path, weights_only=True, mmap=True)
+        step = about.get("step")
+        scores = scores_of(path).get(str(step), {})
+        share = about.get("share") or scores.get("share")
+        if share:
+            return f"{run}, {share:.0%} of the way from its first to its last, the best so far"
+        if step == 0:
+            return f"{run}, step 0, those that it started from: nothing better so far"
+        if step:
+            return f"{run}, step {step}, the best so far"
+    found = find_checkpoint(name)
+    if found is None:
+        return str(path)
+    ending = ", its last checkpoint" if found[1] == "latest" else ""
+    return f"{run}, step {int(path.stem.removesuffix('_ema'))}{ending}"

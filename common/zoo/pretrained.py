@@ -1,0 +1,103 @@
+"""Pretrained encoders of Hugging Face, which the included `base` networks stand on.
+
+A file X/base.safetensors holds what was trained, and in its metadata under "encoder" the prefix of
+the encoder's names. What it lacks of these comes from the hub at first use, and then from the hub's
+cache on this machine.
+"""
+
+import math
+import re
+from functools import lru_cache
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file
+from torch import Tensor
+
+from . import hub, lora
+
+ENCODER = "facebook/dinov2-small"  # DINOv2 ViT-S: 22 M parameters, 88 MB, Apache-2.0
+
+# Names in training files, which have the number of a chunk before that of a block, in files of
+# `transformers`, also of its version 5, and of timm; and the published ones
+ENCODER_NAMES = {
+    r"^((module|backbone|encoder|teacher|embeddings|dinov2\w*)\.)+": "",
+    r"^blocks\.\d+\.(\d+\.)": r"blocks.\1",
+    r"^layer\.": "blocks.",
+    r"^layernorm\.": "norm.",
+    r"^position_embeddings$": "pos_embed",
+    r"^reg_token$": "register_tokens",
+    r"^patch_embeddings\.projection\.": "patch_embed.proj.",
+    r"\.attention\.(output\.dense|o_proj)\.": ".attn.proj.",
+    r"\.attention\.(attention\.)?([qkv])(uery|ey|alue|_proj)\.": r".attn.\2.",
+    r"\.layer_scale(\d)\.lambda1$": r".ls\1.gamma",
+    r"\.mlp\.weights_in\.": ".mlp.w12.",
+    r"\.mlp\.gate_proj\.": ".mlp.w1.",
+    r"\.mlp\.up_proj\.": ".mlp.w2.",
+    r"\.mlp\.(weights_out|down_proj)\.": ".mlp.w3.",
+}
+
+
+@lru_cache(maxsize=1)
+def encoder_weights() -> dict[str, Tensor]:
+    """The weights of ENCODER by the names of nets/dinov2.py."""
+    return published_names(load_file(hub.download(ENCODER)))
+
+
+def published_names(weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Weights of an encoder by their published names, from files of ENCODER_NAMES."""
+    renamed = {}
+    for name, value in weights.items():
+        for pattern, published in ENCODER_NAMES.items():
+            name = re.sub(pattern, published, name)
+        renamed[name] = value
+    for name in list(renamed):  # matrices that others have apart, or call as those of another MLP
+        if ".attn.q." in name:
+            parts = [renamed.pop(name.replace(".q.", f".{part}.")) for part in "qkv"]
+            renamed[name.replace(".q.", ".qkv.")] = torch.cat(parts)
+        if ".mlp.w1." in name:
+            parts = [renamed.pop(name), renamed.pop(name.replace(".w1.", ".w2."))]
+            renamed[name.replace(".w1.", ".w12.")] = torch.cat(parts)
+        if not name.endswith(".mlp.fc2.weight"):
+            continue
+        if len(renamed[name.replace("fc2", "fc1")]) == 2 * renamed[name].shape[1]:  # a SwiGLU
+            for old, new in (("fc1", "w12"), ("fc2", "w3")):
+                for kind in ("weight", "bias"):
+                    key = name.replace("fc2.weight", f"{old}.{kind}")
+                    renamed[key.replace(old, new)] = renamed.pop(key)
+    place = renamed.get("pos_embed")
+    if place is not None and math.isqrt(place.shape[1]) ** 2 == place.shape[1]:
+        # timm has added the class token's own place to it
+        renamed["pos_embed"] = torch.cat([torch.zeros_like(place[:, :1]), place], 1)
+    return renamed
+
+
+def without_encoder(weights: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Weights, less those that are the encoder's own, and factors for what LoRA has changed."""
+    encoder = encoder_weights()
+    trained = {}
+    for name, value in weights.items():
+        published = encoder.get(name.removeprefix(prefix)) if name.startswith(prefix) else None
+        if published is None:
+            trained[name] = value
+        elif not torch.equal(published, value):
+            trained |= lora.factors(name, value - published) or {name: value}
+    return trained
+
+
+def included(folder: Path) -> str:
+    """The included network to use by default: `base`, or `small` where its encoder is missing."""
+    path = folder / "base.safetensors"
+    if not path.is_file():
+        return "small"
+    with safe_open(path, "pt") as file:
+        needs_encoder = "encoder" in (file.metadata() or {})
+    if needs_encoder:
+        try:
+            hub.download(ENCODER)
+        except OSError as error:
+            reason = str(error).splitlines()[0]
+            print(f"the included small network, as {ENCODER} cannot be had: {reason}", flush=True)
+            return "small"
+    return "base"

@@ -1,0 +1,2 @@
+from .nets.backbone import *
+from .nets.cells import STRIDE

@@ -1,0 +1,1 @@
+from .nets.deform_attn import *

@@ -1,0 +1,1 @@
+from .nets.msda_triton import *

@@ -1,0 +1,1 @@
+from .readers import load_npy, load_pickle

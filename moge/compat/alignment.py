@@ -1,0 +1,1 @@
+from .nets.alignment import *

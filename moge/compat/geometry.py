@@ -1,0 +1,2 @@
+from .nets.geometry import *
+from .loss import harmonic_mean, weighted_mean

@@ -1,0 +1,2 @@
+from common.optim import *
+from common.schedule import *

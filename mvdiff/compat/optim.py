@@ -1,0 +1,2 @@
+from common.optim import *
+from .train import SCHEDULES, lr_factor

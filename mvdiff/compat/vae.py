@@ -1,0 +1,1 @@
+from .nets.vae import *

@@ -1,0 +1,2 @@
+from .nets.rope import *
+from .nets.blocks import *

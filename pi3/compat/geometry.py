@@ -1,0 +1,2 @@
+from .nets.edges import *
+from .nets.geometry import *

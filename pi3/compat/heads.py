@@ -1,0 +1,1 @@
+from .nets.heads import *

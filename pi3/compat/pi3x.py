@@ -1,0 +1,2 @@
+from .nets.conv_head import *
+from .model import Pi3X

@@ -1,0 +1,1 @@
+from .formats.sampling import *

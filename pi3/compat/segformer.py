@@ -1,0 +1,2 @@
+from .nets.segformer import *
+from .weights import load_segformer

@@ -1,0 +1,2 @@
+from .nets.layers import *
+from .nets.recompute import *

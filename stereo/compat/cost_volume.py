@@ -1,0 +1,1 @@
+from .nets.cost_volume import *

@@ -1,0 +1,1 @@
+from .nets.depth_anything import *

@@ -1,0 +1,1 @@
+from .nets.dinov2 import *

@@ -1,0 +1,1 @@
+from common.optim import make_ema, update_ema

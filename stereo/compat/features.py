@@ -1,0 +1,1 @@
+from .nets.features import *

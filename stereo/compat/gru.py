@@ -1,0 +1,1 @@
+from .nets.gru import *

@@ -1,0 +1,1 @@
+from .formats.hdf5 import *

@@ -1,0 +1,1 @@
+from common.schedule import *
