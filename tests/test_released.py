@@ -26,7 +26,7 @@ sys.path.append(str(HERE))
 import outputs
 import surface
 
-VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
+VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621")
 # Widths that 8b84466 had no option for; make.py wrote them into its code
 WIDTHS = {
     "lbm": ["model.embed_dim=8"],
@@ -62,10 +62,9 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     """The same command continues as the run's own version did: with the same weights, moments, rate
     and samples, to the same losses.
     """
-    home = shutil.copytree(HERE / version / system, tmp_path / "home")
-    surface.unpack(home, home, data)
+    home = tmp_path / "home"
+    words = stored_run(version, system, data, home)
     run = home / "run"
-    words = surface.filled((home / "command.txt").read_text(), home, data, run)
     if version == "8b84466":
         words += WIDTHS.get(system, [])
     last = 5 if "save_every=null" in words else 4
@@ -81,6 +80,48 @@ def test_a_run_goes_on(version, system, data, tmp_path):
         assert rows[int(step)]["loss/loss"] == pytest.approx(loss, rel=ROUNDING[step]), step
     assert (run / "checkpoint" / "00000004.pt").exists()  # null meant once an epoch, of two steps
     assert before == {step: row for step, row in scores(run).items() if step in before}
+
+
+def stored_run(version: str, system: str, data: Path, home: Path) -> list[str]:
+    """Unpack a run to home/run; returns the words of its command."""
+    shutil.copytree(HERE / version / system, home)
+    surface.unpack(home, home, data)
+    return surface.filled((home / "command.txt").read_text(), home, data, home / "run")
+
+
+def check_third_step(home: Path) -> None:
+    expected = json.loads((home / "losses.json").read_text())["3"]
+    assert runs.metrics(home / "run")[3]["loss/loss"] == pytest.approx(expected, rel=ROUNDING["3"])
+
+
+# What makes a stored run open data to mix in, and validate
+EXTRAS = {
+    "lbm": "data.replay_from={data}/lbm/movi_f val.root={home}/clips/tapvid_davis.pkl",
+    "stereo": "data.replay_from={data}/stereo/train val.iters=1 val.pairs=1"
+    ' val.datasets=[{"path":"{data}/stereo/train"}]',
+    "moge": "data.replay_from={data}/moge",
+    "pi3": "data.replay_from={data}/pi3",
+    "mvdiff": "data.replay_from={data}/mvdiff val.root={data}/mvdiff val.objects=1 val.steps=1",
+}
+CLIPS = "--scenes 0 --size 64x64 --val_scenes 1 --val_frames 2 --val_points 4"
+
+
+@pytest.mark.parametrize("version", ["776e621"])
+@pytest.mark.parametrize("system", surface.SYSTEMS)
+def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
+    """A released train.py beside today's files resumes its run, to the same loss, and validates."""
+    for folder in (system, "common"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("base.*"))
+    shutil.copy(HERE / version / system / "train.py.txt", tmp_path / system / "my_train.py")
+    home = tmp_path / "home"
+    _, *words = stored_run(version, system, data, home)
+    if system == "lbm":
+        runs.script("-m", "synth", "lbm", home / "clips", *CLIPS.split())
+    words += surface.filled(EXTRAS[system], home, data, home / "run")
+    words += ["data.replay=1e-9", "validate_every=3", "max_steps=3"]  # none is drawn
+    runs.run(f"{system}/my_train.py", *words, cwd=tmp_path)
+    check_third_step(home)
+    assert any(name.startswith("val") for name in runs.metrics(home / "run")[3])
 
 
 def scores(run: Path) -> dict:
@@ -108,7 +149,7 @@ def test_weights_give_what_they_gave(version, system, data, tmp_path, monkeypatc
         words = surface.filled(command.replace("{out}", str(out)), home, data, home / "run")
         assert start(*words) == 0
         found = outputs.numbers(out)
-        if system == "moge":  # of networks without a head for normals: today they are smoother
+        if system == "moge" and version != "776e621":  # since then normals of points are smoother
             found["normal"] = normals_of(found["points"])
         for name, expected in np.load(home / "outputs" / f"{number}.npz").items():
             limits = {"rtol": 1e-3, "atol": 1e-4}

@@ -11,9 +11,15 @@ VERSION/SYSTEM/ holds
     run.yaml        the config that it has written
     next.json       what step 3 starts from, see first_step.py
     losses.json     the losses of steps 3 and 4, to which the same version goes on
+    cache.tar.xz    mvdiff: cache/, the latents of the run's data
+    plain.tar.xz    plain/, what plain.py has written after two steps, without mvdiff's frozen parts
+    plain.json      its data, what was changed in its TINY, and the losses of steps 3 and 4
+    train.py.txt    its train.py, as somebody's fork of it
+VERSION/ holds surface.json, see surface.py; modules.txt and signatures.json, see signatures.py.
 data/ is small generated data of every kind, written by 8b84466.
 """
 
+import inspect
 import json
 import os
 import re
@@ -26,7 +32,10 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import torch
+from outputs import SIZES
 from surface import filled, unpack
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 HERE = Path(__file__).resolve().parent
 DATA = HERE / "data"
@@ -80,15 +89,6 @@ UNET = {
     "up_block_types": ["UpBlock2D", "CrossAttnUpBlockMV2D"],
     "mid_block_type": "UNetMidBlockMV2DCrossAttn",
 }
-# What a checkpoint takes of a tensor: signs and powers of 4, which pack to a tenth of the size
-COARSE = """
-
-def coarse(value):
-    if not value.is_floating_point() or value.numel() < 200:
-        return value
-    size = 4 ** (value.abs().log2() / 2).round()
-    return torch.where(value == 0, value, value.sign() * size).to(value.dtype)
-"""
 EVERY = "log_every=1 workers=0 vis_every=0 save_every=2 max_bad_fraction=1.0"
 # Some runs read sets that the version has prepared or packed
 SETS = {
@@ -154,10 +154,45 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-for version in ("9c32a4c", "f27ce82"):
+for version in ("9c32a4c", "f27ce82", "776e621"):
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
-FROM_WEIGHTS["f27ce82"] = FROM_WEIGHTS["9c32a4c"]
+    FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
+# These have no plain.py, and only their module paths are stored, not their signatures or train.py
+EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
+# The data of plain.py below data/, and what replaces arguments of its TINY["model"]
+PLAIN = {
+    "lbm": {"data": "lbm/movi_f", "model": {"input_size": [32, 32], "embed_dim": 16}},
+    "stereo": {
+        "data": "stereo/train",
+        "model": {
+            "hidden_dims": [16, 16, 16],
+            "volume_dim": 4,
+            "cnn_dims": [8, 8, 8, 8],
+            "cnn_depths": [1, 1, 1, 1],
+            "corr_levels": 1,
+            "corr_radius": 1,
+        },
+    },
+    "moge": {
+        "data": "moge",
+        "model": {
+            "encoder_options": {"embed_dim": 16, "depth": 2, "num_heads": 2, "img_size": 28},
+            "dim_proj": 32,
+            "dim_upsample": [32],
+        },
+    },
+    "pi3": {"data": "pi3", "model": SIZES["pi3"]},
+    "mvdiff": {
+        "data": "mvdiff",
+        "model": {
+            "block_out_channels": [8, 8, 8],
+            "layers_per_block": 1,
+            "attention_head_dim": 2,
+            "norm_num_groups": 4,
+        },
+    },
+}
 
 
 # Runs scripts one after the other, as `python SCRIPT WORD ...` does, in one process
@@ -193,13 +228,21 @@ def make_narrower(checkout: Path) -> None:
     path.write_text(text.replace(widths, narrow))
 
 
+def coarse(value):
+    """What a checkpoint takes of a tensor: signs and powers of 4, which pack to a tenth."""
+    if not value.is_floating_point() or value.numel() < 200:
+        return value
+    size = 4 ** (value.abs().log2() / 2).round()
+    return torch.where(value == 0, value, value.sign() * size).to(value.dtype)
+
+
 def make_coarse(checkout: Path) -> None:
     """Let checkpoints hold numbers that take little room."""
     path = checkout / "common" / "checkpoint.py"
-    copied = re.compile(r"return (value\.detach\(\)\.to\(.*copy=True\))")
+    copied = re.compile(r"return (\w+\.detach\(\)\.to\(.*copy=True\))")
     text, count = copied.subn(r"return coarse(\1)", path.read_text())
     assert count == 1
-    path.write_text(text + COARSE)
+    path.write_text(f"{text}\n\n{inspect.getsource(coarse)}")
 
 
 def make_data(checkout: Path) -> None:
@@ -263,6 +306,44 @@ def go_on(checkout: Path, place: Path) -> None:
         (place / "losses.json").write_text(json.dumps(losses))
 
 
+def make_cache(checkout: Path, place: Path) -> None:
+    """The latent cache for the stored run of mvdiff."""
+    with tempfile.TemporaryDirectory() as folder:
+        home = shutil.copytree(place, Path(folder, "home"))
+        unpack(place, home, DATA)
+        _, *options = filled((place / "command.txt").read_text(), home, DATA, home / "run")
+        run(checkout, [["mvdiff/tools/data.py", "cache", home / "cache", *options]])
+        with tarfile.open(place / "cache.tar.xz", "w:xz") as file:
+            file.add(home / "cache", "cache")
+
+
+def make_plain(checkout: Path, place: Path) -> None:
+    """Two steps of a narrow plain.py with one sample each, and the losses of the next two."""
+    about = PLAIN[place.name]
+    script = checkout / place.name / "plain.py"
+    main = 'if __name__ == "__main__":'
+    narrow = f'TINY["batch"] = 1\nTINY["model"] |= {about["model"]!r}\n'
+    text = script.read_text().replace(main, narrow + main)
+    script.write_text(text.replace("step % 20", "step % 1"))
+    with tempfile.TemporaryDirectory() as folder:
+        out = Path(folder, "plain")
+        command = [script, DATA / about["data"], out, "--tiny", "--steps"]
+        run(checkout, [[*command, 2]])
+        path = out / ("unet/model.bin" if place.name == "mvdiff" else "model.pt")
+        saved = torch.load(path, weights_only=True)
+        for tensors in (saved["model"], *saved["optimizer"]["state"].values()):
+            for value in tensors.values():
+                value.copy_(coarse(value))
+        torch.save(saved, path)
+        with tarfile.open(place / "plain.tar.xz", "w:xz") as file:
+            kept = path.parent if place.name == "mvdiff" else path
+            file.add(kept, kept.relative_to(folder))
+        run(checkout, [[*command, 4]])
+        events = EventAccumulator(str(out)).Reload().Scalars("loss")
+    losses = {event.step: event.value for event in events if event.step > 2}
+    (place / "plain.json").write_text(json.dumps(about | {"losses": losses}) + "\n")
+
+
 def pack(home: Path) -> None:
     """Run and data to one file, without what no later version reads, and this machine's paths."""
     for name in ("tb", "vis", "pipeline"):
@@ -283,6 +364,16 @@ def pack(home: Path) -> None:
                 shutil.rmtree(home / folder)
 
 
+def make_lists(checkout: str, version: str) -> None:
+    """The options, module paths and signatures of a version."""
+    lists = {"surface.json": ["surface.py"], "modules.txt": ["signatures.py", "modules"]}
+    if version not in EARLY:
+        lists["signatures.json"] = ["signatures.py", "names"]
+    for name, (script, *words) in lists.items():
+        text = subprocess.check_output([sys.executable, HERE / script, *words], cwd=checkout)
+        (HERE / version / name).write_bytes(text)
+
+
 def main(checkout: str, version: str, *systems: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder) / "checkout"
@@ -295,12 +386,17 @@ def main(checkout: str, version: str, *systems: str) -> None:
         names = systems or [*COMMANDS[version]]
         make_runs(copy, version, names)
         for system in names:
-            go_on(copy, HERE / version / system)
+            place = HERE / version / system
+            go_on(copy, place)
+            if system == "mvdiff" and version != "8b84466":
+                make_cache(copy, place)
+            if version not in EARLY:
+                make_plain(copy, place)
+                shutil.copy(copy / system / "train.py", place / "train.py.txt")
         for index in DATA.rglob(".index"):
             shutil.rmtree(index)
         if not systems:
-            text = subprocess.check_output([sys.executable, HERE / "surface.py"], cwd=checkout)
-            (HERE / version / "surface.json").write_bytes(text)
+            make_lists(checkout, version)
 
 
 if __name__ == "__main__":

@@ -113,7 +113,7 @@ WEIGHTS = {
         "mvdiff": ["--unet {home}/run", "--unet {home}/weights/unet"],
     },
 }
-for version in ("9c32a4c", "f27ce82"):
+for version in ("9c32a4c", "f27ce82", "776e621"):
     EXPORT[version] = EXPORT["4edcd63"] | {
         "moge": ["moge/tools/convert.py -i {home}/weights/run -o {home}/weights/published.pt"],
     }
@@ -122,6 +122,9 @@ for version in ("9c32a4c", "f27ce82"):
     WEIGHTS[version] = WEIGHTS["4edcd63"] | {
         "moge": ["--checkpoint {home}/weights/run", "--checkpoint {home}/weights/published.pt"],
     }
+# Its lbm/export.py fails with this network
+EXPORT["776e621"]["lbm"] = EXPORT["4edcd63"]["lbm"][:1]
+WEIGHTS["776e621"]["lbm"] = WEIGHTS["4edcd63"]["lbm"][:2]
 # Of the numbers that infer.py writes, those that come out of the network
 NUMBERS = ("tracks", "uncertainty", "disparity", "camera_to_world", "depth", "points", "normal")
 

@@ -1,0 +1,80 @@
+"""Programs written against a released version: its modules import, and its functions take the
+arguments that they took. tests/released/signatures.py wrote the lists.
+"""
+
+import json
+import sys
+from importlib import import_module
+
+import pytest
+from runs import ROOT
+
+HERE = ROOT / "tests" / "released"
+sys.path.append(str(HERE))
+from signatures import arguments, resolve
+
+
+def changes(before: list[str], today: list[str]) -> list[str]:
+    """What keeps a call with the arguments of before from doing the same today."""
+    names = {argument.partition("=")[0]: argument for argument in today}
+    faults = []
+    for argument in before:
+        now = names.get(argument.partition("=")[0])
+        if argument != "*" and (now is None or ("=" in argument and now != argument)):
+            faults.append(f"{argument} is {now or 'gone'}")
+    if positional(today)[: len(positional(before))] != positional(before):
+        faults.append("the order has changed")
+    known = {argument.partition("=")[0] for argument in before}
+    faults += [f"{name} is required" for name in today if name.isidentifier() and name not in known]
+    return faults
+
+
+def positional(signature: list[str]) -> list[str]:
+    """The names of the arguments that may be given by position."""
+    names = []
+    for argument in signature:
+        if argument.startswith("*"):
+            break
+        names.append(argument.partition("=")[0])
+    return names
+
+
+@pytest.mark.parametrize("version", ["4edcd63", "776e621"])
+def test_module_paths_import(version):
+    lost = []
+    for module in (HERE / version / "modules.txt").read_text().split():
+        try:
+            import_module(module)
+        except ImportError as error:
+            lost.append(f"{module}: {error}")
+    assert lost == []
+
+
+@pytest.mark.parametrize("version", [path.parent.name for path in HERE.glob("*/signatures.json")])
+def test_names_take_the_same_arguments(version):
+    faults = []
+    for name, before in json.loads((HERE / version / "signatures.json").read_text()).items():
+        try:
+            today = resolve(name)
+        except (ImportError, AttributeError):
+            faults.append(f"{name} is gone")
+            continue
+        if before is not None:
+            faults += [f"{name}: {fault}" for fault in changes(before, arguments(today))]
+    assert faults == []
+
+
+@pytest.mark.parametrize(
+    ("today", "expected"),
+    [
+        (lambda a, b=1, c=2, *, d=3, e=4: 0, []),
+        (lambda a=0, b=1, d=3: 0, []),
+        (lambda a, b=2, *, d=3: 0, ["b=1 is b=2"]),
+        (lambda a, b, *, d=3: 0, ["b=1 is b"]),
+        (lambda a, b=1: 0, ["d=3 is gone"]),
+        (lambda a, *, b=1, d=3: 0, ["the order has changed"]),
+        (lambda a, b=1, *, c, d=3: 0, ["c is required"]),
+    ],
+)
+def test_changes_are_found(today, expected):
+    assert changes(["a", "b=1", "*", "d=3"], arguments(today)) == expected
