@@ -16,6 +16,8 @@ from signatures import arguments, resolve
 
 def changes(before: list[str], today: list[str]) -> list[str]:
     """What keeps a call with the arguments of before from doing the same today."""
+    if "*_" in before:  # a stand-in that ignored its arguments
+        return []
     names = {argument.partition("=")[0]: argument for argument in today}
     faults = []
     for argument in before:
@@ -39,7 +41,9 @@ def positional(signature: list[str]) -> list[str]:
     return names
 
 
-@pytest.mark.parametrize("version", ["4edcd63", "776e621"])
+@pytest.mark.parametrize(
+    "version", [path.parent.name for path in sorted(HERE.glob("*/modules.txt"))]
+)
 def test_module_paths_import(version):
     lost = []
     for module in (HERE / version / "modules.txt").read_text().split():

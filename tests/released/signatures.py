@@ -68,16 +68,19 @@ def taken_from_common(path: Path) -> set[tuple[str, str]]:
 
 
 def documented(files: dict[str, Path]) -> set[tuple[str, str]]:
-    """(module, name) of what the manual calls by its full path, or by its name as code."""
+    """(module, name) of what the manual and the recipes import, call or write as code."""
     pages = [Path("README.md"), *Path().glob("*/*.md")]
     text = "\n".join(page.read_text() for page in pages)
     code = "\n".join(re.findall(r"```(?:python|diff)\n.*?```|`[^`\n]+`", text, re.DOTALL))
     words = set(re.findall(r"\w+(?=\()|\w+_\w+|[A-Z]\w+", code))
     words |= set(re.findall(r"`(\w+)`", code))
+    recipes = "\n".join(path.read_text() for path in Path().glob("*/configs/*"))
     found = set()
     for module, path in files.items():
-        paths = re.findall(rf"(?<![\w.]){re.escape(module)}\.(\w+)\(", code)
-        found |= {(module, name) for name in paths if hasattr(import_module(module), name)}
+        names = re.findall(rf"(?<![\w.]){re.escape(module)}\.(\w+)\(", code)
+        for imported in re.findall(rf"from {re.escape(module)} import ([\w, ]+)", code + recipes):
+            names += imported.replace(",", " ").split()
+        found |= {(module, name) for name in names if hasattr(import_module(module), name)}
         if path.stem != "plain" and not module.startswith("synth"):
             found |= {(module, name) for name in defined(path) if name in words}
     return found
