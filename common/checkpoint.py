@@ -12,11 +12,12 @@ The weights are written after the other parts, and latest.pt after them, so that
 for half a save. PyTorch's files have checksums, which are compared before a file is used.
 """
 
+import errno
 import os
 import zipfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +25,8 @@ import torch
 from torch import Tensor
 
 from . import dist
+from .files.disk import tell_once
+from .files.mapped import load_torch
 from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
 from .state import TrainState
@@ -34,6 +37,8 @@ from .zoo.find import find_checkpoint
 from .optim import REMEDY, numbered  # noqa: F401
 
 FORMAT = 2  # 1: without the names of the optimizer's parameters
+# How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
+NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 
 
 class Checkpoints:
@@ -53,8 +58,10 @@ class Checkpoints:
 
     # ------------------------------------------------------------------------------ of a run
 
-    def save(self, step: int, state: TrainState) -> None:
-        """Save all that a run needs to go on exactly."""
+    def save(self, step: int, state: TrainState, interim: bool = False) -> None:
+        """Save all that a run needs to go on exactly. interim: it is kept only until the next save,
+        and does not count among the last `keep_last`.
+        """
         state.guard.read_last()
         run = {
             "optimizer": optimizer_state(state.model, state.optimizer),
@@ -70,8 +77,10 @@ class Checkpoints:
         dist.check_drift(state.model, step)
         if self.is_new_run:
             self.set_best_aside()
-        self.save_parts(step, parts)
+        self.save_parts(step, parts, interim)
         if state.guard.stopping:
+            self.say(f"stop signal: writing the checkpoint of step {step}")
+            self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
 
     def find(self, which) -> dict | None:
@@ -135,7 +144,7 @@ class Checkpoints:
 
     # ------------------------------------------------------------------------------ of parts
 
-    def save_parts(self, step: int, parts: dict[str, dict]) -> None:
+    def save_parts(self, step: int, parts: dict[str, dict], interim: bool = False) -> None:
         """Copy `parts` ({"": weights, "optimizer": ..., ...}) to the CPU. All ranks call it; the
         first one writes them in the background, unless this step was saved or loaded last.
         """
@@ -143,7 +152,7 @@ class Checkpoints:
         copy = {name: snapshot(part, name or "model") for name, part in parts.items()}
         copy[""] |= {"step": step, "format": FORMAT}
         if dist.is_main() and step != self.committed:
-            self.write(f"checkpoint {step}", self.commit, step, copy)
+            self.write(f"checkpoint {step}", self.commit, step, copy, interim)
 
     def wait(self) -> None:
         """Wait until all writes have ended."""
@@ -170,25 +179,34 @@ class Checkpoints:
                 for path in self.folder.glob("*.pt.tmp"):
                     path.unlink(missing_ok=True)
 
-        if torch.cuda.is_initialized():
-            torch.cuda.synchronize()  # copies may still be on their way
         self.jobs.append(self.writer.submit(attempt))
 
-    def commit(self, step: int, parts: dict) -> None:
+    def commit(self, step: int, parts: dict, interim: bool = False) -> None:
         """Write a step and make it the latest; remove what is no longer kept."""
         files = {file_name(step, part): parts[part] for part in sorted(parts, reverse=True)}
-        steps = self.record()["steps"] | {step: dict.fromkeys(files)}
+        before = self.record()
+        steps = before["steps"] | {step: dict.fromkeys(files)}
         # What an abandoned branch of the run has left of this step goes, the weights first
         for path in sorted(self.folder.glob(f"{step:08d}*.pt")):
             path.unlink()
-        for name, content in files.items():  # the weights last
-            write_file(self.folder / name, content)
+        try:
+            for name, content in files.items():  # the weights last
+                write_file(self.folder / name, content)
+        except Exception:
+            for name in files:  # half a save is of no use, and would fill the disk
+                with suppress(OSError):
+                    (self.folder / name).unlink()
+            raise
         # Later steps belong to an abandoned branch of the run: they are left alone
         past = sorted(old for old in steps if old <= step)
-        surplus = past[: -self.keep_last] if self.keep_last else []
+        replaced = [before["step"]] if before["interim"] and before["step"] < step else []
+        past = [old for old in past if old not in replaced]
+        surplus = past[: -self.keep_last] if self.keep_last and not interim else []
         dropped = [old for old in surplus if not self.keep_every or old % self.keep_every]
+        dropped += replaced
         kept = {old: files for old, files in steps.items() if old not in dropped}
-        write_file(self.folder / "latest.pt", {"format": FORMAT, "step": step, "steps": kept})
+        record = {"format": FORMAT, "step": step, "steps": kept, "interim": interim}
+        write_file(self.folder / "latest.pt", record)
         self.committed = step
         self.error = None
         for pattern in (*(f"{old:08d}*.pt" for old in dropped), "*.pt.tmp"):  # of a killed run
@@ -196,8 +214,8 @@ class Checkpoints:
                 path.unlink(missing_ok=True)
 
     def record(self) -> dict:
-        """{"step": the last one, -1 for none, "steps": {step: {file name: ...}}}: what latest.pt
-        says, and for what it does not say the checkpoints that are there.
+        """{"step": the last one, -1 for none, "steps": {step: {file name: ...}}, "interim": see
+        `save`}: what latest.pt says, and for what it does not say the checkpoints that are there.
         """
         steps = {int(path.stem): {} for path in self.folder.glob("*.pt") if path.stem.isdigit()}
         record = {}
@@ -207,7 +225,8 @@ class Checkpoints:
             if steps:
                 self.say(f"WARNING: {damage}; going by the checkpoints present")
         last = record.get("step", max(steps, default=-1))
-        return {"step": last, "steps": steps | record.get("steps", {})}
+        steps |= record.get("steps", {})
+        return {"step": last, "steps": steps, "interim": record.get("interim", False)}
 
     def load(self, which="latest") -> dict | None:
         """{"step", "folder", "": weights and config, "optimizer": ..., ...} of a checkpoint; other
@@ -260,11 +279,11 @@ def file_name(step: int, part: str) -> str:
 def snapshot(value, name: str = "checkpoint"):
     """A CPU copy of nested tensors and plain types; TypeError names the place of anything else. All
     ranks call it, as split tensors (fully_shard) are put together; the first one gets the tensors.
-    From a GPU they are there after the next torch.cuda.synchronize().
     """
     if isinstance(value, Tensor):
         whole = value.full_tensor() if dist.is_split(value) else value
-        return whole.detach().to("cpu", non_blocking=True, copy=True) if dist.is_main() else None
+        # Blocking: another copy would be page-locked, and PyTorch never returns such memory
+        return whole.detach().to("cpu", copy=True) if dist.is_main() else None
     if isinstance(value, dict):
         return {key: snapshot(item, f"{name}.{key}") for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -287,11 +306,27 @@ def write_file(path: Path, value) -> None:
     with open(temporary, "wb") as file:
         torch.save(value, file)
         file.flush()
-        os.fsync(file.fileno())
+        with unless_unsupported(path.parent):
+            os.fsync(file.fileno())
     os.replace(temporary, path)
-    folder = os.open(path.parent, os.O_RDONLY)
-    os.fsync(folder)
-    os.close(folder)
+    with unless_unsupported(path.parent):
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+
+@contextmanager
+def unless_unsupported(folder: Path) -> Iterator[None]:
+    """A block with an fsync, which a file system may refuse. A failing disk is still an error."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_FSYNC:
+            raise
+        risk = "a power failure may lose the newest checkpoint"
+        tell_once(f"WARNING: the file system of {folder} does not support fsync: {risk}")
 
 
 def find_damage(path: Path) -> str | None:
@@ -311,7 +346,7 @@ def load_file(path: Path, verify: bool = False):
     if damage:
         raise ValueError(damage)
     try:
-        value = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        value = load_torch(path)
     except Exception as error:
         raise ValueError(f"{path} is damaged: {error}") from None
     if isinstance(value, dict) and value.get("format", 0) > FORMAT:

@@ -13,10 +13,11 @@ from functools import lru_cache
 import cv2
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 from . import dist, watch
 from .errors import reason_of
+from .files.disk import tell_once
 from .files.packed import use_cache
 
 # ------------------------------------------------------------------------------ positions
@@ -162,10 +163,35 @@ def stack(samples: list[dict]) -> dict:
             shapes = {np.shape(value) for value in values}
             if len(shapes) > 1:
                 raise ValueError(f"cannot batch '{key}' of shapes {sorted(shapes)}")
-            out[key] = torch.from_numpy(np.stack(values))
+            out[key] = for_the_trainer(np.stack(values))
         else:
             out[key] = values
     return out
+
+
+def for_the_trainer(array: np.ndarray) -> torch.Tensor | np.ndarray:
+    """An array as a tensor. A worker puts it into shared memory right here: if its queue did, and
+    /dev/shm were full, the batch would be dropped. Without room the array goes through the pipe.
+    """
+    tensor = torch.from_numpy(array)
+    if get_worker_info() is None:
+        return tensor
+    try:
+        return tensor.share_memory_()
+    except RuntimeError:
+        return array
+
+
+def received(batch: dict) -> dict:
+    """A batch in which what has come through the pipe is a tensor, too."""
+    for name, value in batch.items():
+        if isinstance(value, np.ndarray):
+            batch[name] = torch.from_numpy(value)
+            tell_once(
+                "WARNING: /dev/shm is full, so batches take a slower way from the workers: enlarge"
+                " it (docker run --shm-size 16g), or lower `workers`"
+            )
+    return batch
 
 
 def loader(dataset, batches, workers: int):
@@ -191,7 +217,7 @@ def loader(dataset, batches, workers: int):
             worker._popen.terminate = worker._popen.kill  # type: ignore[attr-defined]
         # torch's handler raises wherever the trainer is, not here
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        yield from iterator
+        yield from map(received, iterator)
     except Unreadable as error:  # of a worker, it has the whole traceback as its text
         raise dist.Failure(str(error).rpartition("Unreadable: ")[2].strip()) from error
     # A dead worker is found, or it is gone while a tensor is fetched from it

@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import watch
 from .errors import Failure, reason_of, tell
-from .gpu import check_gpu
+from .gpu import check_gpu, configure_allocator
 from .rendezvous import join
 
 # Released versions had these here
@@ -35,6 +35,8 @@ from .gpu import DRIVER  # noqa: F401
 from .rendezvous import own_store  # noqa: F401
 
 CALLS = itertools.count()  # of `first`, the same on all ranks
+# Variables in which launchers other than torchrun give their number of tasks
+LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 
 
 def run(main: Callable[[], None]) -> None:
@@ -93,14 +95,37 @@ def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
         raise Failure(f"{lost}, which failed: {fault}")
 
 
+def check_launcher() -> None:
+    """ValueError where srun or mpirun has started a training several times, without torchrun: each
+    process would train alone, on its share of the batch.
+    """
+    if "WORLD_SIZE" in os.environ or "SLURM_PTY_PORT" in os.environ:  # the latter: in a shell
+        return
+    for name, launcher in LAUNCHERS.items():
+        tasks = int(os.environ.get(name, 1))
+        if tasks > 1:
+            raise ValueError(
+                f"{launcher} has started {tasks} tasks, which would each train alone: start one"
+                " torchrun on each node (docs/training.md, SLURM and containers). For separate"
+                " trainings, set WORLD_SIZE=1"
+            )
+
+
+def communication() -> str:
+    """How gradients travel, in words."""
+    if world_size() == 1:
+        return "one process"
+    backend = str(torch.distributed.get_backend())
+    return f"{world_size()} processes over {'NCCL' if 'nccl' in backend else backend}"
+
+
 def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
     seconds for a collective, and between two marks of `watch.at`; 0: any number. Evaluations keep
     the default, as one sample may take a CPU an hour. deterministic: bit-reproducible kernels.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
-    if "PYTORCH_ALLOC_CONF" not in os.environ:  # memory that fits sizes which change every step
-        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    configure_allocator()
     device = torch.device("cpu")
     if torch.cuda.is_available():
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # for deterministic kernels

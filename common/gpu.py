@@ -1,7 +1,9 @@
 """Can the installed torch use this machine's GPU?"""
 
 import os
+import platform
 import re
+import sys
 from pathlib import Path
 
 import torch
@@ -45,3 +47,19 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
         f" or install another build, such as `{OLDER_TORCH}`",
         flush=True,
     )
+
+
+def name_of(device: torch.device) -> str:
+    """Such as "cuda:0, NVIDIA A100"."""
+    if device.type == "cuda":
+        return f"{device}, {torch.cuda.get_device_name(device)}"
+    return str(device)
+
+
+def configure_allocator() -> None:
+    """Let CUDA's memory grow with sizes that change every step, unless the user has chosen. Under
+    WSL2 that fails, and Windows lacks it.
+    """
+    is_native_linux = sys.platform == "linux" and "microsoft" not in platform.release().lower()
+    if is_native_linux and "PYTORCH_ALLOC_CONF" not in os.environ:
+        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")

@@ -81,10 +81,14 @@ class Logger:
 
     def open(self, cfg: dict, model: torch.nn.Module) -> None:
         """Take the folder, and note what is about to happen."""
-        self.lock = lock(self.folder)
-        self.started = True
-        for line in self.early_lines:
-            self.write_line(line)
+        try:
+            self.lock = lock(self.folder)
+            self.started = True
+            for line in self.early_lines:
+                self.write_line(line)
+        except OSError as error:
+            fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
+            raise OSError(f"{fault}: choose a workspace on another disk") from None
         path = self.folder / "config.yaml"
         if path.exists():
             for line in config.diff(config.read(path), cfg):

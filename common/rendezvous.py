@@ -55,6 +55,13 @@ def join(timeout: float) -> None:
         gpu = str(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid)
     own_gpus = each_has_a_gpu(store, number, world, gpu)  # NCCL wants it
     backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"
+    if gpu and not own_gpus and number == 0:
+        print(
+            f"WARNING: not each of the {world} processes has a GPU of its own, so they use gloo,"
+            " which is much slower than NCCL: set --nproc_per_node to the number of GPUs"
+            f" ({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
+            flush=True,
+        )
     wait += timedelta(seconds=15)  # after the watch, which can say where the others are
     options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
     torch.distributed.init_process_group(backend, **options)

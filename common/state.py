@@ -10,6 +10,7 @@ import torch.distributed
 from torch import Tensor, nn
 
 from . import dist
+from .gpu import name_of
 from .log import Logger
 
 HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
@@ -19,12 +20,17 @@ class StepGuard:
     """Lets the optimizer's next step change nothing unless the loss of every rank and the gradient
     are finite; the batch statistics are put back, too. That, and whether a process was told to stop
     (SIGTERM, SIGUSR1), is reduced in one collective, which the host reads a step later, when it has
-    long been there.
+    long been there. With a `scaler` for fp16, gradients that overflow are no fault of the samples.
     """
 
     def __init__(
-        self, model: nn.Module, max_bad_steps: int = 20, say: Callable[[str], None] = print
+        self,
+        model: nn.Module,
+        max_bad_steps: int = 20,
+        say: Callable[[str], None] = print,
+        scaler: torch.amp.GradScaler | None = None,
     ):
+        self.scaler = scaler
         self.max_bad_steps = max_bad_steps
         self.say = say
         self.skipped = 0  # steps so far
@@ -37,7 +43,7 @@ class StepGuard:
         device = next(model.parameters()).device
         self.bad = torch.zeros((), device=device)  # 1 where the last step was skipped
         # Those of the last step, on their way to the host
-        self.flags = torch.zeros(2, pin_memory=device.type == "cuda")
+        self.flags = torch.zeros(3, pin_memory=device.type == "cuda")
         self.arrived = torch.cuda.Event() if device.type == "cuda" else None
         self.pending = None  # which step they are of
         kinds = ("running_mean", "running_var")
@@ -57,9 +63,10 @@ class StepGuard:
     ) -> None:
         """Look at a step before the optimizer makes it. `where` names the step and its samples."""
         device = self.bad.device
-        finite = torch.isfinite(loss) & torch.isfinite(grad_norm)
-        told_to_stop = torch.full((), float(self.told_to_stop), device=device)
-        flags = torch.stack([(~finite).float().to(device), told_to_stop])
+        bad_loss = ~torch.isfinite(loss).to(device)
+        bad = bad_loss | ~torch.isfinite(grad_norm).to(device)
+        told_to_stop = torch.full((), self.told_to_stop, device=device)
+        flags = torch.stack([bad, bad_loss, told_to_stop]).float()
         if torch.distributed.is_initialized():
             torch.distributed.all_reduce(flags, op=torch.distributed.ReduceOp.MAX)
         self.bad = flags[0]
@@ -89,7 +96,7 @@ class StepGuard:
             return
         if self.arrived is not None:
             self.arrived.synchronize()
-        bad, stop = self.flags.tolist()
+        bad, bad_loss, stop = self.flags.tolist()
         where = self.pending
         self.pending = None
         self.stopping = self.stopping or bool(stop)
@@ -97,8 +104,13 @@ class StepGuard:
             self.in_row = 0
             return
         self.skipped += 1
-        self.in_row += 1
         skipped = f"update skipped on all ranks ({self.skipped} so far)"
+        # With a scale of 1 or less, the gradient itself is at fault
+        if not bad_loss and self.scaler is not None and self.scaler.get_scale() > 1:
+            scale = f"the loss scale is lowered to {self.scaler.get_scale():g}, as is normal"
+            self.say(f"fp16 gradients overflow at {where.partition(',')[0]}: {scale}; {skipped}")
+            return
+        self.in_row += 1
         self.say(f"non-finite loss or gradient at {where}: {skipped}")
         if self.in_row >= self.max_bad_steps:
             raise dist.Failure(
@@ -135,9 +147,9 @@ def new_state(
         precision = f"{str(dtype).removeprefix('torch.')} by autocast, else float32"
     if cfg.allow_tf32 and device.type == "cuda":
         precision += " with products in TF32"
-    log.text(f"precision: {precision}")
+    log.text(f"device: {name_of(device)}; precision: {precision}; {dist.communication()}")
     scaler = torch.amp.GradScaler(device.type, enabled=dtype == torch.float16)
-    guard = StepGuard(model, cfg.max_bad_steps, log.text)
+    guard = StepGuard(model, cfg.max_bad_steps, log.text, scaler)
     return TrainState(model, optimizer, scaler, guard, log, ema, dtype, cfg.get("model", {}))
 
 
@@ -156,6 +168,9 @@ class NoValidation:
     log: Logger
     ended = False
     best = None
+
+    def is_due(self, step: int) -> bool:
+        return False
 
     def start(self, step: int, last_step: int) -> None:
         if step == 0 and begins_trained(self.cfg):

@@ -5,6 +5,8 @@ on them, and report at the end what the training has gained.
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         ...
+        if validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if due(step, cfg.validate_every) or finished:
             validation.run(step)
     validation.finish(step)
@@ -83,6 +85,10 @@ class Validation:
     def best(self) -> float | None:
         return self.progress.best
 
+    def is_due(self, step: int) -> bool:
+        """Whether one follows this step. It hears no stop signal, so the run is saved before it."""
+        return due(step, self.cfg.validate_every)
+
     def start(self, step: int, last_step: int) -> None:
         """Take up earlier scores; score the first weights, or a step that missed its turn."""
         self.last_step = last_step
@@ -102,7 +108,7 @@ class Validation:
             name, method = self.baseline
             found = {which: method(samples) for which, samples in self.sets.items()}
             self.progress.add_baseline(name, found)
-        missed = due(step, self.cfg.validate_every) or step == last_step
+        missed = self.is_due(step) or step == last_step
         if begins or (step and missed and step not in scores):
             self.run(step)
 

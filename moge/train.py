@@ -46,6 +46,7 @@ FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_sched
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
+    dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     log = Logger(cfg.workspace)
@@ -105,6 +106,8 @@ def main() -> None:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
+        elif validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if shown and due(step, cfg.vis_every):
             with suppress(OSError):  # a full disk must not end the training
                 folder = log.folder / "vis" / f"step_{step:08d}"

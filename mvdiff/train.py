@@ -63,6 +63,7 @@ CHOICES["lr_scheduler"] = (*SCHEDULES, "polynomial")
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
+    dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
@@ -128,6 +129,8 @@ def main() -> None:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
+        elif validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if state.guard.stopping:
             break
         if cfg.validate_every and (due(step, cfg.validate_every) or finished):

@@ -48,6 +48,7 @@ DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
+    dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     log = Logger(cfg.workspace)
@@ -105,6 +106,8 @@ def main() -> None:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
+        elif validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             log.image(step, "train/image_truth_depth", draw_batch(micro_batches[-1], out))
             log.points(step, "train/scene", *points_of(micro_batches[-1], out))

@@ -42,6 +42,7 @@ FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
+    dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.backends.cudnn.benchmark = not cfg.deterministic and len(cfg.data.image_sizes or []) == 1
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
@@ -89,6 +90,8 @@ def main() -> None:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
+        elif validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             draw_samples(state, dataset, cfg, step)
         if state.guard.stopping:

@@ -221,7 +221,9 @@ def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
     faults = {"scaler": {"_": 0}, "gradient": {"rank": 1, "factors": {"2": math.inf}}, "loss": nan}
     many = {"max_steps": 12, "max_bad_steps": 3, "log_every": 1}
     output = lab.run("run", many, faults=faults, code=None)
-    for step in (2, 3, 5, 6, 7):
+    assert "fp16 gradients overflow at step 2: the loss scale is lowered to 512," in output
+    assert "non-finite loss or gradient at step 2" not in output  # the samples are not at fault
+    for step in (3, 5, 6, 7):
         assert re.search(
             rf"non-finite loss or gradient at step {step}\b.*(samples|sequences|positions)", output
         ), (step, output[-3000:])

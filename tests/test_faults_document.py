@@ -30,6 +30,10 @@ TESTS = {  # by the fault's name on the page
         "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
         "test_faults.py::test_stop_signal_to_the_launcher_or_all",
     ],
+    "a signal or a crash during a validation": [
+        "test_clusters.py::test_a_run_that_is_killed_in_a_validation_loses_no_step",
+        "test_clusters.py::test_checkpoints_before_validations_displace_no_others",
+    ],
     "a rank dies under `torchrun --max-restarts 1`": [
         "test_faults.py::test_dead_rank_is_restarted_by_torchrun",
         "test_common_dist.py::test_restart_after_a_dead_rank_starts_clean",
@@ -75,6 +79,11 @@ TESTS = {  # by the fault's name on the page
         "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
         "test_common_data.py::test_batches_are_bit_identical_for_any_number_of_workers",
     ],
+    "`/dev/shm` is full": ["test_clusters.py::test_batches_arrive_although_dev_shm_is_full"],
+    "a file system without `fsync` or `mmap`": [
+        "test_clusters.py::test_checkpoints_are_saved_without_fsync",
+        "test_clusters.py::test_files_are_read_where_they_cannot_be_mapped",
+    ],
     "a loader worker is killed": [
         "test_faults.py::test_killed_loader_worker",
         "test_common_data.py::test_killed_worker_ends_with_a_clear_message",
@@ -110,7 +119,7 @@ PAGE = (ROOT / "docs" / "reliability.md").read_text()
 def test_every_fault_has_tests_that_exist():
     table = PAGE.split("| fault | result |\n|---|---|\n")[1].split("\n\n")[0]
     faults = re.findall(r"^\| (.*?) \| .+ \|$", table, re.M)
-    assert faults == list(TESTS) and len(faults) == 22 and all(TESTS.values())
+    assert faults == list(TESTS) and len(faults) == 25 and all(TESTS.values())
     named = [name.split("::") for names in TESTS.values() for name in names]
     assert len(named) >= 40
     for file, test in named:

@@ -330,7 +330,7 @@ def test_training_from_a_store_equals_training_from_a_folder(
 def test_text_files_need_no_torch_and_keep_their_umlauts(tmp_path, capsys):
     code = "import sys; from common.files import disk; print(sorted(sys.modules))"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout
-    assert "'json'" in loaded
+    assert "'codecs'" in loaded and "'common.files.disk'" in loaded
     assert not {"'torch'", "'fsspec'", "'numpy'"} & set(loaded.strip("[]\n").split(", "))
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252"):
         (tmp_path / encoding).write_bytes("küche\r\n".encode(encoding))

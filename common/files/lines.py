@@ -9,12 +9,15 @@ from pathlib import Path
 
 import numpy as np
 
+from .mapped import load_bytes
+
 
 class Lines(Sequence):
     """The lines of a text file, read where they lie: a million take 8 MB, which workers share."""
 
     def __init__(self, path: str | Path, first: int = 0):
-        self.text = np.memmap(path, np.uint8, "r")
+        self.path = Path(path).absolute()
+        self.text = load_bytes(path)
         self.starts = np.append(0, np.flatnonzero(self.text == ord("\n")) + 1)
         self.first = first
 
@@ -23,7 +26,7 @@ class Lines(Sequence):
 
     def __iter__(self) -> Iterator[str]:
         """Ten times as fast as by their numbers."""
-        with open(self.text.filename, encoding="utf-8", newline="\n") as file:
+        with open(self.path, encoding="utf-8", newline="\n") as file:
             for line in islice(file, self.first, None):
                 yield line[:-1]
 

@@ -15,6 +15,7 @@ import numpy as np
 from tqdm import tqdm
 
 from .disk import blame, decode_text, read_file
+from .mapped import load_numpy
 from .packed import FILES, RECORD, open_packed, packed_at
 
 # Released versions had these here
@@ -113,7 +114,7 @@ def load_array(path: str | Path) -> np.ndarray:
     with blame(path, "not a readable npy file"):
         if packed:
             return np.load(io.BytesIO(read_bytes(path)), allow_pickle=False)
-        return np.load(str(path), mmap_mode="r", allow_pickle=False)  # a Path costs 13 calls more
+        return load_numpy(path)
 
 
 def pack(root: str | Path, out: str | Path) -> None:

@@ -56,7 +56,7 @@ def is_name(name: str | Path) -> bool:
 def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
     """The file in the cache that a name means, or the first of `files` that the model has."""
     # Half a second, which most commands do not need
-    from huggingface_hub import errors, hf_hub_download
+    from huggingface_hub import errors, hf_hub_download, try_to_load_from_cache
 
     found = NAME.fullmatch(str(name))
     if found is None:
@@ -65,8 +65,14 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
     repo = found["repo"]
     page = f"https://huggingface.co/{repo}"
     missing = f"{name}: there is no such file or folder, and"
+
+    def is_cached(file: str) -> bool:
+        return isinstance(try_to_load_from_cache(repo, file, revision=found["revision"]), str)
+
+    # Cached files first: behind a firewall the hub is given 10 s for these, but minutes for others
+    names = [found["file"]] if found["file"] else sorted(files, key=is_cached, reverse=True)
     is_reached = True
-    for file in [found["file"]] if found["file"] else files:
+    for file in names:
         try:
             options = {"revision": found["revision"], "local_files_only": not is_reached}
             return Path(hf_hub_download(repo, file, **options))

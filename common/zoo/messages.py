@@ -4,9 +4,8 @@ import shlex
 import sys
 from pathlib import Path
 
-import torch
-
 from .. import config, dist
+from ..files.mapped import load_torch
 from . import hub
 from .find import find_checkpoint, find_weights, scores_of
 
@@ -61,7 +60,7 @@ def describe(name: str | Path) -> str:
         return str(name)
     run = path.parents[1] if path.parent.name == "checkpoint" else path.parent
     if path.name == "best.pt":
-        about = torch.load(path, weights_only=True, mmap=True)
+        about = load_torch(path)
         step = about.get("step")
         scores = scores_of(path).get(str(step), {})
         share = about.get("share") or scores.get("share")

@@ -11,10 +11,9 @@ from functools import lru_cache
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
-from safetensors.torch import load_file
 from torch import Tensor
 
+from ..files.mapped import load_safetensors, read_metadata
 from . import hub, lora
 
 ENCODER = "facebook/dinov2-small"  # DINOv2 ViT-S: 22 M parameters, 88 MB, Apache-2.0
@@ -42,7 +41,7 @@ ENCODER_NAMES = {
 @lru_cache(maxsize=1)
 def encoder_weights() -> dict[str, Tensor]:
     """The weights of ENCODER by the names of nets/dinov2.py."""
-    return published_names(load_file(hub.download(ENCODER)))
+    return published_names(load_safetensors(hub.download(ENCODER)))
 
 
 def published_names(weights: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -91,9 +90,7 @@ def included(folder: Path) -> str:
     path = folder / "base.safetensors"
     if not path.is_file():
         return "small"
-    with safe_open(path, "pt") as file:
-        needs_encoder = "encoder" in (file.metadata() or {})
-    if needs_encoder:
+    if "encoder" in read_metadata(path):
         try:
             hub.download(ENCODER)
         except OSError as error:

@@ -1,0 +1,68 @@
+"""Large files are mapped into memory, so that only what is used is read. Some file systems cannot
+do that, such as FUSE with direct_io: there they are read whole.
+"""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from .disk import tell_once
+
+T = TypeVar("T")
+
+
+def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
+    """The result of the first function, or else of the second, which raises for a damaged file."""
+    try:
+        return map_file()
+    except (OSError, RuntimeError):
+        content = read_file()
+    tell_once("WARNING: a file system cannot map files (mmap): reading them whole is slower")
+    return content
+
+
+def load_torch(path: str | Path) -> Any:
+    """What torch.save has written, on the CPU."""
+    return mapped_or_read(
+        lambda: torch.load(path, map_location="cpu", weights_only=True, mmap=True),
+        lambda: torch.load(path, map_location="cpu", weights_only=True),
+    )
+
+
+def load_safetensors(path: str | Path) -> dict[str, Tensor]:
+    return mapped_or_read(
+        lambda: safetensors.torch.load_file(path),
+        lambda: safetensors.torch.load(Path(path).read_bytes()),
+    )
+
+
+def read_metadata(path: str | Path) -> dict[str, str]:
+    """The texts in a .safetensors file: 8 bytes give the length of a JSON header that has them."""
+    with open(path, "rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        if length > Path(path).stat().st_size:
+            raise ValueError(f"{path} is damaged: its header is longer than the file")
+        return json.loads(file.read(length)).get("__metadata__") or {}
+
+
+def load_numpy(path: str | Path) -> np.ndarray:
+    """The array of a .npy file."""
+    name = str(path)  # a Path costs 13 system calls more
+    return mapped_or_read(
+        lambda: np.load(name, mmap_mode="r", allow_pickle=False),
+        lambda: np.load(name, allow_pickle=False),
+    )
+
+
+def load_bytes(path: str | Path) -> np.ndarray:
+    """A file as (size,) uint8."""
+    return mapped_or_read(
+        lambda: np.memmap(path, np.uint8, "r"),
+        lambda: np.fromfile(path, np.uint8),
+    )
