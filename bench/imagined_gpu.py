@@ -2,7 +2,7 @@
 and how long does it take at least?
 
 PyTorch's fake tensors know shapes, dtypes and devices and hold no data. With a CUDA runtime whose
-one device can do nothing (imagined/runtime.c) they run the same code as real ones on a GPU.
+one device runs no kernel (imagined/runtime.c) they run the same code as real ones on a GPU.
 
     start()                              # first of all: starts the script again, with that runtime
     with imagined():
@@ -86,6 +86,11 @@ def start() -> None:
     atexit.register(gc.freeze)  # spares a last search for garbage, which takes seconds
     if "IMAGINED_CUDA" in os.environ or torch.cuda.is_available():
         return
+    os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | runtime_environment())
+
+
+def runtime_environment() -> dict[str, str]:
+    """Compile the imagined runtime. Returns the variables that make a new process load it."""
     sources = b"".join(path.read_bytes() for path in sorted(SOURCES.glob("*.c")))
     folder = f"imagined_gpu_{os.getuid()}_{zlib.crc32(sources):08x}"
     libraries = Path(tempfile.gettempdir(), folder)
@@ -101,13 +106,12 @@ def start() -> None:
                 remedy = "on Linux with a C compiler: install gcc"
                 raise ValueError(f"a GPU can be imagined {remedy}") from None
             os.replace(temporary, library)
-    environment = os.environ | {
+    return {
         "IMAGINED_CUDA": str(torch.version.cuda or "13").split(".")[0],
         "LD_PRELOAD": str(libraries / "libruntime.so"),
         "LD_LIBRARY_PATH": str(libraries),
         "OMP_NUM_THREADS": "1",
     }
-    os.execve(sys.executable, [sys.executable, *sys.argv], environment)
 
 
 aten = torch.ops.aten
@@ -145,6 +149,7 @@ def imagined():
     replaced = [
         (torch, "tensor", tensor),
         (torch, "as_tensor", to_tensor),
+        (torch, "allclose", lambda *args, **kwargs: True),  # lbm's trial of a kernel succeeds
         (torch.cuda, "is_bf16_supported", lambda *args, **kwargs: True),
         (torch.cuda, "current_device", lambda: 0),
         (nn.Module, "cuda", to_gpu),

@@ -2,7 +2,8 @@
 forks them, alone or under torchrun.
 
 Each is a process of its own with its own ranks and loader workers, run from the script's first
-line; only the imports are shared. For tests and drills that need hundreds of starts.
+line; only the imports are shared. For tests and drills that need hundreds of starts. A second
+server forks those that run on the pretended GPU.
 """
 
 import fcntl
@@ -24,6 +25,9 @@ import time
 import traceback
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
+
+import pretended_gpu
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
@@ -123,6 +127,10 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
+    # Ranks that are forked after torchrun has looked for a GPU could not use it
+    no_gpu = mock.patch("torch.accelerator.is_available", return_value=False)
+    no_gpu.start()
+
     class Rank(subprocess.Popen):
         """Forked instead of started: `python -u WORDS` by torchrun's agent."""
 
@@ -137,6 +145,7 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
                 for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
                     signal.signal(number, signal.SIG_DFL)  # the agent has handlers
                 os.environ.update(self.env)
+                no_gpu.stop()
                 to_the_end(lambda: script(list(args[2:]), faults))
             self._child_created = True
 
@@ -269,24 +278,34 @@ class Run:
         return text
 
 
-def connect() -> socket.socket:
+def variables(gpu: str | None) -> dict[str, str]:
+    """The environment variables of a server and its scripts. gpu: a pretended card, or none."""
+    if not gpu:
+        return {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "FORK_SERVER": ADDRESS}
+    name, _, owner = ADDRESS.rpartition("-")
+    return pretended_gpu.environment(gpu) | {"FORK_SERVER": f"{name}-gpu-{owner}"}
+
+
+def connect(gpu: str | None = None) -> socket.socket:
     """To the server, which the first that asks for it starts."""
+    env = os.environ | variables(gpu)
+    address = env["FORK_SERVER"]
     connection = socket.socket(socket.AF_UNIX)
-    with open(f"{ADDRESS}.lock", "w") as lock:
+    with open(f"{address}.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not Path(ADDRESS).exists():
+        if not Path(address).exists():
             server = subprocess.Popen(
                 [sys.executable, __file__],
-                env=os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"},
+                env=env,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
-            while not Path(ADDRESS).exists():
+            while not Path(address).exists():
                 assert server.poll() is None, "no server: `python tests/forks.py` shows why"
                 time.sleep(0.05)
-        connection.connect(ADDRESS)
+        connection.connect(address)
     return connection
 
 
@@ -297,10 +316,12 @@ def start(
     output: Path,
     cwd: Path = ROOT,
     faults: dict | None = None,
+    gpu: str | None = None,
     **env: str,
 ) -> Run:
     """Start `python words` (ranks 0) or `torchrun --nproc_per_node ranks --max-restarts restarts
-    words`, with further environment variables. faults: see faults.py.
+    words`, with further environment variables. faults: see faults.py. gpu: a card of
+    pretended_gpu.py.
     """
     words = [str(word) for word in words]
     if words[0] not in ("-m", "-c"):
@@ -309,7 +330,7 @@ def start(
     if ranks:
         torchrun = ["--standalone", f"--nproc_per_node={ranks}", f"--max-restarts={restarts}"]
     base = {key: value for key, value in os.environ.items() if key not in OF_TORCHRUN}
-    base |= {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
+    base |= variables(gpu)
     output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text("")
     job = {
@@ -320,7 +341,7 @@ def start(
         "cwd": str(cwd),
         "env": base | env,
     }
-    connection = connect()
+    connection = connect(gpu)
     connection.sendall(json.dumps(job).encode() + b"\n")
     return Run(connection, output)
 

@@ -77,6 +77,7 @@ def run(
 ) -> str:
     """Run `python args`, or torchrun with so many ranks, to the end and return its output; asserts
     the exit code (None: any but 0). Forked from a process that has imported torch: see forks.py.
+    With gpu="h100" or "t4" it runs on the pretended GPU.
     """
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder) / "output"

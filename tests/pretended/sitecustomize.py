@@ -1,0 +1,5 @@
+"""Python runs this file at its start, in every process that pretended_gpu.py has on its path."""
+
+import cpu_kernels
+
+cpu_kernels.replace_kernels()
