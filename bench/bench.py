@@ -25,6 +25,8 @@ from bench.recipes import RECIPES, configured_step, read_config, recipe_words
 from common import config, dist
 from common.config import Config
 from common.state import TrainState
+from lbm.model import compile_step
+from lbm.nets.deform_attn import describe_kernel
 
 
 def imagine(system: str, cfg: Config, ranks: int = 1) -> tuple[Probe, TrainState]:
@@ -54,9 +56,9 @@ def measure(system: str, cfg: Config) -> dict[str, float]:
     for key, value in batch.items():
         if isinstance(value, torch.Tensor):
             batch[key] = value.pin_memory()
+    if system == "lbm":
+        print(describe_kernel(cfg.model.msda, torch.device("cuda", torch.cuda.current_device())))
     if system == "lbm" and cfg.compile in ("on", "auto"):
-        from lbm.model import compile_step
-
         print(compile_step(state.model, cfg.batch_size, cfg.data.points, state.dtype), flush=True)
     for _ in range(3):
         step()

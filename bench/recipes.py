@@ -20,6 +20,7 @@ from common import dist
 from common.config import Config
 from common.log import Logger
 from common.state import TrainState
+from lbm.nets.deform_attn import describe_kernel
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -48,9 +49,9 @@ FIRST: dict[str, str] = {}  # {system: its first recipe}
 for _name, _recipe in RECIPES.items():
     FIRST.setdefault(_recipe.system, _name)
 
-# Options that a step needs here: random weights for a start, and a kernel that is not tried first
+# Options that a step needs here: random weights for a start
 ALONE = {
-    "lbm": ("model.msda=triton",), "stereo": ("allow_random_vit=true",),
+    "lbm": (), "stereo": ("allow_random_vit=true",),
     "moge": ("allow_random_backbone=true",), "pi3": (), "mvdiff": ("from_scratch=true",),
 }  # fmt: skip
 
@@ -225,6 +226,8 @@ def configured_step(
     model = move(model).train()
     sharded = system == "pi3" and train.shard(model, cfg)
     state = train.build_state(model, cfg, log)
+    if system == "lbm":  # tries the kernels before the first step, as train.py does
+        describe_kernel(cfg.model.msda, next(model.parameters()).device)
     for number in (signal.SIGTERM, signal.SIGUSR1):  # nobody reads here that a run should stop
         signal.signal(number, signal.SIG_DFL)
     net = model if sharded else dist.parallel(model, torch.device(device))

@@ -7,6 +7,7 @@ torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --da
 import argparse
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -29,6 +30,7 @@ from . import agreement, baselines
 from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
+from .nets.deform_attn import describe_kernel
 from .readers import MEMORY_SIZE, tapvid
 from .weights import DEFAULTS, file_of, load_model
 
@@ -78,7 +80,6 @@ def check(root: str, dataset: str, remedy: str) -> str:
     """See whether the tracks of four videos follow the picture, by `agreement.verdict`."""
     found = {}
     for name, sample in tapvid(root, dataset, limit=4):
-        watch.at(len(found), f"check {name}")
         clip = (sample["video"], sample["tracks"], sample["visible"])
         found[f"{root}: video '{name}'"] = agreement.check(*clip)
     return agreement.verdict(found, remedy)
@@ -148,6 +149,15 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=f"default: {amp}")
 
 
+def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = print) -> None:
+    """Name the attention kernel; several, where the machines differ. All ranks call it."""
+    warnings.filterwarnings("ignore", "attention kernel")  # the network would say it again
+    lines = dist.gather(describe_kernel(msda, device))
+    if dist.is_main():
+        for line in dict.fromkeys(lines):
+            say(line)
+
+
 def open_model(args: argparse.Namespace, device: torch.device, memory_size: int) -> LBM:
     """The network that these options mean."""
     shape = {}
@@ -155,6 +165,8 @@ def open_model(args: argparse.Namespace, device: torch.device, memory_size: int)
         shape = config.parse(["--config", args.config], "", DEFAULTS).model | {"msda": "auto"}
     model = load_model(args.checkpoint, device, **shape)
     tell_weights(file_of(args.checkpoint))
+    if device.type == "cuda":
+        tell_kernel("auto", device)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold
     return model.with_memory_size(memory_size)

@@ -34,7 +34,7 @@ from . import earlier
 from .baselines import lucas_kanade
 from .dataset import open_data
 from .draw import draw_batch
-from .eval import check, table, validate
+from .eval import check, table, tell_kernel, validate
 from .loss import total_loss
 from .model import LBM, compile_step
 from .readers import elements, find_files
@@ -91,6 +91,7 @@ def main() -> None:
         keeping = [model.backbone]
         model.backbone.requires_grad_(False)
     state = build_state(model.to(device), cfg, log)
+    tell_kernel(cfg.model.msda, device, log.text)
     step = checkpoints.restore(saved, state)
     del saved  # its tensors are parts of files
     if cfg.validation:

@@ -15,12 +15,13 @@ import torch
 import torch.nn.functional as F
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._pytree import tree_leaves
+from torch.utils.checkpoint import checkpoint
 
 import lbm.model
 from lbm import loss
 from lbm.model import LBM, Tracker, compile_step
 from lbm.nets import backbone, deform_attn, transformer
-from lbm.nets.deform_attn import DeformableAttention, best_kernel, sample, why_not
+from lbm.nets.deform_attn import DeformableAttention, best_kernel, describe_kernel, sample, why_not
 from lbm.nets.recompute import recompute
 from lbm.weights import load_model, load_resnet18, load_weights
 
@@ -231,11 +232,38 @@ def test_kernel_of_a_cpu():
     assert "mmcv" in why_not("mmcv", cpu) and not why_not("torch", cpu)
 
 
-def test_mmcv_comes_first_then_triton(monkeypatch):
+@pytest.mark.parametrize(
+    "broken, kernel, line",
+    [
+        ((), "mmcv", "mmcv"),
+        (("mmcv",), "triton", "triton; not mmcv (no)"),
+        (("mmcv", "triton"), "torch", "torch, the slowest; not mmcv (no); not triton (no)"),
+    ],
+)
+def test_mmcv_comes_first_then_triton(broken, kernel, line, monkeypatch, recwarn):
     gpu = torch.device("cuda")
-    for works in (["mmcv", "triton", "torch"], ["triton", "torch"], ["torch"]):
-        monkeypatch.setattr(deform_attn, "why_not", lambda kernel, _: kernel not in works)  # noqa: B023
-        assert deform_attn._best_kernel.__wrapped__(gpu) == works[0]
+    monkeypatch.setattr(deform_attn, "why_not", lambda name, _: "no" if name in broken else "")
+    assert deform_attn._best_kernel.__wrapped__(gpu) == kernel
+    assert describe_kernel("auto", gpu) == f"attention kernel: {line}"
+    warned = [str(warning.message) for warning in recwarn]
+    assert warned == ([f"attention kernel: {line}"] if kernel == "torch" else [])
+
+
+def test_a_kernel_can_be_tried_in_any_mode_of_autograd():
+    """The first forward pass does it, wherever that runs."""
+    trial = partial(why_not.__wrapped__, "torch", torch.device("cpu"))
+    for mode in (torch.no_grad, torch.inference_mode):
+        with mode():
+            assert trial() == ""
+    reasons = []
+
+    def layer(x):
+        reasons.append(trial())
+        return x.square()
+
+    x = torch.tensor(3.0, requires_grad=True)
+    checkpoint(layer, x, use_reentrant=False).backward()
+    assert reasons == ["", ""] and x.grad == 6
 
 
 def test_without_mmcv_one_line_says_what_to_do(monkeypatch):

@@ -6,6 +6,7 @@ are linear functions of the query. It is read by plain PyTorch, Triton or mmcv's
 
 import functools
 import math
+import warnings
 
 import torch
 import torch.nn.functional as F
@@ -119,7 +120,8 @@ def sample_torch(value: Tensor, places: Tensor, weights: Tensor, shapes: Shapes)
     for height, width in shapes:
         levels += places.shape[4] * [(width, height, begin)]
         begin += height * width
-    levels = torch.tensor(levels, **options).T.contiguous()  # (3, levels * K)
+    levels = torch.tensor(levels, dtype=torch.int32, device="cpu").T.contiguous()  # (3, levels * K)
+    levels = levels.to(value.device, non_blocking=True)
     sizes = levels[:2, None, None, None]
     # (2, B, Q, heads, levels * K): in cells, from the first one's centre; outside if not finite
     place = places.flatten(3, 4).movedim(-1, 0).contiguous() * sizes - 0.5
@@ -164,7 +166,8 @@ class TableGradient(torch.autograd.Function):
     def backward(ctx, grad: Tensor) -> tuple[Tensor | None, ...]:
         rows, share = ctx.saved_tensors
         ascending, order = rows.flatten().sort()
-        begin = torch.searchsorted(ascending, torch.arange(ctx.size).to(ascending))
+        every_row = torch.arange(ctx.size, dtype=rows.dtype, device=rows.device)
+        begin = torch.searchsorted(ascending, every_row)
         share = share.flatten()[order]
         bags = order // rows.shape[1]
         to_table = F.embedding_bag(bags, grad, begin, per_sample_weights=share, mode="sum")
@@ -189,17 +192,46 @@ best_kernel._dynamo_marked_constant = True
 def _best_kernel(device: torch.device) -> str:
     if device.type != "cuda":
         return "torch"
-    return next(kernel for kernel in KERNELS if not why_not(kernel, device))
+    for kernel in ("mmcv", "triton"):
+        if not why_not(kernel, device):
+            return kernel
+    warnings.warn(describe_kernel("auto", device), stacklevel=1)
+    return "torch"
 
 
+def describe_kernel(msda: str, device: torch.device) -> str:
+    """A line for the log: the kernel that `msda` selects on a device, and why no faster one."""
+    if msda != "auto":
+        return f"attention kernel: {msda}, set by msda"
+    if device.type != "cuda":
+        return "attention kernel: torch; mmcv and triton need a GPU"
+    if torch.are_deterministic_algorithms_enabled():
+        return "attention kernel: torch; mmcv and triton are not deterministic"
+    reasons = ""
+    for kernel in ("mmcv", "triton"):
+        reason = why_not(kernel, device)
+        if not reason:
+            return f"attention kernel: {kernel}{reasons}"
+        reasons += f"; not {kernel} ({reason})"
+    return f"attention kernel: torch, the slowest{reasons}"
+
+
+@functools.cache
+@torch.inference_mode(False)
 def why_not(kernel: str, device: torch.device) -> str:
-    """Why a kernel does not work on a device: tried on a small example. Empty if it does."""
+    """Why a kernel does not work on a device: tried on a small example. Empty if it does.
+
+    The first forward pass of a network calls it, perhaps in inference mode or inside `checkpoint`.
+    """
     value = torch.ones(1, 4, 1, 16, device=device, requires_grad=True)
     places = torch.full((1, 1, 1, 1, 1, 2), 0.5, device=device)
     weights = torch.ones(1, 1, 1, 1, 1, device=device)
+    # With the hooks of `checkpoint`, this backward pass would run the caller again
+    own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     try:
-        with torch.enable_grad():
+        with torch.enable_grad(), own_hooks:
             sample(value, places, weights, ((2, 2),), kernel).sum().backward()
     except Exception as error:  # a missing package, an old driver, a failing compiler ...
-        return f"{type(error).__name__}: {error}".splitlines()[0]
+        cause = error.__cause__ or error
+        return f"{type(cause).__name__}: {cause}".splitlines()[0]
     return "" if torch.allclose(value.grad, torch.full_like(value, 0.25)) else "wrong numbers"

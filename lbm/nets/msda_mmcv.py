@@ -13,7 +13,7 @@ try:
     from mmcv import _ext as kernels  # pyright: ignore[reportMissingImports]
 except ImportError as error:
     remedy = "install mmcv with its CUDA kernels, or set msda: auto"
-    raise ValueError(f"msda mmcv: {error}: {remedy}") from None
+    raise ValueError(f"msda mmcv: {error}: {remedy}") from error
 
 
 @functools.cache

@@ -133,7 +133,8 @@ def _read(value: Tensor, places: Tensor, weights: Tensor, shapes: list[int]) -> 
     out = value.new_empty(*places.shape[:3], value.shape[3])
     levels = _level_table(tuple(shapes), value.device)
     grid = (places.shape[0] * places.shape[1], sizes["H"])
-    _forward[grid](value, places, weights, levels, out, num_warps=2, **sizes)
+    with torch.cuda.device_of(value):  # Triton launches on the current device
+        _forward[grid](value, places, weights, levels, out, num_warps=2, **sizes)
     return out
 
 
@@ -145,7 +146,8 @@ def _differentiate(
     grad_value = torch.zeros_like(value, dtype=torch.float32)  # summed by atomics
     grads = grad_value, torch.empty_like(places), torch.empty_like(weights)
     grid = (places.shape[0] * places.shape[1], sizes["H"])
-    _backward[grid](value, places, weights, levels, grad, *grads, num_warps=2, **sizes)
+    with torch.cuda.device_of(value):
+        _backward[grid](value, places, weights, levels, grad, *grads, num_warps=2, **sizes)
     return grads
 
 

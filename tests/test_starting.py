@@ -1,0 +1,26 @@
+"""The start of a training, with its downloads and compilation, may take longer than `timeout`."""
+
+import pytest
+import runs
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common import watch
+from common.log import Logger
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_watchdog_waits_for_the_first_step(name, tmp_path, tmp_path_factory, monkeypatch):
+    """Also after the data and the validation set have been checked."""
+    system = SYSTEMS[name]
+    data = tiny_data(tmp_path_factory, name)
+    marks = []
+
+    def end(*_):
+        raise SystemExit(3)
+
+    monkeypatch.setattr(watch, "at", lambda *mark: marks.append(mark))
+    monkeypatch.setattr(Logger, "start", end)
+    monkeypatch.setattr("lbm.agreement.verdict", lambda *_: "")  # 8 points are too few to judge
+    options = {"data.check": "true", "workers": 0}
+    runs.script(*system.words(data, tmp_path, system.validate, options), code=3)
+    assert marks == []
