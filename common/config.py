@@ -52,14 +52,18 @@ def wrap(value):
 # ------------------------------------------------------------------------------ files
 
 
+def refuse_twice(keys: list[str]) -> None:
+    for place, key in enumerate(keys):
+        if key in keys[:place]:
+            raise ValueError(f"the key '{key}' appears twice in its section: keep one")
+
+
 class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # libyaml is ten times as fast
     """Refuses keys that appear twice, of which YAML drops the first."""
 
     def construct_mapping(self, node, deep=False):
         keys = [key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)]
-        for place, key in enumerate(keys):
-            if key in keys[:place]:
-                raise ValueError(f"the key '{key}' appears twice in its section: keep one")
+        refuse_twice(keys)
         return super().construct_mapping(node, deep=True)  # now, before `<<` adds keys to the node
 
 
@@ -72,8 +76,11 @@ SCIENTIFIC = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$")
 for _kind in (Loader, Dumper):
     _kind.add_implicit_resolver("tag:yaml.org,2002:float", SCIENTIFIC, list("-+0123456789"))
 
-# A string, which is kept, or a comment. Strings match first: "http://..." is no comment.
-JSON_COMMENT = re.compile(r'("(?:\\.|[^"\\\n])*")|(?:#|//)[^\n]*|/\*[\s\S]*?\*/')
+# A string, which is kept, or a comment, or a comma before a closing bracket. Strings match first:
+# "http://..." is no comment.
+JSON_STRING = r'("(?:\\.|[^"\\\n])*")'
+JSON_COMMENT = re.compile(JSON_STRING + r"|(?:#|//)[^\n]*|/\*[\s\S]*?\*/")
+JSON_COMMA = re.compile(JSON_STRING + r"|,(?=\s*[\]}])")
 
 
 def read(path) -> Config:
@@ -81,10 +88,7 @@ def read(path) -> Config:
     text = ""
     try:
         text = decode_text(read_file(Path(path).expanduser()), path)
-        if Path(path).suffix.lower() == ".json":  # YAML, but for its comments and tabs
-            text = JSON_COMMENT.sub(lambda match: match[1] or "\n" * match[0].count("\n"), text)
-            text = text.replace("\t", " ")
-        tree = read_yaml(text)
+        tree = read_json(text) if Path(path).suffix.lower() == ".json" else read_yaml(text)
         if not isinstance(tree, dict | None):
             raise ValueError(f"it contains a {type(tree).__name__}, not keys")
         return Config(tree or {})
@@ -95,6 +99,21 @@ def read(path) -> Config:
             line = text.count("\n", 0, tab.start()) + 1
             reason = f"line {line} begins with a tab: indent it by spaces, as YAML wants it"
         raise ValueError(f"config file {path}: {reason}") from None
+
+
+def read_json(text: str):
+    """The content of a JSON text, which may have comments and trailing commas."""
+
+    def section(pairs: list[tuple]) -> dict:
+        refuse_twice([key for key, _ in pairs])
+        return dict(pairs)
+
+    text = JSON_COMMENT.sub(lambda match: match[1] or "\n" * match[0].count("\n"), text)
+    strict = JSON_COMMA.sub(lambda match: match[1] or "", text)
+    try:
+        return json.loads(strict, object_pairs_hook=section)
+    except json.JSONDecodeError:  # 776e621 also took YAML's forms, such as keys without quotes
+        return read_yaml(text.replace("\t", " "))
 
 
 def read_yaml(text: str):

@@ -3,45 +3,56 @@
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
 
-    runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from common import data
+from common import data, replay
+from common.log import Logger
 
 from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, photometric
 from .readers import list_sequences, load_frames, load_tracks
 
 
-@dataclass
 class KubricDataset:
     """Augmented clips of Kubric MOVi-F; each is a pure function of (seed, position).
 
     size: (height, width) of the crops. The other options are described in configs/default.yaml.
     """
 
-    root: Path
-    seed: int = 0
-    size: tuple[int, int] = (384, 512)
-    frames: int = 24
-    points: int = 256
-    augment: bool = True
-    aug_scale: float = 1.0
-    min_points: int = 16
-    resize: bool = False
-    check: bool = False
-
-    def __post_init__(self) -> None:
-        self.names = list_sequences(self.root)
-        self.root = Path(self.root)
-        self.size = tuple(self.size)
-        self.report = f", {self.follow_some()}" if self.check else ""
+    def __init__(
+        self,
+        root: str | Path,
+        seed: int = 0,
+        size: tuple[int, int] = (384, 512),
+        frames: int = 24,
+        points: int = 256,
+        augment: bool = True,
+        aug_scale: float = 1.0,
+        min_points: int = 16,
+        resize: bool = False,
+        check: bool = False,
+    ):
+        self.names = list_sequences(root)
+        self.root = Path(root)
+        self.seed = seed
+        self.size = tuple(size)
+        self.frames = frames
+        self.points = points
+        self.augment = augment
+        self.aug_scale = aug_scale
+        self.min_points = min_points
+        self.resize = resize
+        self.report = self.check() if check else ""
 
     def __len__(self) -> int:
         return len(self.names)
@@ -119,10 +130,14 @@ class KubricDataset:
             raise ValueError(f"{folder}: no point is visible in the first frame")
         return np.flatnonzero(shown)
 
-    def follow_some(self) -> str:
-        """See whether the tracks of four sequences follow the picture, by `agreement.verdict`."""
+    def check(self, count: int = 4) -> str:
+        """The result of `follow_some`, to append to a line of the log."""
+        return f", {self.follow_some(count)}"
+
+    def follow_some(self, count: int = 4) -> str:
+        """See whether the tracks of some sequences follow the picture, by `agreement.verdict`."""
         found = {}
-        for name in self.names[:: -(-len(self) // 4)]:
+        for name in self.names[:: -(-len(self) // count)]:
             with suppress(ValueError, OSError):  # the training replaces and counts it
                 found[str(self.root / name)] = self.follow(name)
         remedy = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
@@ -144,6 +159,32 @@ def open_data(cfg, **changed) -> KubricDataset:
     """The training clips, with some options of `data` changed."""
     options = {key: value for key, value in cfg.data.items() if not key.startswith("replay")}
     return KubricDataset(seed=cfg.seed, size=cfg.model.input_size, **options | changed)
+
+
+def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, which with `data.replay` also gives clips of `data.replay_from`."""
+    if not cfg.data.replay:
+        return dataset.read
+
+    def other(folder: Path, generated: bool) -> KubricDataset:
+        return open_data(cfg, root=folder / "movi_f" if generated else folder, check=False)
+
+    scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
+    return replay.with_replay(dataset.read, cfg, log, "lbm", scenes, other)
+
+
+def reference_source() -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> str:
+        return str(folder / "tapvid_davis.pkl" if generated else folder)
+
+    return "lbm", "--scenes 0 --val_scenes 32 --val_frames 8", reference
+
+
+def reference_set(cfg, log: Logger) -> str | None:
+    """The TAP-Vid set that `val.keep` names."""
+    return replay.reference_set(cfg, log, *reference_source())
 
 
 def sample_queries(tracks: np.ndarray, visible: np.ndarray, rng: np.random.Generator) -> np.ndarray:

@@ -44,6 +44,7 @@ class GatherForBag(TorchFunctionMode):
         if function is not F.embedding_bag:
             return function(*args, **(kwargs or {}))
         rows, table = args
+        rows = rows.long()  # ONNX's GatherND takes no int32
         return (table[rows] * kwargs["per_sample_weights"][..., None]).sum(1)
 
 

@@ -59,8 +59,12 @@ def video_metrics(
     return result
 
 
-def summary(videos: list[dict[str, float]]) -> dict[str, float]:
-    """Means over videos. Those without a point to find, `skipped`, count for `oa` alone."""
+def summary(videos: list | dict | None = None, *, sums: dict | None = None) -> dict[str, float]:
+    """Means over a list of `video_metrics`. Videos without a point to find, `skipped`, count for
+    `oa` alone. Given running sums instead of a list, it is `summary_of_sums`.
+    """
+    if videos is None or isinstance(videos, dict):
+        return summary_of_sums(videos or sums)
     seen = [video for video in videos if math.isfinite(video["error"])]
     means = {}
     for name in AVERAGED:
@@ -68,3 +72,30 @@ def summary(videos: list[dict[str, float]]) -> dict[str, float]:
         values = [value for value in values if math.isfinite(value)]
         means[name] = sum(values) / len(values) if values else math.nan
     return means | {"videos": len(videos), "skipped": len(videos) - len(seen)}
+
+
+# ------------------------------------------------------------------------------ for older programs
+
+
+def new_sums() -> dict[str, float]:
+    """Zeros for `add_video`. All ranks have the same keys, so that their sums add up."""
+    parts = [f"{name}.{part}" for name in AVERAGED for part in ("sum", "count")]
+    return dict.fromkeys(["videos", *parts], 0.0)
+
+
+def add_video(sums: dict[str, float], result: dict[str, float]) -> None:
+    """Add the `video_metrics` of a video in place, except for those that are undefined."""
+    sums["videos"] += 1
+    means = summary([result])
+    for name in AVERAGED:
+        if math.isfinite(means[name]):
+            sums[f"{name}.sum"] += means[name]
+            sums[f"{name}.count"] += 1
+
+
+def summary_of_sums(sums: dict[str, float]) -> dict[str, float]:
+    """As `summary`, but with shares in per cent."""
+    means = {name: sums[f"{name}.sum"] / (sums[f"{name}.count"] or math.nan) for name in AVERAGED}
+    means |= {name: 100 * means[name] for name in REPORTED}
+    fewest = min(sums[f"{name}.count"] for name in REPORTED)
+    return means | {"videos": sums["videos"], "skipped": sums["videos"] - fewest}

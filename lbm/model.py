@@ -18,6 +18,7 @@ from itertools import chain
 import numpy as np
 import torch
 import torch.nn.functional as F
+from numpy.typing import ArrayLike
 from torch import Tensor, nn
 from torch.func import functional_call
 
@@ -139,7 +140,7 @@ class LBM(nn.Module):
     def infer(
         self,
         frames: Iterable[np.ndarray],
-        points: np.ndarray | int = 10,
+        points: ArrayLike | int = 10,
         memory_size: int = 20,
         spatial_penalty: float | None = None,
     ) -> dict[str, np.ndarray]:
@@ -150,7 +151,7 @@ class LBM(nn.Module):
         """
         frames = iter(frames)
         first = next(frames)
-        if isinstance(points, int):
+        if isinstance(points, int | np.integer):
             points = at_frame(0, point_grid(points, *first.shape[:2]))[0].numpy()
         check_points(points, *first.shape[:2])
         model = self.with_memory_size(memory_size)
@@ -416,14 +417,15 @@ def stack_frames(outputs: list[dict[str, Tensor]]) -> dict[str, Tensor]:
     return {name: torch.stack([out[name] for out in outputs], 1) for name in outputs[0]}
 
 
-def check_points(points: np.ndarray, height: int, width: int) -> None:
+def check_points(points: ArrayLike, height: int, width: int) -> None:
     """ValueError where points are no (N, 3) rows of frame, x, y in the pixels of such frames."""
+    points = np.asarray(points, np.float64)
     if points.ndim != 2 or points.shape[1] != 3:
         raise ValueError(f"points have shape {points.shape}, expected (N, 3): frame, x, y")
     for time, x, y in points.tolist():
         if not time.is_integer():
             raise ValueError(f"the first column must have frame numbers, not {time}")
-        if not (0 <= x <= width and 0 <= y <= height):
+        if not (-0.5 <= x <= width and -0.5 <= y <= height):  # pixel 0 may begin at -0.5
             raise ValueError(f"point ({x}, {y}) lies outside the {width}x{height} frames")
     places = points[:, 1:]
     if len(points) and places.max() <= 1 and (places % 1).any():

@@ -183,6 +183,34 @@ def elements(files: list[Path], sort: bool) -> Iterator[tuple[str, dict]]:
         content = None  # let go of it before the next file is read
 
 
+def resize_video(video: Sequence) -> np.ndarray:
+    """Frames (H, W, 3) uint8 or encoded images -> (T, 256, 256, 3), as the benchmark resizes."""
+    resized = np.empty((len(video), SIDE, SIDE, 3), np.uint8)
+    for t, frame in enumerate(video):
+        encoded = isinstance(frame, bytes)
+        image = Image.open(io.BytesIO(frame)) if encoded else Image.fromarray(frame)
+        resized[t] = image.convert("RGB").resize((SIDE, SIDE), Image.Resampling.LANCZOS)
+    return resized
+
+
+def sample_first(points: np.ndarray, occluded: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """A query for each track, where it is first visible. points: (N, T, 2) pixels; occluded: (N, T)
+    bool. Returns the indices (Q,) of the tracks, and queries (Q, 3) float32 as (t, y, x).
+    """
+    ids = np.flatnonzero(~occluded.all(1))
+    times = occluded[ids].argmin(1)
+    return ids, np.column_stack([times, points[ids, times, ::-1]]).astype(np.float32)
+
+
+def sample_strided(
+    points: np.ndarray, occluded: np.ndarray, stride: int = STRIDE
+) -> tuple[np.ndarray, np.ndarray]:
+    """As `sample_first`, with a query for each visible point of every `stride`-th frame."""
+    frames, ids = np.nonzero(~occluded[:, ::stride].T)
+    times = stride * frames
+    return ids, np.column_stack([times, points[ids, times, ::-1]]).astype(np.float32)
+
+
 def make_sample(element: dict, query_mode: str = "first") -> dict[str, np.ndarray]:
     """Turn an element of a pickle into a sample (see `tapvid`); the element is left as it is."""
     points = np.asarray(element["points"], np.float32)
@@ -197,23 +225,14 @@ def make_sample(element: dict, query_mode: str = "first") -> dict[str, np.ndarra
     if visible.any() and np.median(np.abs(points[visible])) > 2:
         raise ValueError("its points are pixels, expected parts of the width and height, 0 to 1")
     points = np.nan_to_num(points) * np.float32(SIDE)
-    if query_mode == "first":  # a query for each point, where it is first visible
-        ids = np.flatnonzero(visible.any(1))
-        times = visible[ids].argmax(1)
-    else:  # for each point that is visible in every fifth frame
-        times, ids = np.nonzero(visible[:, ::STRIDE].T)
-        times = STRIDE * times
-    video = np.empty((length, SIDE, SIDE, 3), np.uint8)
-    for t, frame in enumerate(element["video"]):  # resized as the benchmark does
-        encoded = isinstance(frame, bytes)
-        image = Image.open(io.BytesIO(frame)) if encoded else Image.fromarray(frame)
-        video[t] = image.convert("RGB").resize((SIDE, SIDE), Image.Resampling.LANCZOS)
+    sample = sample_first if query_mode == "first" else sample_strided
+    ids, queries = sample(points, ~visible)
     return {
-        "video": video,
+        "video": resize_video(element["video"]),
         "tracks": np.ascontiguousarray(points[ids].transpose(1, 0, 2)),
         "visible": np.ascontiguousarray(visible[ids].T),
         "known": np.ascontiguousarray(known[ids].T),
-        "queries": np.column_stack([times, points[ids, times, ::-1]]).astype(np.float32),
+        "queries": queries,
     }
 
 
@@ -300,3 +319,12 @@ def load_npy(path):
     array = npy.load_npy(path, load_pickle)
     single = isinstance(array, np.ndarray) and array.dtype.hasobject and array.shape == ()
     return array.item() if single else array
+
+
+# ------------------------------------------------------------------------------ for older programs
+
+
+def load_depth(path: str | Path, depth_range: tuple[float, float]) -> np.ndarray:
+    """Depth (H, W) float32 of a 16-bit PNG of Kubric, by the range stored with the tracks."""
+    low, high = depth_range
+    return (low + files.read_png16(path)[0] * ((high - low) / 65535)).astype(np.float32)

@@ -10,7 +10,7 @@
 import hashlib
 import io
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -69,14 +69,26 @@ class Cache:
         (self.folder / "objects.json").write_text(json.dumps(list(names)))
 
 
-def cache_settings(cfg, frozen: Frozen) -> dict:
+def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:
+    """The cache for a training, under today's key or under that of an earlier version."""
+    caches = []
+    # Earlier keys hashed the weights in the order of the modules: 776e621's, and that before it
+    for order in (sorted, list, norm_first):
+        caches.append(Cache(root, cache_settings(cfg, frozen, order)))
+        if storage.is_file(caches[-1].folder / "objects.json"):
+            return caches[-1]
+    return caches[0]
+
+
+def cache_settings(cfg, frozen: Frozen, order: Callable = sorted) -> dict:
     """What entries depend on beside the pictures. ValueError for random crops and backgrounds."""
     if cfg.data.augment or "random" in (cfg.data.crop, cfg.data.background):
         remedy = "set data.augment false, data.crop and data.background not random"
         raise ValueError(f"a cache stores one version of each object: {remedy}")
     parts = (frozen.vae.encoder, frozen.vae.quant_conv, frozen.image_encoder)
     keys = ("resolution", "condition_view", "crop", "clean_normals", "clip_resize")
-    settings = {"weights": hash_weights(*parts), "amp": cfg.amp, "num_views": cfg.model.num_views}
+    weights = hash_weights(*parts, order=order)
+    settings = {"weights": weights, "amp": cfg.amp, "num_views": cfg.model.num_views}
     return settings | {key: cfg.data[key] for key in keys}
 
 
@@ -86,10 +98,23 @@ def possible_colors(background: str | float) -> list[np.ndarray]:
     return [background_color(name) for name in names]
 
 
-def hash_weights(*modules: nn.Module) -> str:
+def norm_first(names: list[str]) -> list[str]:
+    """The names of weights, with the norm of each attention layer before its projections."""
+    position = {name: float(i) for i, name in enumerate(names)}
+    for name in names:
+        layer, is_norm, _ = name.partition(".group_norm.")
+        if is_norm:
+            position[name] = position[f"{layer}.to_q.weight"] - 0.5
+    return sorted(names, key=position.__getitem__)
+
+
+def hash_weights(*modules: nn.Module, order: Callable = sorted) -> str:
+    """A hash of names, shapes and values. order: arranges the list of each module's names."""
     digest = hashlib.sha256()
     for module in modules:
-        for name, value in module.state_dict().items():
+        weights = module.state_dict()
+        for name in order(list(weights)):
+            value = weights[name]
             digest.update(f"{name} {tuple(value.shape)}".encode())
             digest.update(value.cpu().contiguous().flatten().view(torch.uint8).numpy())
     return digest.hexdigest()

@@ -3,10 +3,13 @@
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
 
-    runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -17,11 +20,12 @@ from PIL import Image
 from torch import Tensor
 from torch.utils.data import Subset
 
-from common import data
+from common import data, replay
+from common.log import Logger
 
 from . import agreement
 from .augment import background_color, compose
-from .cache import Cache, cache_settings
+from .cache import Cache, open_cache
 from .draw import to_uint8
 from .model import Frozen
 from .nets import clip
@@ -219,7 +223,7 @@ def open_data(
         dataset.pred_type = "joint"
         return dataset, None, None
 
-    cache = Cache(cfg.data.cache, cache_settings(cfg, frozen)) if cfg.data.cache else None
+    cache = open_cache(cfg.data.cache, cfg, frozen) if cfg.data.cache else None
     names, val_names = split_objects(cfg, cache)
     dataset = open_objects(cfg, clip_size, cfg.data.root, names, cache)
     held_out = others = None
@@ -286,3 +290,42 @@ def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
         picture = read_input(path, cfg.data.resolution, frozen.image_encoder.image_size)
         pictures[name] = data.stack([picture | {"camera": camera, "seed": cfg.seed}])
     return pictures
+
+
+def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, which with `data.replay` also gives objects of `data.replay_from`."""
+    if not cfg.data.replay or cfg.debug:
+        return dataset.read
+    if cfg.data.cache:
+        raise ValueError("data.replay needs pictures, data.cache has none: set only one of them")
+
+    def other(folder: Path, generated: bool) -> MultiViewDataset:
+        return open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder)))
+
+    size = cfg.data.resolution
+    scenes = f"--scenes 100 --size {size}x{size}"
+    return replay.with_replay(dataset.read, cfg, log, "mvdiff", scenes, other)
+
+
+def reference_source(cfg, frozen: Frozen) -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> MultiViewDataset:
+        return open_scored(cfg, frozen, str(folder), list_objects(str(folder)))
+
+    size = cfg.data.resolution
+    return "mvdiff", f"--scenes 32 --seed 1 --size {size}x{size}", reference
+
+
+def reference_set(cfg, frozen: Frozen, log: Logger) -> MultiViewDataset | None:
+    """The objects that `val.keep` names."""
+    return replay.reference_set(cfg, log, *reference_source(cfg, frozen))
+
+
+class NoiseDataset(MultiViewDataset):
+    """For programs written for earlier versions: 300 objects of noise, on white."""
+
+    def __init__(self, seed: int, num_views: int, resolution: int, clip_size: int):
+        names = [str(i) for i in range(300)]
+        options = {"background": "white", "clip_size": clip_size}
+        super().__init__(None, names, seed, num_views, resolution, **options)

@@ -6,11 +6,14 @@ A batch holds samples of one size and one number of views, which change from ste
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
 
-    runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -18,8 +21,9 @@ import torch
 from numpy.random import Generator
 from torch import Tensor
 
-from common import data, dist
+from common import data, dist, replay
 from common.files import storage
+from common.log import Logger
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
 from .formats import sampling
@@ -212,3 +216,31 @@ def prepare(batch: dict, cfg, segformer: SegFormer | None = None) -> dict[str, T
         if segformer is not None:
             batch["sky"] = segformer.sky(batch["images"], cfg.sky.normalize)
     return batch
+
+
+def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, which with `data.replay` also gives sequences of `data.replay_from`."""
+    if not cfg.data.replay:
+        return dataset.read
+
+    def other(folder: Path, generated: bool) -> Mixture:
+        reader = open_reader("tartanair" if generated else "folder", folder)
+        return replace(dataset, readers=[reader], weights=[1.0])
+
+    scenes = "--scenes 32 --val_scenes 0 --size 120x160"
+    return replay.with_replay(dataset.read, cfg, log, "pi3", scenes, other)
+
+
+def reference_source() -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> dict[str, Mixture]:
+        kind, root = ("tartanair", folder / "val") if generated else ("folder", folder)
+        return {"reference": Mixture([open_reader(kind, root)], [1.0], augment=False)}
+
+    return "pi3", f"--scenes 0 --val_scenes {REFERENCE} --size 120x160", reference
+
+
+def reference_set(cfg, log: Logger) -> dict[str, Mixture]:
+    """{"reference": the sequences that `val.keep` names}; {} for none."""
+    return replay.reference_set(cfg, log, *reference_source()) or {}

@@ -7,6 +7,7 @@ import math
 
 import numpy as np
 import torch
+from torch import Tensor
 from scipy.spatial import cKDTree
 
 THRESHOLDS = (5, 15, 30)  # degrees
@@ -230,6 +231,11 @@ def align_depth(
     if method != "l1_scale_shift":
         known = "l1_scale, l1_scale_shift, median, lstsq, metric"
         raise ValueError(f"alignment {method!r} is not one of {known}")
+    return adam_scale_shift(pred, truth, lr)
+
+
+def adam_scale_shift(pred: Tensor, truth: Tensor, lr: float) -> tuple[float, float]:
+    """Scale and shift by Adam on the sum of absolute errors, from the ratio of the medians."""
     step = math.ceil(len(truth) / 1_000_000)  # a million pixels are enough
     pred, truth = pred[::step], truth[::step]
     x = torch.tensor([truth.median() / pred.median(), 0.0])

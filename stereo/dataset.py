@@ -3,16 +3,21 @@
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
 
-    runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from common import data
+from common import data, replay
 from common.files import storage
+from common.log import Logger
 
 from . import augment
 from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit
@@ -254,3 +259,31 @@ def open_held_out(cfg) -> list[StereoSet]:
     if len({source.name for source in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
     return sets
+
+
+def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`."""
+    if not cfg.data.replay:
+        return dataset.read
+
+    def other(folder: Path, generated: bool) -> StereoDataset:
+        path = str(folder / "train" if generated else folder)
+        return open_data(cfg, pairs, [{"path": path, "label_type": dataset.sets[0].label_type}])
+
+    scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
+    return replay.with_replay(dataset.read, cfg, log, "stereo", scenes, other)
+
+
+def reference_source() -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> list[StereoSet]:
+        path = str(folder / "val" if generated else folder)
+        return open_sets([{"path": path, "name": "reference"}], split="test")
+
+    return "stereo", "--scenes 0 --val_scenes 32", reference
+
+
+def reference_set(cfg, log: Logger) -> list[StereoSet]:
+    """The set that `val.keep` names; [] for none."""
+    return replay.reference_set(cfg, log, *reference_source()) or []

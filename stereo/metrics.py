@@ -40,10 +40,13 @@ def training_metrics(out: dict, batch: dict) -> dict[str, Tensor]:
     return {f"metric/{name}": values[name] for name in (*NAMES, "init_epe")}
 
 
-def summary(rows: list[dict[str, float]]) -> dict:
+def summary(rows: list | dict | None = None, *, sums: dict | None = None) -> dict:
     """The numbers of "images" and "pixels", and the means of metrics "per_image", as of Middlebury
     and ETH3D, and "per_pixel", as of KITTI. rows: `metrics` of each image, and its "pixels".
+    Given running sums instead of a list, it is `summary_of_sums`.
     """
+    if rows is None or isinstance(rows, dict):
+        return summary_of_sums(rows or sums)
     pixels = np.array([row["pixels"] for row in rows], int)
     total = pixels.sum() or math.nan
     means = {"per_image": {}, "per_pixel": {}}
@@ -53,3 +56,39 @@ def summary(rows: list[dict[str, float]]) -> dict:
         means["per_image"][name] = values.sum() / (len(rows) or math.nan)
         means["per_pixel"][name] = (values**power @ pixels / total) ** (1 / power)
     return means | {"images": len(rows), "pixels": int(pixels.sum())}
+
+
+# ------------------------------------------------------------------------------ for older programs
+
+
+def pixel_means(pred: Tensor, truth: Tensor, mask: Tensor) -> dict[str, Tensor]:
+    """The NAMES of `metrics`, with rmse squared."""
+    values = metrics(pred, truth, mask)
+    return {name: values[name] for name in NAMES} | {"rmse": values["rmse"].square()}
+
+
+def new_sums() -> dict[str, float]:
+    """Zeros for `add_image`. All ranks have the same keys, so that their sums add up."""
+    names = [f"{mean}.{name}" for name in NAMES for mean in ("per_image", "per_pixel")]
+    return dict.fromkeys(["images", "pixels", *names], 0.0)
+
+
+def add_image(sums: dict[str, float], pred: Tensor, truth: Tensor, mask: Tensor) -> None:
+    """Add an image (H, W) in place. One without ground truth does not count."""
+    pixels = int(mask.sum())
+    if pixels == 0:
+        return
+    sums["images"] += 1
+    sums["pixels"] += pixels
+    for name, mean in pixel_means(pred, truth, mask).items():
+        sums[f"per_image.{name}"] += math.sqrt(mean) if name == "rmse" else mean.item()
+        sums[f"per_pixel.{name}"] += pixels * mean.item()
+
+
+def summary_of_sums(sums: dict[str, float]) -> dict:
+    """As `summary`."""
+    per_image = {name: sums[f"per_image.{name}"] / (sums["images"] or math.nan) for name in NAMES}
+    per_pixel = {name: sums[f"per_pixel.{name}"] / (sums["pixels"] or math.nan) for name in NAMES}
+    per_pixel["rmse"] = math.sqrt(per_pixel["rmse"])
+    counts = {name: int(sums[name]) for name in ("images", "pixels")}
+    return {"per_image": per_image, "per_pixel": per_pixel} | counts

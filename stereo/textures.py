@@ -5,6 +5,9 @@ if __name__ == "__main__":
     import sys
 
     sys.argv.insert(1, "textures")
-    runpy.run_path(__file__.replace("textures.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("textures.py", "tools/data.py"), run_name="__main__")
 else:
     from .tools.data import noise, textured_pair  # noqa: F401

@@ -124,6 +124,19 @@ def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
     assert any(name.startswith("val") for name in runs.metrics(home / "run")[3])
 
 
+@pytest.mark.parametrize("version", VERSIONS[1:])
+def test_a_latent_cache_is_found(version, data, tmp_path):
+    """A run resumes from it, and `cache` keeps its entries. Keys have changed twice."""
+    home = tmp_path / "home"
+    script, *words = stored_run(version, "mvdiff", data, home)
+    shutil.unpack_archive(home / "cache.tar.xz", home)
+    runs.script(script, *words, f"data.cache={home}/cache", "max_steps=3")
+    check_third_step(home)
+    output = runs.script("mvdiff/tools/data.py", "cache", home / "cache", *words)
+    assert "0 entries written, 2 kept" in output
+    assert len(list((home / "cache").iterdir())) == 1
+
+
 def scores(run: Path) -> dict:
     """Those of the validations of a run that started from weights, by today's names."""
     path = run / "progress.json"

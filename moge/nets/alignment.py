@@ -130,7 +130,8 @@ def candidates(
     x, y = terms(points, target, weight, shifted, problems, first)
     term, value = solve_scale(x, y, trunc)
     scale = ratio(pick(y, term), pick(x, term))
-    unit = value.float() / x.abs().sum(1).float().clamp(min=TINY)
+    # Where all points are the same, as in a constant depth map, every scale fits equally well
+    unit = ratio(value.float(), x.abs().sum(1).float())
     if trunc is None:
         reach = FIRST_SCALES[-1] * unit + scale.abs() / 100 + TINY
         possible = possible_anchors(points, target, weight, shifted, scale, reach)

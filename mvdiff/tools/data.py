@@ -37,7 +37,7 @@ from common.files.photographs import MAP_NAME
 from common.images import write_image
 
 from ..augment import compose
-from ..cache import Cache, cache_settings, hash_content, possible_colors
+from ..cache import hash_content, open_cache, possible_colors
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
 from ..nets.camera import AZIMUTHS, DOMAINS
@@ -174,7 +174,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
         line = dataset.check()
         if dist.is_main():
             print(line)
-    cache = Cache(root, cache_settings(cfg, frozen))
+    cache = open_cache(root, cfg, frozen)
     dist.first(lambda: cache.start(dataset.names))
     frozen.to(device).cast(dist.autocast_dtype(cfg.amp, device))
     counts = {"written": 0, "kept": 0}
