@@ -266,9 +266,10 @@ def evaluation_sample(
     max_segments: int = 100,
     min_seg_area: int = 1000,
     rng: np.random.Generator | None = None,
+    center_augmentation: float = 0.5,
 ) -> dict:
     """The largest view of this size towards the middle of the image; with `rng` a random one, of
-    half to all of the field of view. ValueError if there is no depth.
+    half to all of the field of view, off centre as in `draw_view`. ValueError if there is no depth.
 
     drop_max_depth: ignore depth beyond this times its 1 % quantile. Only the max_segments largest
     segments of at least min_seg_area pixels are kept.
@@ -279,7 +280,7 @@ def evaluation_sample(
     """
     K = instance["intrinsics"].astype(np.float64)
     aspect = width / height
-    ranges = (0.5, (1, 179), (0.5, 1)) if rng else (0.0, (1, 179), (1, 1))
+    ranges = (center_augmentation, (1, 179), (0.5, 1)) if rng else (0.0, (1, 179), (1, 1))
     new_K, R = draw_view(K, aspect, *ranges, rng or np.random.default_rng(0))
     new_K = new_K.astype(np.float32).astype(np.float64)
 

@@ -1,8 +1,7 @@
 """Score a MoGe checkpoint on data sets in the MoGe format: depth, points and field of view.
 
 python moge/eval.py --checkpoint model.pt --data data/my_set --split .val.txt --out results.json
-torchrun --nproc_per_node 4 moge/eval.py --checkpoint model.pt --config moge/configs/eval.json \\
-    --out results.json
+torchrun --nproc_per_node 4 moge/eval.py --checkpoint model.pt --benchmark moge2 --data data/eval
 """
 
 import argparse
@@ -26,9 +25,10 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
+from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.draw import contact_sheet
+from common.files import storage
 from common.files.disk import safe_join
-from common.files.results import write_results
 from common.images import write_image
 from common.progress import Result
 from common.validation import chosen
@@ -44,6 +44,7 @@ from .model import MoGe
 from .readers import read_index, read_instance
 from .weights import file_of, load_model
 
+BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Keys of an evaluation set, in --config and in the training's `val.datasets`, and their defaults.
 KEYS = {
     "path": None,  # root of the data set
@@ -59,6 +60,8 @@ KEYS = {
     "min_seg_area": 1000,
     "has_sharp_boundary": False,  # score occlusion edges, too
     "subset": 1,  # take one of so many images
+    "center_augmentation": 0.5,  # how far off centre the crops of --fov_augmentation may lie
+    "negative_depth_passes": False,  # see `compute_metrics`
 }
 WITHOUT_MEANING = ("include_normal", "depth_to_normal", "depth_interpolation")  # in published files
 PROTOCOL = (
@@ -102,19 +105,59 @@ def open_held_out(cfg, check: bool) -> list[dict]:
     return sets
 
 
+def open_benchmark(benchmark: Benchmark) -> list[dict]:
+    """Those sets of a benchmark that --data holds, with the images that are there."""
+    args = benchmark.args
+    protocol = benchmark.protocol
+    root = storage.open_root(args.data)
+    paths = {name: root / name for name in protocol.sets}
+    if len(paths) == 1 and storage.is_file(root / args.split):  # the folder of the set itself
+        paths = dict.fromkeys(paths, root)
+    found = [name for name in paths if storage.is_file(paths[name] / args.split)]
+    if not found:
+        wanted = f"{protocol.sets[0]}/{args.split}"
+        raise FileNotFoundError(f"{root}: no {wanted} in it: see docs/benchmarks.md")
+    missing = ", ".join(name for name in paths if name not in found)
+    benchmark.check_count(len(found), len(paths), f"data sets (no {missing})")
+
+    typed = {key: value for key, value in typed_keys(args).items() if value}
+    sets = []
+    for name in found:
+        keys = protocol.views[name] | protocol.all_views | typed
+        entry = open_set(keys | {"name": name, "path": str(paths[name])})
+        expected = protocol.images.get(name, len(entry["images"]))
+        images = [pair for pair in entry["images"] if is_complete(entry, pair[1])]
+        benchmark.check_count(len(images), expected, f"images of {name}")
+        sets.append(entry | {"images": images})
+    protocol.count = protocol.count or expected  # a single set is counted in images
+    return sets
+
+
+def is_complete(entry: dict, image: str) -> bool:
+    """Whether an image of a set has all the files that are needed to score it."""
+    files = storage.list_files(safe_join(entry["path"], image))
+    return {"image.jpg", entry["depth"], "meta.json"} <= set(files)
+
+
+def typed_keys(args: argparse.Namespace) -> dict:
+    """The KEYS that the command line gives."""
+    keys = {key: vars(args)[key] for key in ("split", "width", "height", "depth_unit")}
+    return keys | {"include_segmentation": args.segmentation, "has_sharp_boundary": args.sharp}
+
+
 def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None) -> dict:
     """What `augment.evaluation_sample` makes of an image of a set, its maps as tensors."""
     folder = safe_join(entry["path"], image)
     instance = read_instance(folder, entry["depth"], entry["include_segmentation"])
     height, width = instance["image"].shape[:2]
-    keys = ("depth_unit", "drop_max_depth", "max_segments", "min_seg_area")
+    keys = ("depth_unit", "drop_max_depth", "max_segments", "min_seg_area", "center_augmentation")
     options = {key: entry[key] for key in keys}
     size = (entry["width"] or width, entry["height"] or height)
     sample = evaluation_sample(instance, *size, **options, rng=rng)
     for name, value in sample.items():
         if isinstance(value, np.ndarray) and name != "image":
             sample[name] = torch.from_numpy(value)
-    return sample | {"has_sharp_boundary": entry["has_sharp_boundary"]}
+    return sample | {key: entry[key] for key in ("has_sharp_boundary", "negative_depth_passes")}
 
 
 def predictor(model: MoGe, **options) -> Method:
@@ -218,12 +261,29 @@ def summary(rows: list[dict]) -> dict[str, dict[str, dict[str, float]]]:
     return results
 
 
+def in_printed_unit(name: str, value: float) -> float:
+    """A score in per cent; field of view in degrees, time in seconds."""
+    return value if name.startswith(("fov_x", "seconds")) else 100 * value
+
+
+def benchmark_result(benchmark: Benchmark, rows: list[dict], method: str) -> dict:
+    """The `Benchmark.result` of a method: means over the sets, and "SET/metric.kind" of each."""
+    rows = [row for row in rows if row["method"] == method and "left_out" not in row]
+    scores = {}
+    each = {}
+    for name, result in summary(rows).items():
+        own = {metric: in_printed_unit(metric, value) for metric, value in result[method].items()}
+        each |= {f"{name}/{metric}": value for metric, value in own.items()}
+        scores = own  # the last is the mean, or the only set
+    count = len(rows) if benchmark.protocol.unit == "images" else len({row["set"] for row in rows})
+    return benchmark.result({"this run": scores | each}, count)
+
+
 def table(results: dict[str, dict[str, float]]) -> str:
-    """A text table of {method: means}, in per cent; field of view in degrees, time in seconds."""
+    """A text table of {method: means}."""
     lines = [f"{'':36}" + "".join(f"{method[:18]:>20}" for method in results)]
     for name in dict.fromkeys(name for result in results.values() for name in result):
-        factor = 1 if name.startswith(("fov_x", "seconds")) else 100
-        values = [factor * result.get(name, math.nan) for result in results.values()]
+        values = [in_printed_unit(name, result.get(name, math.nan)) for result in results.values()]
         lines.append(f"{name:36}" + "".join(f"{value:20.2f}" for value in values))
     return "\n".join(lines)
 
@@ -297,7 +357,9 @@ def parse_arguments() -> argparse.Namespace:
     add("--dump_gt", action="store_true", help="write the true maps beside --out")
     add("--pictures", type=Path, help="folder for pictures of the predictions")
     add_model_options(parser, amp="off")
-    args = parser.parse_args()
+    args = parse_with_benchmark(parser, BENCHMARKS)
+    if args.benchmark and (args.config or not args.data):
+        parser.error("--benchmark needs --data, the folder with its data sets, and no --config")
     if bool(args.data) == bool(args.config):
         parser.error("give either --data or --config")
     if (args.dump_pred or args.dump_gt) and not args.out:
@@ -305,25 +367,40 @@ def parse_arguments() -> argparse.Namespace:
     return args
 
 
+def save(
+    args: argparse.Namespace, sets: list[dict], rows: list[dict], compared: dict | None = None
+) -> None:
+    """Write the files of --out. compared: a `Benchmark.result`."""
+    if dist.is_main():
+        content = {"protocol": PROTOCOL, "options": vars(args)}
+        content["sets"] = {entry["name"]: entry["path"] for entry in sets}
+        content |= {"results": summary(rows), "per_image": rows}
+        for path in args.out:
+            write_scores(path, content, rows, compared)
+
+
 def main() -> None:
     args = parse_arguments()
     device = dist.start()
     device = torch.device(args.device or device)
+    benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
+    if benchmark:
+        sets = open_benchmark(benchmark)
+    else:
+        entries = [typed_keys(args) | {"path": args.data}]
+        if args.config:
+            entries = [{"name": name} | entry for name, entry in config.read(args.config).items()]
+        way_out = "" if args.no_check else "--no_check scores it"
+        sets = [open_set(entry, way_out) for entry in entries]
+
     methods = {}
     if args.baselines:
         methods["constant plane"] = constant_plane
     if args.baseline:
         methods[Path(args.baseline).stem] = load_baseline(args.baseline)
     model = open_model(args, device)
-    methods[Path(args.checkpoint).stem] = predictor(model, **model_options(args, device))
-
-    if args.config:
-        sets = [{"name": name} | entry for name, entry in config.read(args.config).items()]
-    else:
-        sets = [{key: vars(args)[key] for key in ("split", "width", "height", "depth_unit")}]
-        sets[0] |= {"path": args.data, "include_segmentation": args.segmentation}
-        sets[0] |= {"has_sharp_boundary": args.sharp}
-    sets = [open_set(entry, "" if args.no_check else "--no_check scores it") for entry in sets]
+    method = Path(args.checkpoint).stem
+    methods[method] = predictor(model, **model_options(args, device))
 
     write = partial(write_image_results, args)
     rows = []
@@ -333,12 +410,13 @@ def main() -> None:
         for first in range(0, len(images), part):
             entry["images"] = images[first : first + part]
             rows += score(methods, entry, device, args.oracle, args.fov_augmentation, write)
-            if dist.is_main():
-                content = {"protocol": PROTOCOL, "options": vars(args)}
-                content["sets"] = {one["name"]: one["path"] for one in sets}
-                content |= {"results": summary(rows), "per_image": rows}
-                for path in args.out:
-                    write_results(path, content, rows)
+            save(args, sets, rows)
+    compared = None
+    if benchmark:
+        tried = [row for row in rows if row["method"] == method]
+        benchmark.check_scored(sum("left_out" not in row for row in tried), len(tried), "images")
+        compared = benchmark_result(benchmark, rows, method)
+        save(args, sets, rows, compared)
     if dist.is_main():
         for name, result in summary(rows).items():
             print(f"\n{name}\n{table(result)}")
@@ -346,6 +424,8 @@ def main() -> None:
         print(f"\n{len(left_out)} images left out, without depth or not readable")
         for path in args.out:
             print(path)
+        if compared:
+            print(comparison(compared))
 
 
 if __name__ == "__main__":

@@ -28,7 +28,8 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
 
     pred: depth (H, W) and points (H, W, 3) under the names above, "intrinsics" (3, 3). gt: "depth",
     "points", "depth_mask" (H, W) bool, "intrinsics", "is_metric", "has_sharp_boundary", and perhaps
-    "segmentation" (H, W) with "labels", {name: id}.
+    "segmentation" (H, W) with "labels", {name: id}. With "negative_depth_passes", depth that the
+    alignment makes negative counts for delta1, as in the official max(d / g, g / d) < 1.25.
     """
     mask = gt["depth_mask"]
     found, index = masked_nearest_resize(mask, (64, 64))
@@ -40,6 +41,8 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
         if name == "disparity_affine_invariant":  # none is farther than the ground truth goes
             depth = 1 / (1 / depth).clamp(min=1 / truth.max())
         metrics[name] = errors(depth, truth)
+        if gt.get("negative_depth_passes"):
+            metrics[name]["delta1"] += (depth < 0).float().mean().item()
     for name, points in align(pred, gt, samples, "points").items():
         metrics[name] = errors(points[mask], gt["points"][mask])
     points = strongest(pred, "points", CLAIMS)

@@ -25,7 +25,7 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
-from common.files.results import write_results
+from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.images import write_image
 from common.progress import Result
 from common.state import TrainState
@@ -37,9 +37,11 @@ from .dataset import PRED_TYPES, MultiViewDataset
 from .draw import draw_object
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
+from .perceptual import Distance, load_lpips
 from .readers import list_objects
 from .weights import Networks, folder_of, load_model
 
+BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
 NORMAL_METRICS = {"normal_deg": "mean", "normal_median": "median", "within_11.25": "within_11.25"}
 NORMAL_METRICS |= {"within_22.5": "within_22.5", "within_30": "within_30.0"}
@@ -55,6 +57,7 @@ def evaluate(
     drawn: int = 0,
     say: Callable[[str], None] = print,
     bar: str = "",
+    lpips: Distance | None = None,
 ) -> dict:
     """Score what `generate` makes of a data set's objects, which the ranks share; object i has seed
     + i. Objects that cannot be read are named and left out.
@@ -83,7 +86,7 @@ def evaluate(
         seen = dataset.views.index(dataset.condition_view)
         for n, i in enumerate(batch["index"].tolist()):
             is_normal = batch["is_normal"][n].tolist()
-            figures = score_object(images[n], truth[n], masks[n], is_normal, seen)
+            figures = score_object(images[n], truth[n], masks[n], is_normal, seen, lpips)
             rows.append({"index": i, "object": dataset.names[i], **figures})
             if i < drawn:
                 condition = batch["condition"][n] / 2 + 0.5
@@ -148,7 +151,12 @@ def sample_others(
 
 
 def score_object(
-    images: Tensor, truth: Tensor, masks: Tensor, is_normal: list[bool], seen: int
+    images: Tensor,
+    truth: Tensor,
+    masks: Tensor,
+    is_normal: list[bool],
+    seen: int,
+    lpips: Distance | None = None,
 ) -> dict[str, float]:
     """Means over the views of an object, (D, V, 3, R, R) in [0, 1] on white; masks: (V, R, R) bool.
 
@@ -175,6 +183,8 @@ def score_object(
                 others = torch.cat((quality[:seen], quality[seen + 1 :]))
                 figures["psnr_unseen"] = others.mean().item()
             figures["ssim"] = ssim(images[d], truth[d]).mean().item()
+            if lpips:
+                figures["lpips"] = lpips(images[d], truth[d]).mean().item()
     if len(found) == 2:
         figures["agreement"] = mask_iou(found["normal"], found["color"]).mean().item()
     return figures
@@ -247,12 +257,25 @@ def parse_arguments() -> argparse.Namespace:
     add("--domain", default="joint", choices=PRED_TYPES)
     add("--guidance", type=float, nargs="+", help="default: 1, and that of the weights or 3")
     add("--baselines", action="store_true", help="also score the input picture and the autoencoder")
+    words = "also score LPIPS; needs the package lpips, and downloads VGG-16 (528 MB)"
+    add("--lpips", action=argparse.BooleanOptionalAction, default=False, help=words)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each object")
     add("--json", type=Path, help="a JSON file in addition")
     add("--tb", help="folder in which TensorBoard finds the table")
     add("--pictures", type=int, default=0, help="draw the first PICTURES objects")
     add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the drawings")
-    return parser.parse_args()
+    return parse_with_benchmark(parser, BENCHMARKS)
+
+
+def open_lpips(device: torch.device, benchmark: Benchmark | None) -> Distance | None:
+    """LPIPS. Where it is not available, a benchmark says so and gives its other scores."""
+    try:
+        return load_lpips(device)
+    except ValueError as error:
+        if not benchmark:
+            raise
+        benchmark.warn(str(error))
+        return None
 
 
 def main() -> None:
@@ -262,8 +285,12 @@ def main() -> None:
         path.parent.mkdir(parents=True, exist_ok=True)  # not possible: an error now, not later
 
     device = dist.start()
+    benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     (unet, frozen), size, dtype = open_networks(args, device)
+    lpips = open_lpips(device, benchmark) if args.lpips else None
     names = list_objects(args.data, args.object_list)
+    if benchmark:
+        benchmark.check_count(len(names))
     if args.num_validation_samples:
         names = names[-args.num_validation_samples :]
     form = {"num_views": unet.num_views, "resolution": size, "background": "white"}
@@ -279,34 +306,42 @@ def main() -> None:
         runs["input in every view"] = baselines.repeat_input
         runs["ground truth, autoencoded"] = partial(baselines.autoencode, frozen)
     steps = args.steps or unet.steps
+    samplers = {}
     for guidance in args.guidance or sorted({1.0, unet.guidance}):
-        name = f"guidance {guidance:g}"
-        runs[name] = sampler(unet, frozen, steps, guidance, args.eta, dtype)
+        samplers[f"guidance {guidance:g}"] = sampler(unet, frozen, steps, guidance, args.eta, dtype)
+    runs |= samplers
 
     results = {}
     for name, generate in runs.items():
         options = (args.seed, args.batch, args.limit, args.pictures)
         bar = name if dist.is_main() else ""
-        results[name] = evaluate(generate, dataset, device, *options, bar=bar)
+        results[name] = evaluate(generate, dataset, device, *options, bar=bar, lpips=lpips)
         if not results[name]["objects"]:
             raise ValueError(f"{args.data}: not one object could be read")
         pictures = results[name].pop("pictures")
         if pictures and dist.is_main():
             path = args.picture_dir / f"{name.replace(' ', '_')}.png"
             write_image(path, np.concatenate(pictures))
+    objects = len(results[name]["objects"])
+    compared = None
+    if benchmark:
+        benchmark.check_scored(objects, len(names[: args.limit]))
+        columns = {f"this run, {name}": results[name]["mean"] for name in samplers}
+        compared = benchmark.result(columns, objects)
     if dist.is_main():
         print(table(results))
-        objects = len(results[name]["objects"])
         print(f"{objects} objects, {unet.num_views} views of {size} x {size}, {steps} steps")
         rows = [{"run": name, **row} for name in results for row in results[name]["objects"]]
         for path in files:
-            write_results(path, results, rows)
+            write_scores(path, results, rows, compared)
             print(path)
         if args.tb:
             from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
             with SummaryWriter(args.tb) as board:
                 board.add_text("evaluation", f"```\n{table(results)}\n```")
+        if compared:
+            print(comparison(compared))
 
 
 if __name__ == "__main__":

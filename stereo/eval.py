@@ -1,7 +1,7 @@
 """Score a FoundationStereo checkpoint on a folder of stereo pairs with true disparities.
 
-python stereo/eval.py --checkpoint model.pth --data middlebury --dataset middlebury --out out.json
-torchrun --nproc_per_node 4 stereo/eval.py --checkpoint model.pth --data kitti --dataset kitti15
+python stereo/eval.py --checkpoint model.pth --data my_pairs --out out.json
+torchrun --nproc_per_node 4 stereo/eval.py --checkpoint model.pth --data kitti --benchmark kitti15
 """
 
 import argparse
@@ -22,7 +22,7 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist, watch
-from common.files.results import write_results
+from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.memory import free_memory
 from common.progress import Result
 from common.validation import chosen
@@ -38,6 +38,7 @@ from .formats.layouts import FORMATS, Pair
 from .readers import check_pairs, check_size, list_pairs, read_seen, read_truth, read_views
 from .weights import file_of, load_model
 
+BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 COLUMNS = ("epe", "bp1", "bp2", "bp3", "d1_kitti", "rmse")
 # A set's format, whether only what both cameras see counts, and the number that papers report
 PROTOCOLS = {format: (format, "all", "epe") for format in FORMATS}
@@ -64,7 +65,9 @@ def predictor(
         suiting = scale
         if suiting is None:
             _, farthest = find_points(left, right).reach()
-            suiting, _ = choose_scale(model, left.shape[:2], farthest, None, coarse_to_fine)
+            suiting, why = choose_scale(model, left.shape[:2], farthest, None, coarse_to_fine)
+            if why:
+                tqdm.write(why)
         disparity = match(model, left, right, iters, coarse_to_fine, suiting, dtype).clip(0)
         return baselines.refine(left, right, disparity) if refined else disparity
 
@@ -225,7 +228,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--checkpoint", default="base", help=NAMES)
     add("--data", required=True, help="folder of pairs")
-    add("--dataset", default="auto", choices=PROTOCOLS, help="benchmark whose rules apply")
+    add("--dataset", default="auto", choices=PROTOCOLS, help="its format and usual mask")
     add("--codec", default="", help="how disparities are coded, if not as usual (see codes.py)")
     add("--no_check", action="store_true", help="score even if disparities do not fit the images")
     words = "noc: score only pixels that both cameras see; default: as the data set does"
@@ -238,22 +241,46 @@ def parse_arguments() -> argparse.Namespace:
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each pair")
     add("--exclude", type=Path, help="file for the names of bad pairs, for `exclude` in training")
     add("--exclude_above", type=float, default=60.0, help="bp2 above which a pair counts as bad")
-    args = parser.parse_args()
+    args = parse_with_benchmark(parser, BENCHMARKS)
     if args.refine is None:
         args.refine = args.checkpoint == "base"
     return args
 
 
+def score_benchmark(
+    benchmark: Benchmark, scored: dict, run: Method, pairs: Sequence[Pair], max_disparity: float
+) -> dict:
+    """The `Benchmark.result` of what `score` has returned; with a second mask, by another pass."""
+    benchmark.check_scored(scored["images"], len(pairs))
+    mean = benchmark.protocol.mean
+    other = benchmark.protocol.other_mask
+    columns = {"this run": scored[mean]}
+    if other:
+        again = score(run, pairs, other, max_disparity, bar=dist.is_main())
+        columns = {f"this run, mask {benchmark.args.mask}": scored[mean]}
+        columns[f"this run, mask {other}"] = again[mean]
+    return benchmark.result(columns, scored["images"])
+
+
 def main() -> None:
     args = parse_arguments()
     device = dist.start()
+    benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     format, mask, number = PROTOCOLS[args.dataset]
     mask = args.mask or mask
     max_disparity = args.max_disparity or (192 if format == "sceneflow" else math.inf)
     split = "test" if format == "sceneflow" else "all"
-    pairs = list_pairs(args.data, format, args.codec, split, x_offset=args.x_offset)
+    without = benchmark.protocol.without if benchmark else ()
+    pairs = list_pairs(
+        args.data, format, args.codec, split, x_offset=args.x_offset, without=without
+    )
     if len(pairs.lacking) and dist.is_main():
         print(f"WARNING: {len(pairs.lacking)} pairs left out, first {pairs.incomplete()[0]}")
+    if benchmark:
+        benchmark.check_count(len(pairs))
+        if mask == "noc":
+            masks = sum(bool(pair.mask) for pair in pairs)
+            benchmark.check_count(masks, len(pairs), "masks of non-occluded pixels")
     pairs = pairs[: args.limit]
     if args.low_memory and dist.is_main():
         print("--low_memory has no effect; --scale 0.5 needs a quarter of the memory")
@@ -274,15 +301,22 @@ def main() -> None:
     results = {}
     for name, method in methods.items():
         results[name] = score(method, pairs, mask, max_disparity, bar=dist.is_main())
+        results[name]["refined"] = method is run and args.refine
+    last = results[name]
+    compared = score_benchmark(benchmark, last, run, pairs, max_disparity) if benchmark else None
     if not dist.is_main():
         return
 
-    last = results[name]
     if not last["images"]:
         raise ValueError(f"{args.data}: no pair with known disparities below {max_disparity:g} px")
     print(f"\n{table(results, 'per_image')}\n\n{table(results, 'per_pixel')}\n")
     each = f"{last['images']} pairs, {last['seconds']:.2f} s each"
-    print(f"{each}; papers report {number} on this data set")
+    if args.dataset == "auto":
+        print(f"{each}, mask {mask}; --benchmark NAME follows a paper's protocol")
+    else:
+        print(f"{each}; papers report {number} on this data set")
+    if args.refine:
+        print(f"{name} is refined by OpenCV; --no-refine: the network alone")
     if mask == "noc":
         lacking = sum(not pair.mask for pair in pairs)
         print(f"mask noc; of {lacking} pairs, which have no such mask, all pixels count")
@@ -295,8 +329,10 @@ def main() -> None:
     if args.out:
         rows = []
         for name, result in results.items():
-            rows += [{"pair": row["pair"], "method": name, **row} for row in result["per_pair"]]
-        write_results(args.out, results, rows)
+            for row in result["per_pair"]:
+                rows.append({"pair": row["pair"], "method": name, **row})
+                rows[-1]["refined"] = result["refined"]
+        write_scores(args.out, results, rows, compared)
         print(args.out)
     if args.exclude:
         bad = [row["pair"] for row in last["per_pair"] if not row["bp2"] <= args.exclude_above]
@@ -305,6 +341,8 @@ def main() -> None:
         print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
         print(f"left out: {reason}")
+    if compared:
+        print(comparison(compared))
     if last["unreadable"]:
         raise ValueError(f"{len(last['unreadable'])} of {len(pairs)} pairs could not be read")
 

@@ -73,12 +73,14 @@ def list_pairs(
     exclude: str | list[str] | None = None,
     x_offset: int = 0,
     index: str | None = None,
+    without: Sequence[str] = (),
 ) -> Pairs:
     """The pairs below a folder, looked for once, see `common.files.index`, and `Pairs.incomplete`.
 
     format, codec: see `find_pairs`. split: train leaves out folders named TEST; test takes them
     alone, if there are any. exclude: names of pairs and of folders to leave out, or a text file
-    with one a line; index: the same for those to use alone. x_offset: see `Pair`.
+    with one a line; index: the same for those to use alone. x_offset: see `Pair`. without:
+    names of folders whose files are ignored, wherever they occur in a path.
     """
     root = storage.open_root(root)
     if not storage.is_dir(root):
@@ -90,14 +92,20 @@ def list_pairs(
 
     def find():
         files, folders = storage.walk(root)
+        if without:
+            above = root.resolve().parts
+            files = [file for file in files if set(without).isdisjoint([*above, *file.split("/")])]
         pairs, lacking = find_pairs(files, format, codec)
+        if not pairs and without:
+            others = " and ".join(without)
+            raise ValueError(f"{root}: no '{format}' pair outside {others}: see docs/benchmarks.md")
         if not pairs:
             such = "left/rgb/0000.jpg, right/rgb/0000.jpg and left/disparity/0000.png"
             fault = f"no stereo pair in the form of '{format}', such as {such}"
             raise ValueError(f"{root}: {fault}; stereo/README.md lists the other forms")
         return sorted(map(line_of, with_codes(root, pairs) + lacking)), folders
 
-    wanted = repr((codec, LAYOUTS))  # a changed layout is looked for anew
+    wanted = repr((codec, LAYOUTS, *without))  # a changed layout is looked for anew
     lines = listed(root, f"{format}_{zlib.crc32(wanted.encode()):08x}", find)
     first_test, first_lacking = (bisect_left(lines, part) for part in "12")
     rows, lacking = range(first_lacking), range(first_lacking, len(lines))

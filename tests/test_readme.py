@@ -122,7 +122,7 @@ def test_links_lead_somewhere():
 def test_every_command_of_the_manual_belongs_to_a_test():
     """test_readme_*.py run those of the systems, and tests of their own the other pages."""
     tested = {command for system in SYSTEMS for command in manual_commands(system)}
-    others = ("changing", "fine-tuning", "planning", "reliability")
+    others = ("benchmarks", "changing", "fine-tuning", "planning", "reliability")
     for page in PAGES:
         if page.stem not in others and page != ROOT / "README.md":
             assert set(readme_commands(page)) <= tested, page

@@ -1,0 +1,146 @@
+"""The papers' benchmarks, for `eval.py --benchmark NAME`.
+
+Each folder has its protocols in configs/benchmarks.yaml: under `benchmarks` by name, and under
+`shared` what holds for all of them. A protocol has
+
+    title         what the paper calls it
+    count, unit   the size of the complete set, such as 30 videos
+    options       values for the options of eval.py. They replace its defaults; an option that is
+                  typed still counts, and is reported as a deviation
+    published     {name: {checkpoint, source, scores}}
+    note          what else to know when comparing
+
+and further keys that the folder's file explains.
+"""
+
+from argparse import ArgumentParser, Namespace
+from pathlib import Path
+from typing import Any
+
+from . import config, dist
+from .files.results import write_results
+
+Scores = dict[str, dict[str, float]]  # {column of the table: {metric: value}}
+
+
+def read_protocols(file: Path) -> dict[str, config.Config]:
+    """{name: protocol} of a benchmarks.yaml, each with the shared keys and options."""
+    content = config.read(file)
+    protocols = {}
+    for name, own in content.benchmarks.items():
+        options = content.shared.options | own.get("options", {})
+        protocols[name] = config.Config(content.shared | own | {"options": options})
+    return protocols
+
+
+def parse_with_benchmark(parser: ArgumentParser, file: Path) -> Namespace:
+    """Add --benchmark and parse the command line, with that protocol's options as defaults."""
+    protocols = read_protocols(file)
+    words = "follow a paper's protocol and show the published result too; see docs/benchmarks.md"
+    parser.add_argument("--benchmark", type=str.lower, choices=list(protocols), help=words)
+    args = parser.parse_args()
+    if args.benchmark:
+        parser.set_defaults(**protocols[args.benchmark].options)
+        args = parser.parse_args()
+    return args
+
+
+class Benchmark:
+    """A run of the benchmark that a command line names, and how it deviates from the protocol."""
+
+    def __init__(self, file: Path, args: Namespace):
+        self.name: str = args.benchmark
+        self.protocol = read_protocols(file)[self.name]
+        self.args = args
+        self.deviations: list[str] = []
+        for option, wanted in self.protocol.options.items():
+            typed = getattr(args, option)
+            if typed != wanted:
+                self.warn(f"--{option} is {in_words(typed)}, in the protocol {in_words(wanted)}")
+
+    def warn(self, deviation: str) -> None:
+        """Print a deviation from the protocol now, and again with the result."""
+        self.deviations.append(deviation)
+        if dist.is_main():
+            print(f"WARNING: {deviation}", flush=True)
+
+    def check_count(self, found: int, expected: int | None = None, unit: str = "") -> None:
+        """Warn unless the data has the size of the benchmark, or of a part of it."""
+        expected = expected or self.protocol.count
+        unit = unit or self.protocol.unit
+        if found < expected:
+            self.warn(f"incomplete download: {found} of {expected} {unit}")
+        elif found > expected:
+            self.warn(f"{self.args.data} has {found} {unit}, the benchmark only {expected}")
+
+    def check_scored(self, scored: int, tried: int, unit: str = "") -> None:
+        """Warn if some samples were left out during the run."""
+        if scored < tried:
+            unit = unit or self.protocol.unit
+            self.warn(f"{tried - scored} of {tried} {unit} could not be scored")
+
+    def result(self, scores: Scores, count: int) -> dict[str, Any]:
+        """What a result file says of the benchmark. count: how many of its units were scored."""
+        published = self.protocol.get("published", {})
+        metrics = dict.fromkeys(name for entry in published.values() for name in entry.scores)
+        compared = {}
+        for column, values in scores.items():
+            compared[column] = {name: values[name] for name in metrics if name in values}
+        return {
+            "name": self.name,
+            "title": self.protocol.title,
+            "scored": count,
+            "expected": self.protocol.count,
+            "unit": self.protocol.unit,
+            "checkpoint": str(self.args.checkpoint),
+            "options": {option: getattr(self.args, option) for option in self.protocol.options},
+            "deviations": self.deviations,
+            "scores": compared,
+            "published": published,
+            "note": self.protocol.get("note", ""),
+        }
+
+
+def in_words(value: Any) -> str:
+    """The value of an option, for a message."""
+    if isinstance(value, list):
+        return " ".join(map(str, value))
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return "not set" if value is None else str(value)
+
+
+def write_scores(path: Path, content: dict, rows: list[dict], result: dict | None) -> None:
+    """`write_results`, with a `Benchmark.result` if there is one: a key in JSON, columns in CSV."""
+    if result:
+        content = content | {"benchmark": result}
+        columns = {"benchmark": result["name"], "deviations": "; ".join(result["deviations"])}
+        rows = [row | columns for row in rows]
+    write_results(path, content, rows)
+
+
+def comparison(result: dict[str, Any]) -> str:
+    """A `Benchmark.result` as the last lines of a run: the scores beside the published ones."""
+    cells = {}  # {column: {metric: text}}
+    for column, scores in result["scores"].items():
+        cells[column] = {name: f"{value:.4g}" for name, value in scores.items()}
+    for name, entry in result["published"].items():
+        column = "published" if len(result["published"]) == 1 else f"published, {name}"
+        cells[column] = {metric: f"{value:g}" for metric, value in entry["scores"].items()}
+    metrics = list(dict.fromkeys(name for column in cells.values() for name in column))
+
+    lines = ["", f"{result['title']}: {result['scored']} of {result['expected']} {result['unit']}"]
+    if metrics:
+        width = max(map(len, metrics))
+        lines.append(" " * width + "".join(f"{column:>24}" for column in cells))
+        for name in metrics:
+            values = "".join(f"{column.get(name, '-'):>24}" for column in cells.values())
+            lines.append(name.ljust(width) + values)
+    lines.append(f"this run:  --checkpoint {result['checkpoint']}")
+    for entry in result["published"].values():
+        lines.append(f"published: --checkpoint {entry['checkpoint']}, in {entry['source']}")
+    if result["note"]:
+        lines.append(result["note"])
+    for deviation in result["deviations"]:
+        lines.append(f"NOT COMPARABLE: {deviation}")
+    return "\n".join(lines)

@@ -1,0 +1,30 @@
+# The protocol of `eval.py --benchmark gso`. common/benchmarks.py explains the keys.
+# Wonder3D's own protocol is not published. This one samples as its code does, and scores as
+# SyncDreamer's: views on white, the input view included; means over views, then over objects.
+shared:
+  unit: objects
+  options:
+    resolution: 256
+    steps: 50
+    eta: 1.0
+    guidance: [1.0, 3.0]
+    seed: 42
+    domain: joint
+    condition_view: front
+    lpips: true
+    no_check: true
+    num_validation_samples: null
+    limit: null
+
+benchmarks:
+  gso:
+    title: Google Scanned Objects
+    count: 30
+    published:
+      official:
+        checkpoint: official
+        source: arXiv 2310.15008, tables 1 and 2 (second hand)
+        scores: {psnr: 26.07, ssim: 0.924, lpips: 0.065}
+    note: >-
+      Wonder3D's protocol is not published: its lighting, elevation and guidance are unknown, and so is whether the
+      released weights are the evaluated ones. Compare models on the same renderings instead.

@@ -1,0 +1,58 @@
+# The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys, except for
+#   mean         per_image, or per_pixel: all pixels pooled
+#   without      folders of the same download that belong to another benchmark
+#   other_mask   score with this mask too
+shared:
+  unit: pairs
+  without: []
+  other_mask: null
+  options:
+    scale: 1.0
+    iters: 32
+    max_disp: 416
+    hiera: 0
+    amp: fp16             # as in the official demo
+    refine: false
+    no_check: true
+    codec: ""
+    x_offset: 0
+    max_disparity: null
+    limit: null
+
+benchmarks:
+  middlebury:
+    title: Middlebury v3, training pairs at half size
+    count: 15
+    mean: per_image
+    without: [trainingQ, trainingF]
+    options: {dataset: middlebury, mask: noc}
+    published:
+      official:
+        checkpoint: &weights 23-51-11/model_best_bp2.pth
+        source: &paper arXiv 2501.09898, table 2
+        scores: {bp2: 1.1}
+  eth3d:
+    title: ETH3D, two-view training pairs
+    count: 27
+    mean: per_image
+    other_mask: all
+    options: {dataset: eth3d, mask: noc}
+    published:
+      official: {checkpoint: *weights, source: *paper, scores: {bp1: 0.5}}
+    note: The paper does not say whether occluded pixels count. In RAFT-Stereo's evaluation they do.
+  kitti12:
+    title: KITTI 2012, training pairs
+    count: 194
+    mean: per_pixel
+    without: [image_2]    # KITTI 2015, which also unpacks to training/
+    options: {dataset: kitti12, mask: all}
+    published:
+      official: {checkpoint: *weights, source: *paper, scores: {d1_kitti: 2.3}}
+  kitti15:
+    title: KITTI 2015, training pairs
+    count: 200
+    mean: per_pixel
+    without: [colored_0]  # KITTI 2012
+    options: {dataset: kitti15, mask: all}
+    published:
+      official: {checkpoint: *weights, source: *paper, scores: {d1_kitti: 2.8}}

@@ -1,0 +1,400 @@
+"""`eval.py --benchmark` on tiny sets in the layout of each download.
+
+The networks are replaced by functions with a known error. pi3: test_benchmarks_pi3.py.
+"""
+
+import json
+import re
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+import torchvision
+from runs import ROOT, call, readme_commands, run_small
+from stereo_trees import put
+
+from common import config
+from common.benchmarks import read_protocols
+from common.images import write_image
+from moge import eval as moge
+from moge.augment import evaluation_sample
+from moge.metrics import compute_metrics
+from moge.readers import write_instance, write_segmentation
+from mvdiff import eval as mvdiff
+from mvdiff.perceptual import load_lpips
+from stereo import eval as stereo
+from stereo.formats.codes import encode_pfm
+
+COMMANDS = readme_commands(ROOT / "docs" / "benchmarks.md")
+
+
+@pytest.fixture
+def evaluate(tmp_path, capsys):
+    def evaluate(module, name, data, *words) -> tuple[dict, str]:
+        """The result file and the screen of a benchmark."""
+        out = tmp_path / "scores.json"
+        words = ["--benchmark", name, "--data", data, "--checkpoint", "small", *words]
+        assert call(module.main, *words, "--out", out) == 0
+        return json.loads(out.read_text()), capsys.readouterr().out
+
+    return evaluate
+
+
+def forbidden(*arguments, **options):
+    raise AssertionError("a benchmark's ground truth is not checked")
+
+
+# ------------------------------------------------------------------------------ stereo
+
+
+def write_middlebury(folder, height):
+    """Disparity 10, in the first row unknown; the left quarter is occluded."""
+    image = np.zeros((height, 32, 3), np.uint8)
+    truth = np.full((height, 32), 10, np.float32)
+    truth[0] = np.inf
+    mask = np.full((height, 32), 255, np.uint8)
+    mask[:, :8] = 128
+    files = {"im0.png": image, "im1.png": image, "mask0nocc.png": mask}
+    for name, content in (files | {"disp0GT.pfm": encode_pfm(truth)}).items():
+        put(folder / name, content)
+
+
+def write_kitti(root, folders, number, height, disparity):
+    left, right, every, seen = (
+        root / "training" / name / f"{number:06d}_10.png" for name in folders
+    )
+    truth = np.full((height, 128), 256 * disparity, np.uint16)
+    truth[0] = 0
+    put(left, np.zeros((height, 128, 3), np.uint8))
+    put(right, np.zeros((height, 128, 3), np.uint8))
+    put(every, truth)
+    truth[:, :8] = 0
+    put(seen, truth)
+
+
+@pytest.fixture
+def pairs(tmp_path):
+    """All four downloads, with pairs of 10 and of 30 known rows. Both KITTIs share a folder."""
+    for number, height in enumerate((11, 31)):
+        for size in "QHF":
+            write_middlebury(tmp_path / f"middlebury/MiddEval3/training{size}/s{number}", height)
+        write_middlebury(tmp_path / f"eth3d/s{number}", height)
+        folders = ("colored_0", "colored_1", "disp_occ", "disp_noc")
+        write_kitti(tmp_path / "kitti", folders, number, height, 10)
+        folders = ("image_2", "image_3", "disp_occ_0", "disp_noc_0")
+        write_kitti(tmp_path / "kitti", folders, number, height, 100)
+    return tmp_path
+
+
+def predict_with_error(monkeypatch, error):
+    """The small pair's first 14 columns are off by `error`: 6 of its 24 non-occluded ones."""
+
+    def match(model, left, right, iters, coarse_to_fine, scale, dtype):
+        assert (model.max_disp, iters, coarse_to_fine, scale) == (416, 32, False, 1)
+        disparity = np.full(left.shape[:2], true[0], np.float32)
+        disparity[:, :14] += error if len(left) == 11 else 0
+        return disparity
+
+    true = [10]
+    monkeypatch.setattr(stereo, "match", match)
+    monkeypatch.setattr(stereo, "check_pairs", forbidden)
+    monkeypatch.setattr(stereo, "free_memory", lambda device: 1)  # no reason to shrink
+    return true
+
+
+@pytest.mark.parametrize(
+    "name, count, error, expected",
+    [
+        ("middlebury", 15, 2.5, {"this run": {"bp2": 100 * 6 / 24 / 2}}),
+        (
+            "eth3d",
+            27,
+            1.5,
+            {
+                "this run, mask noc": {"bp1": 100 * 6 / 24 / 2},
+                "this run, mask all": {"bp1": 100 * 14 / 32 / 2},
+            },
+        ),
+        ("kitti12", 194, 4, {"this run": {"d1_kitti": 100 * 14 * 10 / (128 * 40)}}),
+        ("kitti15", 200, 6, {"this run": {"d1_kitti": 100 * 14 * 10 / (128 * 40)}}),
+        ("kitti15", 200, 4, {"this run": {"d1_kitti": 0}}),  # less than 5 % of 100
+    ],
+)
+@pytest.mark.parametrize("perfect", [True, False])
+def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypatch):
+    true = predict_with_error(monkeypatch, 0 if perfect else error)
+    true[0] = 100 if name == "kitti15" else 10
+    content, screen = evaluate(stereo, name, pairs / name.rstrip("125"))
+    for column, scores in expected.items():
+        scores = dict.fromkeys(scores, 0) if perfect else scores
+        assert content["benchmark"]["scores"][column] == pytest.approx(scores)
+    assert content["benchmark"]["deviations"] == [f"incomplete download: 2 of {count} pairs"]
+    assert content["benchmark"]["options"]["amp"] == "fp16" and not content["small"]["refined"]
+    assert "published: --checkpoint 23-51-11/model_best_bp2.pth" in screen
+    if name == "middlebury":
+        names = [row["pair"] for row in content["small"]["per_pair"]]
+        assert names == ["MiddEval3/trainingH/s0", "MiddEval3/trainingH/s1"]
+
+
+def test_stereo_with_all_pairs_other_sizes_or_no_masks(tmp_path, evaluate, monkeypatch):
+    predict_with_error(monkeypatch, 0)
+    for number in range(15):
+        write_middlebury(tmp_path / f"trainingH/s{number}", 11)
+    _, screen = evaluate(stereo, "middlebury", tmp_path / "trainingH")
+    assert "15 of 15 pairs" in screen and "WARNING" not in screen and "COMPARABLE" not in screen
+    write_middlebury(tmp_path / "trainingH/mine", 11)
+    (tmp_path / "trainingH/mine/mask0nocc.png").unlink()
+    _, screen = evaluate(stereo, "middlebury", tmp_path / "trainingH")
+    assert "has 16 pairs, the benchmark only 15" in screen and "15 of 16 masks" in screen
+    write_middlebury(tmp_path / "trainingQ/s0", 11)
+    with pytest.raises(ValueError, match="no 'middlebury' pair outside trainingQ and trainingF"):
+        evaluate(stereo, "middlebury", tmp_path / "trainingQ")
+
+
+def test_stereo_says_that_it_shrinks_and_refines(tmp_path, monkeypatch, capsys):
+    write_middlebury(tmp_path / "s0", 100)
+    monkeypatch.setattr(stereo, "free_memory", lambda device: 1)
+    monkeypatch.setattr(stereo, "match", lambda model, left, *rest: np.ones(left.shape[:2], "f"))
+    monkeypatch.setattr(stereo.baselines, "refine", lambda left, right, disparity: disparity)
+    assert call(stereo.main, "--data", tmp_path, "--no_check", "--out", tmp_path / "a.json") == 0
+    screen = capsys.readouterr().out
+    assert "do not fit into memory: run at 0.63 of the size" in screen
+    assert "papers report" not in screen and "base is refined by OpenCV" in screen
+    assert json.loads((tmp_path / "a.json").read_text())["base"]["refined"] is True
+
+
+# ------------------------------------------------------------------------------ moge
+
+MOGE = read_protocols(moge.BENCHMARKS)
+SMALL = ("--width", 12, "--height", 9)  # the exact alignments are slow on all 64 x 64 samples
+CAMERA = np.array([[1, 0, 0.5], [0, 4 / 3, 0.5], [0, 0, 1]])
+
+
+def write_moge(folder, count=1):
+    """Images of a slanted wall, all of it one segment."""
+    names = [f"scene/{number}" for number in range(count)]
+    for name in names:
+        (folder / name).mkdir(parents=True)
+        depth = np.tile(np.linspace(2, 3, 12, dtype=np.float32), (9, 1))
+        write_instance(folder / name, np.zeros((9, 12, 3), np.uint8), depth, CAMERA)
+        ids = np.ones((9, 12), np.uint8)
+        write_segmentation(folder / name / "segmentation.png", ids, {"wall": 1})
+    (folder / ".index.txt").write_text("\n".join(names))
+
+
+def predict_scaled(monkeypatch, factors: dict[str, float]) -> list[dict]:
+    """The prediction is the ground truth times the factor of its set, and the field of view 2
+    degrees too wide. Returns the list that the samples are put into.
+    """
+    samples = []
+    read = moge.read_sample
+
+    def read_sample(entry, image, rng):
+        samples.append(read(entry, image, rng) | {"set": entry["name"]})
+        return samples[-1]
+
+    def predictor(model, **options):
+        assert (options["resolution_level"], options["dtype"]) == (9, None)
+
+        def predict(image, intrinsics):
+            assert intrinsics is None
+            truth = samples[-1]
+            factor = factors.get(truth["set"], 1.0)
+            camera = truth["intrinsics"].clone()
+            camera[0, 0] = 0.5 / np.tan(np.radians(moge.fov_x(camera) + 2) / 2)
+            scaled = {f"{kind}_metric": factor * truth[kind] for kind in ("points", "depth")}
+            return scaled | {"intrinsics": camera}
+
+        return predict
+
+    monkeypatch.setattr(moge, "read_sample", read_sample)
+    monkeypatch.setattr(moge, "predictor", predictor)
+    monkeypatch.setattr(moge, "check_set", forbidden)
+    monkeypatch.setattr(moge, "load_model", lambda *arguments: None)
+    return samples
+
+
+@pytest.fixture(scope="module")
+def ten_sets(tmp_path_factory):
+    root = tmp_path_factory.mktemp("eval")
+    for name in MOGE["moge2"].sets:
+        write_moge(root / name, count=2 if name == "KITTI" else 1)
+    return root
+
+
+@pytest.mark.parametrize("name", MOGE)
+def test_moge(name, ten_sets, evaluate, monkeypatch):
+    """Depth is 30 % too large in KITTI and 10 % in HAMMER, and exact in the others."""
+    samples = predict_scaled(monkeypatch, {"KITTI": 1.3, "HAMMER": 1.1})
+    content, _ = evaluate(moge, name, ten_sets, *SMALL)
+    sets = {"moge1": 8, "moge2": 10, "fov": 3}.get(name, 1)
+    assert len({sample["set"] for sample in samples}) == sets
+    assert sets > 1 or samples[0]["set"].lower() == name
+    scores = list(content["results"].values())[-1]["small"]
+    metric = {"kitti": 0.3, "hammer": 0.1, "moge1": 0.3 / 6, "moge2": (0.3 + 0.1) / 7}
+    if name in ("gso", "sintel", "spring"):  # they have no unit
+        assert "depth_metric.rel" not in scores
+    else:
+        assert scores["depth_metric.rel"] == pytest.approx(metric.get(name, 0), abs=1e-5)
+    for kind in ("points_scale_invariant", "points_affine_invariant", "depth_scale_invariant"):
+        assert scores[f"{kind}.rel"] < 1e-4 and scores[f"{kind}.delta1"] == 1
+    compared = content["benchmark"]["scores"]["this run"]
+    for entry in content["benchmark"]["published"].values():
+        assert entry["scores"].keys() <= compared.keys()
+    if name == "moge2":
+        assert compared["depth_metric.delta1"] == pytest.approx(100 * 6 / 7)
+    if name == "fov":
+        assert list(compared.values()) == pytest.approx([2, 2, 2], abs=1e-3)
+        assert all(sample["intrinsics"][0, 0] > 1 for sample in samples)  # cropped
+
+
+def test_moge_views_are_those_of_the_published_config(ten_sets):
+    args = SimpleNamespace(**MOGE["moge2"].options, benchmark="moge2", data=ten_sets)
+    args.segmentation = args.sharp = False
+    sets = moge.open_benchmark(moge.Benchmark(moge.BENCHMARKS, args))
+    published = config.read(ROOT / "moge/configs/eval.json")
+    assert [entry["name"] for entry in sets] == list(published)
+    for entry in sets:
+        expected = moge.KEYS | published[entry["name"]]
+        expected |= {"negative_depth_passes": True, "center_augmentation": 0}
+        assert all(entry[key] == expected[key] for key in moge.KEYS if key not in ("name", "path"))
+    assert moge.read_sample(sets[3], "scene/0")["image"].shape == (480, 640, 3)
+
+
+def test_the_first_command_of_the_manual(ten_sets, tmp_path):
+    """With a real network."""
+    paths = {"data/eval": ten_sets, "vitl-plain": "small", "scores.json": tmp_path / "scores.json"}
+    screen = run_small(COMMANDS[0], SMALL, paths)
+    assert re.search(r"^points_affine_invariant.rel +[\d.]+ +3.61 +3.65$", screen, re.M)
+    assert len(COMMANDS) == 2  # the other renders the fixture `gso`
+
+
+def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
+    predict_scaled(monkeypatch, {})
+    write_moge(tmp_path / "iBims-1", count=2)
+    write_moge(tmp_path / "GSO", count=3)
+    (tmp_path / "GSO/scene/1/depth.png").unlink()
+    (tmp_path / "GSO/scene/2/image.jpg").write_bytes(b"cut")
+    content, _ = evaluate(moge, "moge1", tmp_path, *SMALL)
+    assert content["benchmark"]["deviations"][2:] == [
+        "incomplete download: 2 of 8 data sets (no NYUv2, KITTI, ETH3D, Sintel, DDAD, DIODE)",
+        "incomplete download: 2 of 100 images of iBims-1",
+        "incomplete download: 2 of 3 images of GSO",
+        "1 of 4 images could not be scored",
+    ]
+    _, screen = evaluate(moge, "ibims-1", tmp_path / "iBims-1", *SMALL)
+    assert "iBims-1: 2 of 100 images" in screen and "--checkpoint vitl-plain" in screen
+    with pytest.raises(FileNotFoundError, match=r"no NYUv2/\.index\.txt in it"):
+        evaluate(moge, "nyuv2", tmp_path)
+
+
+def test_negative_depth_passes_only_in_the_official_metric():
+    mask = torch.zeros(64, 64, dtype=torch.bool)
+    mask[0, :4] = True
+    truth = {"depth": torch.ones(64, 64), "points": torch.ones(64, 64, 3), "is_metric": True}
+    truth |= {"depth_mask": mask, "has_sharp_boundary": False}
+    pred = {"depth_metric": torch.tensor([1.0, 1.0, 2.0, -1.0]).repeat(64, 16)}
+    assert compute_metrics(pred, truth)["depth_metric"]["delta1"] == 0.5
+    official = truth | {"negative_depth_passes": True}
+    assert compute_metrics(pred, official)["depth_metric"]["delta1"] == 0.75
+
+
+def test_crops_of_the_paper_are_centred():
+    image = np.zeros((61, 81, 3), np.uint8)
+    image[27:34, 37:44] = 255
+    instance = {"image": image, "depth": np.ones((61, 81), np.float32)}
+    instance["intrinsics"] = CAMERA.astype(np.float32)
+
+    def offset(seed, **options):
+        crop = evaluation_sample(instance, 81, 61, rng=np.random.default_rng(seed), **options)
+        return np.abs(np.argwhere(crop["image"][..., 0] > 127).mean(0) - (30, 40)).max()
+
+    assert max(offset(seed, center_augmentation=0) for seed in range(4)) < 1
+    assert max(offset(seed) for seed in range(4)) > 3
+
+
+# ------------------------------------------------------------------------------ mvdiff
+
+TETRAHEDRON = "v 0 0 0\nv 1 0 0\nv 0 1 0\nv 0 0 1\nvt 0 0\n"
+TETRAHEDRON += "f 1/1 3/1 2/1\nf 1/1 2/1 4/1\nf 1/1 4/1 3/1\nf 2/1 3/1 4/1\n"
+
+
+@pytest.fixture(scope="module")
+def gso(tmp_path_factory):
+    """A mesh as in gso-eval-meshes.zip, rendered by the manual's command."""
+    root = tmp_path_factory.mktemp("gso")
+    folder = root / "gso/bell/meshes"
+    folder.mkdir(parents=True)
+    (folder / "model.obj").write_text(f"mtllib model.mtl\nusemtl paint\n{TETRAHEDRON}")
+    (folder / "model.mtl").write_text("newmtl paint\nmap_Kd texture.png\n")
+    write_image(folder / "texture.png", np.full((4, 4, 3), 128, np.uint8))
+    run_small(COMMANDS[-1], [], {"data/gso": root / "views", "gso/*/meshes": folder})
+    return root / "views"
+
+
+@pytest.fixture
+def random_vgg(monkeypatch):
+    """VGG-16 with random weights instead of the download."""
+    vgg = torchvision.models.vgg
+    features = lambda **options: SimpleNamespace(features=vgg.make_layers(vgg.cfgs["D"]))
+    monkeypatch.setattr(torchvision.models, "vgg16", features)
+
+
+def sample_with_error(monkeypatch, side=256):
+    """Exact views with guidance 1; with guidance 3 every value is off by 0.1."""
+
+    def sampler(unet, frozen, steps, guidance, eta, dtype):
+        assert (steps, eta) == (50, 1)
+
+        def generate(batch):
+            truth = (batch["targets"] / 2 + 0.5).clamp(0, 1)
+            assert truth.shape == (1, 2, 6, 3, side, side)
+            return truth if guidance == 1 else torch.where(truth > 0.5, truth - 0.1, truth + 0.1)
+
+        return generate
+
+    monkeypatch.setattr(mvdiff, "sampler", sampler)
+    monkeypatch.setattr(mvdiff.MultiViewDataset, "check", forbidden)
+
+
+def test_mvdiff_without_the_package_for_lpips(gso, evaluate, monkeypatch):
+    sample_with_error(monkeypatch)
+    monkeypatch.setitem(sys.modules, "lpips", None)
+    content, screen = evaluate(mvdiff, "gso", gso)
+    exact, wrong = content["benchmark"]["scores"].values()
+    assert exact == pytest.approx({"psnr": 100, "ssim": 1})
+    assert wrong["psnr"] == pytest.approx(20, abs=1e-4)  # -10 log10(0.1 ** 2)
+    missing = "LPIPS needs an optional package: pip install lpips"
+    assert content["benchmark"]["deviations"] == [missing, "incomplete download: 1 of 30 objects"]
+    assert "Wonder3D's protocol is not published" in screen and "(second hand)" in screen
+    with pytest.raises(ValueError, match=missing):
+        call(mvdiff.main, "--checkpoint", "small", "--data", gso, "--lpips")
+
+
+def test_mvdiff_with_lpips(gso, evaluate, monkeypatch, random_vgg):
+    sample_with_error(monkeypatch, side=16)
+    content, _ = evaluate(mvdiff, "gso", gso, "--resolution", 16)
+    exact, wrong = content["benchmark"]["scores"].values()
+    assert exact["lpips"] == 0 < wrong["lpips"]
+
+
+def test_lpips_takes_images_from_0_to_1(random_vgg):
+    import lpips
+
+    images, truth = torch.rand(2, 3, 3, 16, 16)
+    torch.manual_seed(0)
+    found = load_lpips(torch.device("cpu"))(images, truth)
+    torch.manual_seed(0)
+    expected = lpips.LPIPS(net="vgg", verbose=False)(2 * images - 1, 2 * truth - 1)
+    torch.testing.assert_close(found, expected.flatten(), rtol=1e-4, atol=0)
+
+
+def test_lpips_names_the_file_that_it_cannot_download(monkeypatch):
+    def offline(**options):
+        raise OSError("no network")
+
+    monkeypatch.setattr(torchvision.models, "vgg16", offline)
+    with pytest.raises(ValueError, match=r"no network.*vgg16-397923af\.pth into"):
+        load_lpips(torch.device("cpu"))

@@ -1,0 +1,28 @@
+"""docs/benchmarks.md says what the folders' benchmarks.yaml say."""
+
+import re
+
+import pytest
+from runs import ROOT
+
+from common.benchmarks import read_protocols
+
+PAGE = ROOT / "docs" / "benchmarks.md"
+SYSTEMS = [path.parents[1].name for path in sorted(ROOT.glob("*/configs/benchmarks.yaml"))]
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_tables_have_the_published_numbers(system):
+    section = PAGE.read_text().split(f"\n## {system}\n")[1].split("\n## ")[0]
+    rows = dict(re.findall(r"^\| `--benchmark (\S+) (.*)", section, re.M))
+    protocols = read_protocols(ROOT / system / "configs" / "benchmarks.yaml")
+    assert rows.keys() == {name for name in protocols if "published" in protocols[name]}
+    for name, row in rows.items():
+        *_, cell, state, _ = row.split("|")
+        assert state.strip() == "not reproduced here yet"
+        entries = protocols[name].published.values()
+        published = {value for entry in entries for value in entry.scores.values()}
+        numbers = re.findall(r"\d+\.\d+", re.sub(r"\(.*?\)", "", cell))
+        assert numbers and set(map(float, numbers)) <= published, name
+        assert ("second hand" in cell) == any("second hand" in entry.source for entry in entries)
+    assert all(f"{name}`" in section for name in protocols.keys() - rows.keys())
