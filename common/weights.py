@@ -4,6 +4,7 @@ Wherever a script takes weights (`checkpoint`, `init`, eval.py, infer.py) they m
     a file                        ours or a published one, .pt .pth .bin .safetensors
     a run's folder                its best weights, best.pt; its last checkpoint where there are
                                   none, or none but those that it started from were scored
+    the OUT of plain.py           its model.pt
     a run's folder:STEP           its checkpoint of that step
     latest.pt                     the checkpoint that it stands for
     owner/name                    on Hugging Face, see zoo/hub.py

@@ -311,6 +311,15 @@ class MoGeV2(MoGe):
         return out
 
 
+def kind_and_arguments(section: dict) -> tuple[type[MoGe], dict]:
+    """Class and arguments of a section `model`; in version 2 the encoder has its own section."""
+    arguments = dict(section)
+    if "trained_area_range" in arguments:  # of the first published files, in pixels
+        area = arguments.pop("trained_area_range")
+        arguments["num_tokens_range"] = [int(pixels // 196) for pixels in area]
+    return MoGeV2 if isinstance(section.get("encoder"), dict) else MoGeV1, arguments
+
+
 def recomputes(part: str, checkpointing: bool | str) -> bool:
     """Whether a part of the network, backbone or head, is checkpointed."""
     if checkpointing not in (True, False, "on", "off", "backbone", "head", "features"):

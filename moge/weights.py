@@ -15,7 +15,7 @@ from common.zoo import hub
 from common.zoo.hub import Network, source_of
 from common.zoo.pretrained import published_names
 
-from .model import MoGe, MoGeV1, MoGeV2
+from .model import MoGe, kind_and_arguments
 from .nets.dinov2 import SIZES
 
 SIZES_OF_ENCODERS = ("embed_dim", "depth", "num_heads", "img_size", "ffn_layer")
@@ -40,15 +40,6 @@ NETWORKS = [
 ]
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
-
-
-def kind_and_arguments(section: dict) -> tuple[type[MoGe], dict]:
-    """Class and arguments of a section `model`; in version 2 the encoder has its own section."""
-    arguments = dict(section)
-    if "trained_area_range" in arguments:  # of the first published files, in pixels
-        area = arguments.pop("trained_area_range")
-        arguments["num_tokens_range"] = [int(pixels // 196) for pixels in area]
-    return MoGeV2 if isinstance(section.get("encoder"), dict) else MoGeV1, arguments
 
 
 def build(section: dict, version: str | None = None, checkpointing: bool | str = False) -> MoGe:

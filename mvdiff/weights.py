@@ -9,7 +9,6 @@ A run writes such a folder, WORKSPACE/pipeline.
 """
 
 import fnmatch
-import inspect
 import json
 import os
 import re
@@ -37,6 +36,8 @@ from .model import Frozen, UNet, sampler
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, view_names
 from .nets.clip import CLIPVision
 from .nets.diffusion import Diffusion
+from .nets.published import FIXED, RENAMED  # noqa: F401 - importable from here as before
+from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
 from .readers import OBJECT_SIZE, read_input, read_json
 
@@ -55,40 +56,8 @@ NETWORKS = [
     Network("variations", START, "Stable Diffusion, to train from", "CreativeML Open RAIL-M"),
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
-PUBLISHED = ("diffusion_pytorch_model.safetensors", "model.safetensors")  # on Hugging Face
-PUBLISHED += ("diffusion_pytorch_model.bin", "pytorch_model.bin")
+PUBLISHED = WEIGHT_FILES  # its name in earlier versions
 TRAINED = ("prediction_type", "guidance", "steps", "object_size")  # stored with a UNet's arguments
-# Options of published config files that have one supported value
-# fmt: off
-FIXED = {
-    "unet": {
-        "act_fn": "silu", "addition_embed_type": None, "attention_type": "default",
-        "center_input_sample": False, "class_embed_type": "projection",
-        "class_embeddings_concat": False, "conv_in_kernel": 3, "conv_out_kernel": 3,
-        "downsample_padding": 1, "dropout": 0.0, "dual_cross_attention": False,
-        "encoder_hid_dim": None, "mid_block_scale_factor": 1, "only_cross_attention": False,
-        "resnet_out_scale_factor": 1.0, "resnet_skip_time_act": False,
-        "resnet_time_scale_shift": "default", "scale_input_latents": True,
-        "time_embedding_type": "positional", "upcast_attention": False,
-    },
-    "vae": {"act_fn": "silu", "use_quant_conv": True, "mid_block_add_attention": True},
-    "image_encoder": {"hidden_act": "quick_gelu"},
-    "scheduler": {"thresholding": False},
-}
-# fmt: on
-# Names of attention layers in older files, and today's
-RENAMED = {
-    ".attn_joint.": ".attn_joint_last.",
-    ".norm_joint.": ".norm_joint_last.",
-    ".attn_joint_twice.": ".attn_joint_mid.",
-    ".norm_joint_twice.": ".norm_joint_mid.",
-    ".query.": ".to_q.",
-    ".key.": ".to_k.",
-    ".value.": ".to_v.",
-    ".proj_attn.": ".to_out.0.",
-}
-# Parts that weights to start from may lack, each as a whole
-NEW_PARTS = ("*_joint_mid.*", "*_joint_last.*", "class_embedding.*")
 
 
 # ------------------------------------------------------------------------------ reading
@@ -120,10 +89,6 @@ def part_folder(name: str | Path, part: str) -> Path:
     raise FileNotFoundError(f"{name}: no such weights folder, with {part}/ in it")
 
 
-def config_name(part: str) -> str:
-    return "scheduler_config.json" if part == "scheduler" else "config.json"
-
-
 def part_file(root: str | Path, part: str) -> Path:
     """The file with a part's weights: rather in full precision, rather safetensors."""
     folder = part_folder(root, part)
@@ -131,24 +96,12 @@ def part_file(root: str | Path, part: str) -> Path:
         for path in sorted(folder.glob(pattern)):
             return path
     if hub.is_name(folder_of(root)):
-        return hub.download(folder_of(root), [f"{part}/{file}" for file in PUBLISHED])
+        return hub.download(folder_of(root), [f"{part}/{file}" for file in WEIGHT_FILES])
     raise FileNotFoundError(f"{folder}: no .safetensors or .bin file with weights")
 
 
 def read_part(root: str | Path, part: str) -> dict[str, Tensor]:
     return rename(read_weights(part_file(root, part))[0])
-
-
-def rename(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Weights by today's names; the autoencoder's attention has 1x1 kernels in older files."""
-    renamed = {}
-    for name, value in weights.items():
-        for old, new in RENAMED.items():
-            name = name.replace(old, new)
-        if ".to_" in name and value.ndim == 4:
-            value = value[:, :, 0, 0]
-        renamed[name] = value
-    return renamed
 
 
 def read_config(root: str | Path, part: str) -> dict:
@@ -174,39 +127,14 @@ def read_unet(name: str | Path) -> tuple[dict[str, Tensor], dict]:
     return read_part(name, "unet"), read_config(name, "unet")
 
 
-def arguments_of(kind: type[nn.Module], config: dict, part: str) -> dict:
-    """The arguments of a network that a published config means. ValueError: it is unsupported."""
-    for key, supported in FIXED[part].items():
-        value = config.get(key)
-        if value is not None and value != supported:
-            raise ValueError(f"{part} config: {key} is {value!r}, only {supported!r} is supported")
-    names = inspect.signature(kind).parameters
-    return {name: config[name] for name in names if config.get(name) is not None}
-
-
 def unet_arguments(config: dict) -> dict:
     """The arguments of `UNet` that a published unet/config.json means."""
-    arguments = arguments_of(UNet, config, "unet")
-    types = [name.replace("MV2D", "2D") for name in config.get("down_block_types") or []]
-    for name in types:
-        if name not in ("CrossAttnDownBlock2D", "DownBlock2D"):
-            raise ValueError(f"unet config: block type {name} is not supported")
-    if types:
-        arguments["attention"] = [name == "CrossAttnDownBlock2D" for name in types]
-    dims = config.get("cross_attention_dim")
-    if isinstance(dims, list):
-        if len(set(dims)) > 1:
-            raise ValueError(f"unet config: cross_attention_dim {dims}: the entries must be equal")
-        arguments["cross_attention_dim"] = dims[0]
-    in_older_files = bool(config.get("joint_attention_twice"))
-    return {"cd_attention_mid": in_older_files} | arguments
+    return arguments_of(UNet, config, "unet")
 
 
 def load_part(kind: type[nn.Module], root: str | Path, part: str) -> nn.Module:
     """The autoencoder or the image encoder of a weights folder."""
-    config = read_config(root, part)
-    config |= config.get("vision_config") or {}  # of the whole CLIP
-    network = kind(**arguments_of(kind, config, part))
+    network = kind(**arguments_of(kind, read_config(root, part), part))
     buffers = ["vision_model.embeddings.position_ids"]  # in older files
     fit_weights(network, read_part(root, part), allow=buffers, origin=part_folder(root, part))
     return network

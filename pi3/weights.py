@@ -6,7 +6,6 @@ if __name__ == "__main__":  # its commands have moved to tools/convert.py
     runpy.run_path(__file__.replace("weights.py", "tools/convert.py"), run_name="__main__")
     raise SystemExit
 
-import re
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from common.zoo.messages import config_of_run
 from common.zoo.pretrained import published_names
 
 from .model import Pi3, Pi3X, freeze
+from .nets.published import from_vggt
 from .nets.segformer import SegFormer
 
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -193,17 +193,9 @@ def load_weights(model: Pi3, name: str | Path, conf_init: str = "random") -> lis
 
 
 def load_vggt(model: Pi3, path: str | Path) -> list[str]:
-    """Encoder and decoder from VGGT, whose blocks within and over views alternate here."""
-    own = model.state_dict()
-    weights = {}
-    for name, value in read_weights(path)[0].items():
-        name = name.replace("aggregator.patch_embed.", "encoder.")
-        block = re.fullmatch(r"aggregator\.(frame|global)_blocks\.(\d+)\.(.+)", name)
-        if block:
-            name = f"decoder.{2 * int(block[2]) + (block[1] == 'global')}.{block[3]}"
-        if name in own:  # VGGT has more blocks than are used
-            weights[name] = value
-    new = [name for name in own if not name.startswith(("encoder.", "decoder."))]
+    """Load the encoder and the decoder from VGGT. Returns a line for the log."""
+    weights = from_vggt(read_weights(path)[0], model)
+    new = [name for name in model.state_dict() if not name.startswith(("encoder.", "decoder."))]
     fit_weights(model, weights, allow=new, origin=path)
     return [f"encoder and decoder from VGGT, {path}"]
 

@@ -24,6 +24,8 @@ def find_weights(name: str | Path) -> Path:
     best = find_best(path)
     if best and not (found and list(scores_of(best)) == ["0"]):
         return best
+    if found is None and (path / "model.pt").is_file():  # of plain.py
+        return path / "model.pt"
     if hub.is_name(name):
         return hub.download(name)
     if found is None:
