@@ -30,6 +30,8 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config
 from common.files import index
+from mvdiff.dataset import MultiViewDataset
+from mvdiff.readers import list_objects
 
 SEQUENCE = 1000  # frames of one in pi3's set
 VIEWS = 2  # in a sample of pi3
@@ -126,9 +128,6 @@ def open_recipe(name: str, root: str, mixed: bool) -> tuple[Any, Iterator]:
     if system == "stereo":
         return train.open_data(cfg, 2), count()
     if system == "mvdiff":
-        from mvdiff.dataset import MultiViewDataset
-        from mvdiff.readers import list_objects
-
         options = {"pred_type": cfg.data.pred_type, "background": cfg.data.background}
         return MultiViewDataset(root, list_objects(root), **options), count()
     if system == "moge":

@@ -46,6 +46,13 @@ from tqdm import trange
 from bench.imagined_gpu import Probe
 from common import config
 from common.zoo.pretrained import published_names
+from lbm.nets.deform_attn import DeformableAttention
+from moge.loss import planes, total_loss
+from moge.model import MoGeV2
+from moge.nets.dinov2 import dinov2
+from moge.nets.geometry import depth_to_points, points_to_normal
+from mvdiff.model import UNet
+from stereo.model import IMAGENET_MEAN, IMAGENET_STD, FoundationStereo
 
 ENCODER = "feature.dino.depth_anything.pretrained"  # of stereo
 TOLERANCE = 1e-3  # largest difference of the outputs, relative to their largest value
@@ -68,8 +75,6 @@ def dinov2(device: torch.device) -> tuple[Side, Side]:
     """ViT-S on four images of 224x224."""
     from transformers import Dinov2Config, Dinov2Model
 
-    from moge.nets.dinov2 import dinov2
-
     ours = dinov2("dinov2_vits14", img_size=224).to(device)
     config = Dinov2Config(
         hidden_size=384, num_hidden_layers=12, num_attention_heads=6, image_size=224, patch_size=14
@@ -86,8 +91,6 @@ def deform(device: torch.device) -> tuple[Side, Side]:
     """2304 queries, the candidates of 256 points, in the pyramid of a frame of 256x192."""
     from transformers import DeformableDetrConfig
     from transformers.models.deformable_detr import modeling_deformable_detr as peer
-
-    from lbm.nets.deform_attn import DeformableAttention
 
     shapes = ((48, 64), (24, 32), (12, 16), (6, 8))
     ours = DeformableAttention(256, heads=4, points=9, shapes=shapes, dropout=0.0).to(device)
@@ -109,8 +112,6 @@ def deform(device: torch.device) -> tuple[Side, Side]:
 def unet(device: torch.device) -> tuple[Side, Side]:
     """The published network, on a CPU in 0.3 of its width, on six latents of 32x32."""
     from diffusers.models.unets.unet_2d_condition import UNet2DConditionModel
-
-    from mvdiff.model import UNet
 
     widths = (320, 640, 1280, 1280) if device.type == "cuda" else (96, 192, 384, 384)
     ours = UNet(block_out_channels=widths, cd_attention_mid=False, multiview_attention=False)
@@ -137,8 +138,6 @@ def unet(device: torch.device) -> tuple[Side, Side]:
 def stereo(device: torch.device) -> tuple[Side, Side]:
     """The published network with 8 iterations, on a pair of 192x128 pixels."""
     import timm
-
-    from stereo.model import IMAGENET_MEAN, IMAGENET_STD, FoundationStereo
 
     # Its __init__.py needs a package that is not declared, and is not needed for the network.
     package = types.ModuleType("foundation_stereo")
@@ -182,9 +181,6 @@ def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
     """The published ViT-S at 1200 tokens, with the losses of v2.json for synthetic data, on a
     photograph of 640x480 pixels and its depth.
     """
-    from moge.loss import planes, total_loss
-    from moge.model import MoGeV2
-
     # dlr-moge is the official code, whose package has the name of our folder
     package = types.ModuleType("official_moge")
     try:
@@ -239,8 +235,6 @@ def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
 
 def shelf(device: torch.device) -> tuple[Tensor, dict]:
     """An image (1, 3, 480, 640) of the demo, and the batch that moge's losses take."""
-    from moge.nets.geometry import depth_to_points, points_to_normal
-
     def read(name: str) -> Tensor:
         picture = Image.open(ROOT / "demo" / "shelf" / name)
         picture = picture.resize((640, 480), Image.Resampling.NEAREST)

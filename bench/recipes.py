@@ -21,6 +21,18 @@ from common.config import Config
 from common.log import Logger
 from common.state import TrainState
 from lbm.nets.deform_attn import describe_kernel
+from lbm.model import LBM
+from moge.weights import build_model as build_moge
+from mvdiff.model import Frozen
+from mvdiff.nets.clip import CLIPVision
+from mvdiff.nets.diffusion import Diffusion
+from mvdiff.nets.vae import AutoencoderKL
+from mvdiff.weights import build_unet
+from pi3.dataset import prepare
+from pi3.nets.segformer import SegFormer
+from pi3.weights import build_model as build_pi3
+from pi3.x.conditions import NAMES
+from stereo.weights import build_model as build_stereo
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -81,8 +93,6 @@ Parts = tuple[nn.Module, dict, dict]
 
 def lbm(cfg: Config, move: Move, log: Logger) -> Parts:
     """Clips at the network's size, all points queried in the first frame."""
-    from lbm.model import LBM
-
     batch, frames, points = cfg.batch_size, cfg.data.frames, cfg.data.points
     height, width = cfg.model.input_size
     tracks = torch.rand(batch, frames, points, 2) * torch.tensor([width, height])
@@ -98,8 +108,6 @@ def lbm(cfg: Config, move: Move, log: Logger) -> Parts:
 
 def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
     """Pairs of the first size of the config."""
-    from stereo.weights import build_model
-
     width, height = cfg.data.image_sizes[0]
     tensors = {
         "left_image": pixels(cfg.batch_size, height, width, 3),
@@ -108,13 +116,11 @@ def stereo(cfg: Config, move: Move, log: Logger) -> Parts:
         "disparity_mask": torch.ones(cfg.batch_size, height, width, dtype=torch.bool),
         "label": torch.zeros(cfg.batch_size, dtype=torch.int64),
     }
-    return build_model(cfg, log), tensors, {}
+    return build_stereo(cfg, log), tensors, {}
 
 
 def moge(cfg: Config, move: Move, log: Logger) -> Parts:
     """Images of the mean area, as of a synthetic data set."""
-    from moge.weights import build_model
-
     batch = cfg.batch_size
     side = int((sum(cfg.data.area_range) / 2) ** 0.5)
     tensors = {
@@ -127,18 +133,13 @@ def moge(cfg: Config, move: Move, log: Logger) -> Parts:
         "label_type": ["synthetic"] * batch,
         "is_metric": torch.ones(batch, dtype=torch.bool),
     }
-    return build_model(cfg), tensors, {}
+    return build_moge(cfg), tensors, {}
 
 
 def pi3(cfg: Config, move: Move, log: Logger) -> Parts:
     """The most images, in the largest samples that allow it, at the largest size; and the network
     that finds the sky.
     """
-    from pi3.dataset import prepare
-    from pi3.nets.segformer import SegFormer
-    from pi3.weights import build_model
-    from pi3.x.conditions import NAMES
-
     fewest, most = cfg.data.image_num_range
     counts = range(fewest, min(most, cfg.batch_size) + 1)
     views = max(counts, key=lambda count: (cfg.batch_size // count * count, count))
@@ -166,17 +167,11 @@ def pi3(cfg: Config, move: Move, log: Logger) -> Parts:
         }
     segformer = move(SegFormer()) if cfg.model.train_conf and cfg.sky.ckpt else None
     ready = partial(prepare, cfg=cfg, segformer=segformer)
-    return build_model(cfg), tensors, {"ready": ready, "total_steps": 1000}
+    return build_pi3(cfg), tensors, {"ready": ready, "total_steps": 1000}
 
 
 def mvdiff(cfg: Config, move: Move, log: Logger) -> Parts:
     """Renderings of objects, and the frozen networks of the published size."""
-    from mvdiff.model import Frozen
-    from mvdiff.nets.clip import CLIPVision
-    from mvdiff.nets.diffusion import Diffusion
-    from mvdiff.nets.vae import AutoencoderKL
-    from mvdiff.weights import build_unet
-
     batch, views, side = cfg.batch_size, cfg.model.num_views, cfg.data.resolution
     domains = 2 if cfg.data.pred_type == "joint" else 1
     tensors = {

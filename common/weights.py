@@ -19,12 +19,12 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from .dist import split_like
 from .errors import misfit
+from .files.mapped import load_safetensors, read_metadata
 from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
@@ -79,9 +79,8 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
     """As `read_weights`, of a file, with its LoRA factors beside the other weights."""
     try:
         if path.suffix == ".safetensors":
-            with safe_open(path, "pt") as file:
-                metadata = file.metadata() or {}
-                weights = {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
+            weights = load_safetensors(path)
+            metadata = read_metadata(path)
             about = {name: metadata[name] for name in ("config", "encoder") if name in metadata}
             if "config" in about:
                 about["config"] = json.loads(about["config"])

@@ -19,11 +19,11 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
-from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from common import data
+from common.files.mapped import read_metadata
 from common.log import Logger
 from common.weights import fit_weights, read_weights
 from common.zoo import hub
@@ -109,8 +109,7 @@ def read_config(root: str | Path, part: str) -> dict:
     if Path(root).suffix == ".json":
         return read_json(root)
     if Path(root).suffix == ".safetensors":
-        with safe_open(root, "pt") as file:
-            about = file.metadata() or {}
+        about = read_metadata(root)
         if "config" in about:
             return json.loads(about["config"])
     return read_json(part_folder(root, part) / config_name(part))

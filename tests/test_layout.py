@@ -53,7 +53,7 @@ LATE = {
 def modules() -> dict[str, ast.Module]:
     """The sources of the product by their module names, without the forwarding files."""
     found = {}
-    for folder in (*FOLDERS, "common", "synth"):
+    for folder in (*FOLDERS, "common", "synth", "bench"):
         for path in (ROOT / folder).rglob("*.py"):
             parts = path.relative_to(ROOT).with_suffix("").parts
             if "compat" not in parts:
@@ -276,3 +276,17 @@ def test_a_copied_folder_takes_every_kind_of_import(tmp_path):
     code += "; print(type(u.find_spec('experiments.lbm._yaml').loader).__name__)"
     output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
     assert output == "ExtensionFileLoader\n"
+
+
+def test_the_manual_lists_every_file_of_common():
+    page = (ROOT / "docs" / "contributing.md").read_text()
+    tree = page.split("```\ncommon/\n")[1].split("```")[0]
+    listed, folder = set(), ""
+    for line in tree.splitlines():
+        name = line.split()[0]
+        if not line.startswith("    "):
+            folder = name if name.endswith("/") else ""
+        if name.endswith(".py"):
+            listed.add(f"common/{folder}{name}")
+    names = [name for name in modules() if name.startswith("common.") and "__init__" not in name]
+    assert listed == {f"{name.replace('.', '/')}.py" for name in names}

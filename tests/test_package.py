@@ -175,6 +175,34 @@ def test_a_wheel_works_beside_other_packages(tmp_path):
     assert "lbm/infer.py" not in output
 
 
+GENERATE = """
+from pathlib import Path
+from trainers3d.common import log, replay
+options = "--scenes 1 --val_scenes 0 --size 32x32"
+replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge", options)
+"""
+
+
+def test_the_installed_package_fine_tunes_with_replay_and_a_reference(tmp_path):
+    """It generates both with its own synth."""
+    python = environment(tmp_path / "env", wheel(tmp_path))
+    data = shutil.copytree(DATA / "moge", tmp_path / "data")
+    for name in ("replay", "generated"):  # as if generated before: 232 scenes take a minute
+        shutil.copytree(data, tmp_path / "run" / name)
+        shutil.copy(data / ".train.txt", tmp_path / "run" / name / ".val.txt")
+        (tmp_path / "run" / name / "done").touch()
+    words = f"--config moge/configs/own.yaml --init small data.datasets.0.path={data} max_steps=1"
+    words += " val.datasets.0.split=.train.txt val.images=1 data.check=false accumulation=1"
+    words += f" workers=0 workspace={tmp_path}/run"
+    commands = [["-c", GENERATE], ["-m", "trainers3d.moge.train", *words.split()]]
+    output = use(python, tmp_path / "place", commands)
+    assert list((tmp_path / "place" / "scenes").rglob("image.jpg"))
+    assert "generated scenes to mix in" in output and "no `synth`" not in output
+    scores = json.loads((tmp_path / "run" / "progress.json").read_text())["scores"]
+    assert scores["0"]["reference"] and scores["1"]["reference"]
+    assert "reference" in output.rpartition("before")[2]
+
+
 @pytest.mark.parametrize("arguments", ["", "add_help=False", "\n    add_help=False,\n"])
 def test_a_parser_names_its_program(arguments, monkeypatch):
     """However its call is wrapped."""

@@ -12,7 +12,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from .disk import tell_once
+from .disk import blame, tell_once
 
 T = TypeVar("T")
 
@@ -44,10 +44,10 @@ def load_safetensors(path: str | Path) -> dict[str, Tensor]:
 
 def read_metadata(path: str | Path) -> dict[str, str]:
     """The texts in a .safetensors file: 8 bytes give the length of a JSON header that has them."""
-    with open(path, "rb") as file:
+    with open(path, "rb") as file, blame(path, "damaged"):
         length = int.from_bytes(file.read(8), "little")
         if length > Path(path).stat().st_size:
-            raise ValueError(f"{path} is damaged: its header is longer than the file")
+            raise ValueError("its header is longer than the file")
         return json.loads(file.read(length)).get("__metadata__") or {}
 
 
