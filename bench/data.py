@@ -27,6 +27,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
+from bench.plan import read_plans
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config
 from common.files import index
@@ -196,8 +197,6 @@ def make_set(system: str, folder: Path, samples: int) -> Path:
 
 def cores_rows(name: str, folder: Path) -> Iterator[str]:
     """The lines of a recipe in the table, one for each kind of files."""
-    from bench.plan import read_plans  # it takes long to import, and the rest does without
-
     plan = read_plans()[name]
     samples = plan["batch_size"] * plan["accumulation"]
     shortest = plan["checkpointing"][plan["configured"]]["step_s"][0]

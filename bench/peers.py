@@ -49,7 +49,7 @@ from common.zoo.pretrained import published_names
 from lbm.nets.deform_attn import DeformableAttention
 from moge.loss import planes, total_loss
 from moge.model import MoGeV2
-from moge.nets.dinov2 import dinov2
+from moge.nets.dinov2 import dinov2 as build_dinov2
 from moge.nets.geometry import depth_to_points, points_to_normal
 from mvdiff.model import UNet
 from stereo.model import IMAGENET_MEAN, IMAGENET_STD, FoundationStereo
@@ -75,7 +75,7 @@ def dinov2(device: torch.device) -> tuple[Side, Side]:
     """ViT-S on four images of 224x224."""
     from transformers import Dinov2Config, Dinov2Model
 
-    ours = dinov2("dinov2_vits14", img_size=224).to(device)
+    ours = build_dinov2("dinov2_vits14", img_size=224).to(device)
     config = Dinov2Config(
         hidden_size=384, num_hidden_layers=12, num_attention_heads=6, image_size=224, patch_size=14
     )

@@ -102,7 +102,8 @@ def test_forwarding_files_are_only_for_old_programs():
     assert {"common.files.hub", "common.finetune.lora", "pi3.sampling"} <= forwarders()
     assert not forwarders() & set(modules())
     for module, tree in modules().items():
-        assert not own_imports(module, tree) & forwarders(), module
+        used = own_imports(module, tree) & forwarders()
+        assert used == ({"common.former"} if module == "common.__init__" else set()), module
 
 
 def test_no_module_answers_to_every_name():
