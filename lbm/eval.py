@@ -1,7 +1,7 @@
 """Score an LBM checkpoint on a TAP-Vid set.
 
 python lbm/eval.py --checkpoint lbm.pt --data tapvid_davis.pkl --out scores.json
-torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --dataset kinetics
+torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --benchmark kinetics
 """
 
 import argparse
@@ -22,7 +22,7 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist, watch
-from common.files.results import write_results
+from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.progress import Result
 from common.zoo.messages import NAMES, tell_weights
 
@@ -31,9 +31,10 @@ from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
-from .readers import MEMORY_SIZE, tapvid
+from .readers import MEMORY_SIZE, elements, find_files, tapvid
 from .weights import DEFAULTS, file_of, load_model
 
+BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
 
 
@@ -83,6 +84,11 @@ def check(root: str, dataset: str, remedy: str) -> str:
         clip = (sample["video"], sample["tracks"], sample["visible"])
         found[f"{root}: video '{name}'"] = agreement.check(*clip)
     return agreement.verdict(found, remedy)
+
+
+def count_videos(root: str, dataset: str) -> int:
+    """The videos of a set. Its pickles have no index, so all of them are read for this."""
+    return sum(1 for _ in elements(find_files(root, dataset), sort=False))
 
 
 def score(
@@ -187,9 +193,12 @@ def main() -> None:
     add("--chunk", type=positive, help="track at most CHUNK points at a time, to limit memory")
     add("--baselines", action="store_true", help="also score Lucas-Kanade, and points that stay")
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each video")
-    args = parser.parse_args()
+    args = parse_with_benchmark(parser, BENCHMARKS)
 
     device = dist.start()
+    benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
+    if benchmark:
+        benchmark.check_count(count_videos(args.data, args.dataset))
     if not args.unchecked:
         text = check(args.data, args.dataset, "--unchecked scores them anyway")
         if dist.is_main():
@@ -207,17 +216,23 @@ def main() -> None:
     trackers[Path(args.checkpoint).stem] = track
     results = {}
     given = args.data, args.dataset, args.query_mode, args.limit
-    for name, track in trackers.items():
-        result = score(track, *given, bar=dist.is_main())
-        rows = list(result.samples.values())
-        results[name] = mine = result.means | {"per_video": rows}
+    for name, method in trackers.items():
+        result = score(method, *given, bar=dist.is_main())
+        about = {"refined": method is track and refined}
+        rows = [row | about for row in result.samples.values()]
+        results[name] = mine = result.means | about | {"per_video": rows}
+    compared = benchmark.result({"this run": mine}, mine["videos"]) if benchmark else None
     if dist.is_main():
         print(table(results))
         counts = f"{mine['videos']} videos ({mine['skipped']} without a scored point)"
         print(f"{counts}, {mine['fps']:.1f} frames/s")
+        if refined:
+            print(f"{name} is refined by OpenCV; --no-refine: the network alone")
         if args.out:
-            write_results(args.out, results, rows)
+            write_scores(args.out, results, rows, compared)
             print(args.out)
+        if compared:
+            print(comparison(compared))
 
 
 if __name__ == "__main__":

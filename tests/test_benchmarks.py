@@ -3,7 +3,9 @@
 The networks are replaced by functions with a known error. pi3: test_benchmarks_pi3.py.
 """
 
+import csv
 import json
+import pickle
 import re
 import sys
 from types import SimpleNamespace
@@ -18,6 +20,7 @@ from stereo_trees import put
 from common import config
 from common.benchmarks import read_protocols
 from common.images import write_image
+from lbm import eval as lbm
 from moge import eval as moge
 from moge.augment import evaluation_sample
 from moge.metrics import compute_metrics
@@ -44,6 +47,82 @@ def evaluate(tmp_path, capsys):
 
 def forbidden(*arguments, **options):
     raise AssertionError("a benchmark's ground truth is not checked")
+
+
+# ------------------------------------------------------------------------------ lbm
+
+TAPVID = {  # file, videos, memory, published AJ
+    "davis": ("tapvid_davis.pkl", 30, 20, "65.1"),
+    "kinetics": ("0000_of_0010.pkl", 1189, 36, "53.4"),
+    "robotap": ("robotap_split0.pkl", 265, 60, "61.4"),
+}
+
+
+def write_tapvid(path, counts=(1, 3)):
+    """Videos of 4 frames with so many points, which stand still and appear in frame 1."""
+    videos = {}
+    for number, count in enumerate(counts):
+        occluded = np.zeros((count, 4), bool)
+        occluded[:, 0] = True
+        video = np.zeros((4, 20, 30, 3), np.uint8)
+        points = np.full((count, 4, 2), 0.25, np.float32)
+        videos[f"video{number}"] = {"video": video, "points": points, "occluded": occluded}
+    path.write_bytes(pickle.dumps(list(videos.values()) if "_of_" in path.name else videos))
+
+
+@pytest.mark.parametrize("name", TAPVID)
+@pytest.mark.parametrize("error", [0, 3])
+def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
+    file, count, memory, published = TAPVID[name]
+    write_tapvid(tmp_path / file)
+
+    def tracker(model, device, dtype, chunk, spatial_penalty, refined):
+        assert (model.memory_size, dtype, refined) == (memory, None, False)
+        assert model.transformer.visibility_threshold == 0.8
+
+        def track(video, queries):
+            assert video.shape == (4, 256, 256, 3) and (queries == [1, 64, 64]).all()
+            tracks = np.full((4, len(queries), 2), 64.0)
+            tracks[:2] = 0  # frames up to the query do not count
+            if len(queries) == 1:
+                tracks[..., 0] += error
+            return tracks, np.ones(tracks.shape[:2], bool)
+
+        return track
+
+    monkeypatch.setattr(lbm, "tracker", tracker)
+    monkeypatch.setattr(lbm, "check", forbidden)
+    content, screen = evaluate(lbm, name, tmp_path)
+    # 3 pixels are within 3 of the 5 thresholds; the mean is over videos, not points
+    share = (60 + 100) / 2 if error else 100
+    scores = content["benchmark"]["scores"]["this run"]
+    assert scores == pytest.approx({"aj": share, "delta_avg": share, "oa": 100})
+    incomplete = f"incomplete download: 2 of {count} videos"
+    assert content["benchmark"]["deviations"] == [incomplete]
+    assert screen.startswith(f"WARNING: {incomplete}")
+    assert screen.endswith(f"NOT COMPARABLE: {incomplete}\n")
+    assert ["aj", f"{share:g}", published] in [line.split() for line in screen.splitlines()]
+    assert "published: --checkpoint official, in arXiv 2509.16527" in screen
+
+
+def test_typed_options_count_and_are_reported(tmp_path, evaluate):
+    """With the real network."""
+    write_tapvid(tmp_path / "tapvid_davis.pkl", [1] * 30)
+    content, screen = evaluate(lbm, "DAVIS", tmp_path, "--limit", 1, "--refine", "--amp", "off")
+    deviations = ["--refine is on, in the protocol off", "--limit is 1, in the protocol not set"]
+    assert content["benchmark"]["deviations"] == deviations
+    assert "TAP-Vid DAVIS: 1 of 30 videos" in screen and content["small"]["refined"] is True
+
+
+@pytest.mark.parametrize("words, refined", [([], True), (["--benchmark", "davis"], False)])
+def test_lbm_says_whether_base_was_refined(words, refined, tmp_path, monkeypatch):
+    write_tapvid(tmp_path / "tapvid_davis.pkl")
+    monkeypatch.setattr(lbm, "tracker", lambda *arguments: lbm.baselines.still)
+    out = tmp_path / "scores.csv"
+    assert call(lbm.main, "--data", tmp_path, "--unchecked", "--out", out, *words) == 0
+    row = next(csv.DictReader(out.read_text().splitlines()))
+    assert row["refined"] == str(refined)
+    assert row.get("deviations") == ("incomplete download: 2 of 30 videos" if words else None)
 
 
 # ------------------------------------------------------------------------------ stereo

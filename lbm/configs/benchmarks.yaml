@@ -1,0 +1,43 @@
+# The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys.
+# Videos are reduced to 256 x 256, and scores are means over videos, in per cent.
+shared:
+  unit: videos
+  options:
+    query_mode: first     # each point is queried where it is first visible; later frames count
+    vis_threshold: 0.8
+    amp: "off"
+    refine: false
+    unchecked: true
+    spatial_penalty: null
+    chunk: null
+    limit: null
+
+benchmarks:
+  davis:
+    title: TAP-Vid DAVIS
+    count: 30
+    options: {dataset: davis, memory_size: 20}
+    published:
+      official:
+        checkpoint: official
+        source: &paper arXiv 2509.16527, table 1
+        scores: {aj: 65.1, delta_avg: 77.5, oa: 89.5}
+  kinetics:
+    title: TAP-Vid Kinetics
+    count: 1189
+    options: {dataset: kinetics, memory_size: 36}
+    published:
+      official:
+        checkpoint: official
+        source: *paper
+        scores: {aj: 53.4, delta_avg: 66.9, oa: 86.1}
+    note: Clips disappear from YouTube; how many of them the published result covers is not known.
+  robotap:
+    title: RoboTAP
+    count: 265
+    options: {dataset: robotap, memory_size: 60}
+    published:
+      official:
+        checkpoint: official
+        source: *paper
+        scores: {aj: 61.4, delta_avg: 75.8, oa: 87.4}
