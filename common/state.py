@@ -85,6 +85,16 @@ class StepGuard:
         elif self.bad:  # waits for the device
             optimizer.zero_grad()  # what has no gradient is left alone
 
+    def step(
+        self, optimizer: torch.optim.Optimizer, loss: Tensor, grad_norm: Tensor, where: str
+    ) -> None:
+        """`check`, and then the optimizer's step, as earlier versions did it in one call."""
+        self.check(optimizer, loss, grad_norm, where)
+        # Fused SGD would leave its momentum unset in a skipped first step
+        if optimizer.defaults.get("momentum") and not optimizer.state and self.bad:
+            return
+        optimizer.step()
+
     def done(self, step: int) -> int:
         """How many of the steps before this one have counted."""
         self.read_last()

@@ -3,7 +3,10 @@
 if __name__ == "__main__":  # its commands have moved to tools/convert.py
     import runpy
 
-    runpy.run_path(__file__.replace("weights.py", "tools/convert.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.convert", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("weights.py", "tools/convert.py"), run_name="__main__")
     raise SystemExit
 
 from functools import partial

@@ -2,6 +2,7 @@
 
 import json
 import math
+import signal
 
 import cv2
 import numpy as np
@@ -11,6 +12,7 @@ from runs import ROOT
 from torch import nn
 
 from common import config
+from common.state import StepGuard
 from lbm import metrics as tracking
 from lbm import readers
 from lbm.dataset import KubricDataset
@@ -159,3 +161,19 @@ def test_json_configs_are_read_as_json(tmp_path):
     path.write_text('{"lr": 1, "lr": 2}')
     with pytest.raises(ValueError, match=r"config\.json: the key 'lr' appears twice"):
         config.read(path)
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_the_guard_makes_the_step(fused, monkeypatch):
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.ones_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 0.25, momentum=0.5, fused=fused)
+    guard = StepGuard(model, say=lambda line: None)
+    weights = []
+    for loss in (math.nan, 1.0, math.inf, 1.0):
+        model.weight.grad = torch.ones(1, 1)
+        guard.step(optimizer, torch.tensor(loss), torch.tensor(1.0), "a step")
+        guard.read_last()
+        weights.append(model.weight.item())
+    assert weights == [1, 0.75, 0.75, 0.375] and guard.skipped == 2

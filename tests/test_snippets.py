@@ -1,7 +1,10 @@
-"""The Python of the READMEs, with the included small models and the demo's pictures."""
+"""The Python of the READMEs as it is printed, with the included small models in the place of the
+published ones, and the demo's images.
+"""
 
 import re
 import shutil
+from importlib import import_module
 
 import cv2
 import pytest
@@ -34,15 +37,34 @@ def pictures(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def blocks(page, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.S | re.M)
+
+
 @pytest.mark.parametrize("folder", PAGES)
-def test_a_few_lines_lead_to_a_result(folder, pictures, capsys):
-    page = (ROOT / folder / "README.md").read_text()
-    snippet = re.search(r"```python\n(.*?)```", page, re.S)[1]
-    snippet = re.sub(r"load_model\([^,]*", 'load_model("small"', snippet)
+def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
+    weights = import_module(f"{folder or 'moge'}.weights")
+    load = weights.load_model
+    monkeypatch.setattr(weights, "load_model", lambda name, **options: load("small", **options))
     values = {}
-    short = {'("owl.png")': '("owl.png", steps=1)', '("right.png"))': '("right.png"), iters=1)'}
-    for call, shorter in short.items():
-        snippet = snippet.replace(call, shorter)
-    exec(snippet, values)
+    for snippet in blocks(ROOT / folder / "README.md", "python"):
+        exec(snippet, values)
     out = values.get("out", values.get("disparity"))
     assert len(out) > 1 and (not folder or capsys.readouterr().out)
+
+
+# How many blocks of other pages the tests run. Those of changing.md: see test_changing.py
+ELSEWHERE = {
+    ("docs/onnx.md", "python"): 4,  # test_export.py
+    ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py
+}
+
+
+def test_every_snippet_and_diff_belongs_to_a_test():
+    found = {}
+    for page in (ROOT / "README.md", *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")):
+        for language in ("python", "diff", "yaml", "json"):
+            is_tested = (page.name, language) in (("README.md", "python"), ("changing.md", "diff"))
+            if blocks(page, language) and not is_tested:
+                found[page.relative_to(ROOT).as_posix(), language] = len(blocks(page, language))
+    assert found == ELSEWHERE
