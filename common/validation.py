@@ -124,8 +124,8 @@ class Validation:
 
         is_best = self.progress.add(step, results)
         own = results["own"]
-        score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
-        text = [f"{measure.title} {score(measure)}" for measure in self.measures]
+        scored = [measure for measure in self.measures if measure.name in own.means]
+        text = [f"{measure.title} {measure.text(own.means[measure.name])}" for measure in scored]
         self.log.text(f"{label(step)}: {', '.join(text)}")
         if isinstance(step, int):
             charts = {f"val/{name}": value for name, value in own.means.items()}

@@ -26,6 +26,7 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.find import find_checkpoint
 from common.zoo.lora import add_lora
@@ -113,6 +114,7 @@ def main() -> None:
     model.train()
     for part in keeping:
         part.eval()
+    unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
@@ -120,6 +122,7 @@ def main() -> None:
         step += 1
         finished = step == last_step
 
+        unused.check(finished)
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:

@@ -8,22 +8,27 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 
 import difflib
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from common import data
+from common import config, data
+from common.epochs import EpochDataset, as_tensors
+from common.files import storage
 from common.files.disk import safe_join
 
-from .agreement import check_set
+from .agreement import check_set, some_of
 from .augment import AUGMENTATIONS, training_sample
-from .readers import read_index, read_instance
+from .readers import read_index, read_instance, read_meta, unit_of
 
+DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
 OWN = ["name", "path", "label_type", "weight", "index", "depth", "depth_unit", "finite_depth_mask"]
 SHARED = ["aspect_ratio_range", "center_augmentation", "fov_range_absolute", "fov_range_relative"]
 SHARED += ["roll", "image_augmentation"]
+TRIES = 5  # for a view that shows depth
 
 
 class Source:
@@ -61,14 +66,31 @@ class Source:
         line = check_set(self.root, names, self.depth, unit, "--data.check false trains")
         return f"{self.name}: {len(names)} images, {line}"
 
+    def describe_unit(self) -> str:
+        """A line that says whether the set trains the metric scale, judging by some instances."""
+        units = []
+        for name in some_of(self.names)[::4]:
+            with suppress(OSError, ValueError):  # the training replaces and counts it
+                meta = read_meta(safe_join(self.root, name.decode()) / "meta.json")
+                units.append(unit_of(meta, self.options["depth_unit"]))
+        if any(units):
+            return f"{self.name}: the depth is metric"
+        remedy = "if it has one, set depth_unit in data.datasets to metres per unit, such as 1"
+        return f"{self.name}: the depth has no unit and does not train the metric scale: {remedy}"
 
-class MoGeDataset:
+
+class MoGeDataset(EpochDataset):
     """Views of the instances of several data sets; each is a pure function of (seed, key).
 
-    section: the config's `data`. Several sets are drawn from by weight, one is read in epochs.
+    section: the config's `data`. Several sets are drawn from by weight, one is read in epochs. Or
+    the path of one set, with options: see `section_of`.
     """
 
-    def __init__(self, section: dict, seed: int, normals: bool = True):
+    def __init__(self, section: dict | str | Path, seed: int = 0, normals: bool = True, **options):
+        if isinstance(section, str | Path):
+            section = section_of(section, **options)
+        elif options:
+            raise ValueError(f"{', '.join(options)}: options go with a path; put them in `section`")
         entries = [entry for entry in section["datasets"] if entry.get("weight", 1) > 0]
         if not entries:
             raise ValueError("data.datasets: there is no data set, or none with a weight above 0")
@@ -81,6 +103,21 @@ class MoGeDataset:
 
     def __len__(self) -> int:
         return sum(len(source.names) for source in self.sources)
+
+    def __getitem__(self, index: int) -> dict:
+        """A random view of an instance as `augment.training_sample` returns it, in tensors, with
+        the image as (3, H, W) in 0..1. The size of the views is drawn once an epoch.
+        """
+        part, item = self.locate(index, [len(source.names) for source in self.sources])
+        size = self.size_of(range(1), self.epoch)
+        rng = self.rng(index)
+        for _ in range(TRIES):
+            sample = self.view(self.sources[part], item, size, rng)
+            if sample:
+                sample = as_tensors(sample, channels_first=("image",))
+                return sample | {"image": sample["image"] / 255}
+        folder = self.sources[part].root / self.sources[part].names[item].decode()
+        raise ValueError(f"{folder}: five views in a row show no depth: take it out of the index")
 
     @property
     def label_types(self) -> set[str]:
@@ -135,17 +172,42 @@ class MoGeDataset:
             item = data.epoch_item(self.seed, position, count)
         else:
             item = int(rng.integers(count))
-        for _ in range(5):  # a view that shows no depth would teach nothing
-            name = source.names[item].decode()
-            instance = read_instance(safe_join(source.root, name), source.depth)
-            options = source.options | {"normals": self.normals}
-            sample = training_sample(instance, width, height, rng, **options)
-            if sample.pop("shows_depth"):
-                if self.normals:
-                    sample["normal"] = torch.from_numpy(sample["normal"]).half().numpy()
-                return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
+        for _ in range(TRIES):
+            sample = self.view(source, item, (width, height), rng)
+            if sample:
+                return sample
             item = int(rng.integers(count))
         raise ValueError(f"{source.root}: five views in a row show no depth: check the data set")
+
+    def view(
+        self, source: Source, item: int, size: tuple[int, int], rng: np.random.Generator
+    ) -> dict | None:
+        """A random view of an instance, of this (width, height); None if it shows no depth."""
+        name = source.names[item].decode()
+        instance = read_instance(safe_join(source.root, name), source.depth)
+        unit = unit_of(instance, source.options["depth_unit"])
+        options = source.options | {"normals": self.normals, "depth_unit": unit}
+        sample = training_sample(instance, *size, rng, **options)
+        if not sample.pop("shows_depth"):
+            return None
+        if self.normals:
+            sample["normal"] = torch.from_numpy(sample["normal"]).half().numpy()
+        return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
+
+
+def section_of(path: str | Path, **options) -> dict:
+    """The section `data` for one set of measured depth, without what `convert --val` has held out.
+    options: keys of `data`, or of an entry of `data.datasets`.
+    """
+    section = config.read(DEFAULTS).data
+    section |= {"image_sizes": [[518, 392]], "fov_range_relative": [0.3, 1.0]}
+    entry = {"path": str(path), "label_type": "sfm", "finite_depth_mask": "only_known"}
+    if storage.is_file(storage.open_root(path) / ".train.txt"):
+        entry["index"] = ".train.txt"
+    for key, value in options.items():
+        place = section if key in section else entry
+        place[key] = value
+    return section | {"datasets": [entry]}
 
 
 def open_data(cfg) -> MoGeDataset:

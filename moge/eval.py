@@ -41,7 +41,7 @@ from .baselines import constant_plane, load_baseline
 from .draw import held_out_row
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
-from .readers import read_index, read_instance
+from .readers import read_index, read_instance, unit_of
 from .weights import file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -94,11 +94,12 @@ def open_set(entry: dict, way_out: str = "") -> dict:
 
 
 def open_held_out(cfg, check: bool) -> list[dict]:
-    """The sets of `val.datasets`; a path that is null is that of the first training set."""
+    """The sets of `val.datasets`; a null path means the first training set, with its unit."""
     sets = []
     for entry in cfg.val.datasets:
         if "path" in entry and entry["path"] is None:
-            entry = entry | {"path": cfg.data.datasets[0]["path"]}
+            trained = cfg.data.datasets[0]
+            entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
         sets.append(open_set(entry, "--data.check false scores it" if check else ""))
     if len({entry["name"] for entry in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
@@ -150,8 +151,9 @@ def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None)
     folder = safe_join(entry["path"], image)
     instance = read_instance(folder, entry["depth"], entry["include_segmentation"])
     height, width = instance["image"].shape[:2]
-    keys = ("depth_unit", "drop_max_depth", "max_segments", "min_seg_area", "center_augmentation")
+    keys = ("drop_max_depth", "max_segments", "min_seg_area", "center_augmentation")
     options = {key: entry[key] for key in keys}
+    options["depth_unit"] = unit_of(instance, entry["depth_unit"])
     size = (entry["width"] or width, entry["height"] or height)
     sample = evaluation_sample(instance, *size, **options, rng=rng)
     for name, value in sample.items():
@@ -262,8 +264,8 @@ def summary(rows: list[dict]) -> dict[str, dict[str, dict[str, float]]]:
 
 
 def in_printed_unit(name: str, value: float) -> float:
-    """A score in per cent; field of view in degrees, time in seconds."""
-    return value if name.startswith(("fov_x", "seconds")) else 100 * value
+    """A score in per cent; angles in degrees, time in seconds."""
+    return value if name.startswith(("fov_x", "normal", "seconds")) else 100 * value
 
 
 def benchmark_result(benchmark: Benchmark, rows: list[dict], method: str) -> dict:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from .nets.alignment import affine_lstsq, align_scale, align_scale_shift, align_shift
-from .nets.geometry import masked_nearest_resize
+from .nets.geometry import masked_nearest_resize, smooth_normals
 
 EPS = 1e-6
 CLAIMS = ("metric", "scale_invariant", "affine_invariant")
@@ -48,6 +48,8 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
     points = strongest(pred, "points", CLAIMS)
     if "segmentation" in gt and points is not None:
         metrics |= segment_errors(points, gt, samples)
+    if "normal" in pred:
+        metrics["normal"] = normal_errors(pred["normal"], gt)
     if "intrinsics" in pred:
         deviation = fov_x(pred["intrinsics"]) - fov_x(gt["intrinsics"])
         metrics["fov_x"] = {"mae": abs(deviation), "deviation": deviation}
@@ -108,6 +110,18 @@ def errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
     size = gt.norm(dim=-1)
     right = error < 0.25 * torch.minimum(size, pred.norm(dim=-1))
     return {"rel": (error / (size + EPS)).mean().item(), "delta1": right.float().mean().item()}
+
+
+def normal_errors(normal: Tensor, gt: dict) -> dict[str, float]:
+    """Mean angle in degrees between normals (H, W, 3) and those of the true points, which are first
+    averaged over 4 x 4 pixels, as a sensor's depth is noisy. NaN where the depth is too sparse.
+    """
+    points = torch.where(gt["depth_mask"][..., None], gt["points"], torch.nan)
+    cells = (max(1, points.shape[0] // 4), max(1, points.shape[1] // 4))
+    truth = smooth_normals(points[None], cells)[0]
+    known = truth.norm(dim=-1) > 0.5
+    cosine = torch.cosine_similarity(normal[known], truth[known], dim=-1)
+    return {"mae": cosine.clamp(-1, 1).acos().rad2deg().mean().item()}
 
 
 def segment_errors(points: Tensor, gt: dict, samples: Tensor) -> dict[str, dict[str, float]]:

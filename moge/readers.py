@@ -3,7 +3,8 @@
     ROOT/.index.txt                  names an instance folder a line; others may, too
     ROOT/INSTANCE/image.jpg          RGB, 8 bits; not turned, whatever its EXIF data say
     ROOT/INSTANCE/depth.png          z depth, see `write_depth`; or any other that `depth` names
-    ROOT/INSTANCE/meta.json          {"intrinsics": 3 x 3}, see nets/geometry.py
+    ROOT/INSTANCE/meta.json          {"intrinsics": 3 x 3}, see nets/geometry.py; and "metric": true
+                                     where the depth is in metres
     ROOT/INSTANCE/segmentation.png   for evaluation: ids, and the text chunk `labels`, {name: id}
     ROOT/INSTANCE/normal.png         unit normals; not read in training
 
@@ -41,7 +42,8 @@ def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
 
 def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bool = False) -> dict:
     """An instance: "image" (h, w, 3) uint8 RGB, "depth" (h', w') float32, "intrinsics" (3, 3)
-    float32, and where asked for "segmentation" (h'', w'') with "labels", {name: id}.
+    float32, "metric" where meta.json has it, and where asked for "segmentation" (h'', w'') with
+    "labels", {name: id}.
 
     depth: name of the depth map, a PNG of `write_depth`, or see common/files/depth.py.
     """
@@ -54,12 +56,22 @@ def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bo
     instance = {
         "image": read_image(folder / "image.jpg", oriented=False),
         "depth": read_depth(folder / name),
-        "intrinsics": read_meta(folder / "meta.json")["intrinsics"],
     }
+    meta = read_meta(folder / "meta.json")
+    instance |= {key: meta[key] for key in ("intrinsics", "metric") if key in meta}
     if segmentation:
         ids, labels = read_segmentation(folder / "segmentation.png")
         instance |= {"segmentation": ids, "labels": labels}
     return instance
+
+
+def unit_of(instance: dict, depth_unit: float | None) -> float | None:
+    """Metres per unit of an instance's depth; None: it is right up to scale. depth_unit: that of
+    its data set, where None leaves it to the instance, and 0 means no unit.
+    """
+    if depth_unit is None:
+        return 1.0 if instance.get("metric") else None
+    return depth_unit or None
 
 
 def write_instance(

@@ -29,6 +29,7 @@ from common.files import storage
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
@@ -37,6 +38,7 @@ from .dataset import MoGeDataset, open_data
 from .draw import draw_predictions, draw_truth
 from .eval import open_held_out, open_set, predictor, validate
 from .loss import check_table, total_loss
+from .loss_table import losses_for
 from .model import MoGe
 from .weights import adopt_encoder, arguments_of, build_model, initial_weights, read_network
 
@@ -57,10 +59,15 @@ def main() -> None:
         cfg.model = config.Config(arguments_of(stored, cfg.init))
     if cfg.backbone_weights and not cfg.init:
         adopt_encoder(cfg, saved, log.text)
+    model = build_model(cfg)
+    cfg.loss = losses_for(model, cfg)
 
     # Data
     dataset = open_data(cfg)
     check_table(cfg.loss, dataset.label_types)
+    if getattr(model, "scale_head", None) is not None:
+        for source in dataset.sources:
+            log.text(source.describe_unit())
     check = cfg.data.check and checkpoints.is_new_run
     for source in dataset.sources if check else []:
         log.text(source.check())
@@ -70,8 +77,7 @@ def main() -> None:
     last_step = min(cfg.steps, cfg.max_steps or cfg.steps)
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
 
-    # Network and optimizer, with the state of a run that goes on
-    model = build_model(cfg)
+    # Weights and optimizer, with the state of a run that goes on
     if saved is None:
         initial_weights(model, cfg, log.text)
     if cfg.lora:
@@ -96,12 +102,14 @@ def main() -> None:
         shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
         draw_truth(shown, log.folder / "vis" / "gt")
     model.train()
+    unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, cfg, step)
         step += 1
         finished = step == last_step
 
+        unused.check(finished)
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
@@ -159,7 +167,10 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     measures = [
         Measure("depth_scale_invariant.rel", "error of the depth", "%", 100),
         Measure("points_affine_invariant.rel", "error of the points", "%", 100),
+        Measure("depth_metric.rel", "error of the depth in metres", "%", 100),
     ]
+    if getattr(model, "normal_head", None) is not None:
+        measures.append(Measure("normal.mae", "error of the normals", "degrees"))
     return Validation(
         cfg,
         state,

@@ -25,6 +25,7 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.weights import fit_weights, read_tensors
 
@@ -119,12 +120,14 @@ def main() -> None:
             sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
 
     unet.train()
+    unused = UnusedHeads(unet, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, frozen, cfg, step, total_steps)
         step += 1
         finished = step == last_step
 
+        unused.check(finished)
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:

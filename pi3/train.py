@@ -29,6 +29,7 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
@@ -39,7 +40,8 @@ from .eval import validate
 from .model import Pi3
 from .nets import blocks, dinov2
 from .readers import open_reader
-from .weights import build_model, initial_weights, load_segformer, stored_arguments, stored_config
+from .weights import CONDITIONS, build_model, initial_weights, load_segformer
+from .weights import stored_arguments, stored_config
 from .x.conditions import with_conditions
 from .x.loss import total_loss
 
@@ -95,6 +97,7 @@ def main() -> None:
     log.start(cfg, model, data.samples_a_step(cfg), step, last_step)
     validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
     model.train()
+    unused = UnusedHeads(model, log.text, optional=CONDITIONS)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
@@ -102,6 +105,7 @@ def main() -> None:
         step += 1
         finished = step == last_step
 
+        unused.check(finished)
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:

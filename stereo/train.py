@@ -27,6 +27,7 @@ from common.draw import contact_sheet
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
+from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 
 from .baselines import sgbm
@@ -80,12 +81,14 @@ def main() -> None:
     log.start(cfg, model, pairs, step, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     model.train()
+    unused = UnusedHeads(model, log.text, optional=["cam.*"])  # its few ReLUs may all be off
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, cfg, step)
         step += 1
         finished = step == last_step
 
+        unused.check(finished)
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:

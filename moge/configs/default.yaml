@@ -3,7 +3,8 @@
 
 data:
   # Keys of an entry: path; label_type, the row in `loss`; name, in the log; weight, its share of the samples; index, a file with the
-  # instances to use; depth, the file name of the depth maps; depth_unit, metres per unit, which makes the depth metric;
+  # instances to use; depth, the file name of the depth maps; depth_unit, metres per unit, which makes the depth metric (0: no
+  # unit; by default as meta.json says, where `convert` notes metres);
   # finite_depth_mask: only_known for sensors, whose pixels without depth do not train the mask (else they count as valid); and own
   # values of the options marked *.
   datasets: []
@@ -47,7 +48,8 @@ model:                               # arguments of MoGeV1 or MoGeV2 in moge/mod
 backbone_weights: null               # DINOv2 weights (dinov2_vitl14_pretrain.pth); null: torch hub's copy, or from Hugging Face
 allow_random_backbone: false         # train without them: for small networks
 
-loss:                                # {label type: {name: {function, weight, params}}}; functions of moge/loss.py
+loss:                                # {label type: {name: {function, weight, params}}}; functions of moge/loss.py. This is
+                                     # MoGe-1's table; a MoGe-2 gets that of v2.json for its heads, unless a config file has a table
   synthetic:
     global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 32}}
     patch_4: {function: affine_invariant_local_loss, weight: 1.0, params: {level: 4, align_resolution: 16, num_patches: 16}}

@@ -4,7 +4,7 @@
 # python moge/train.py --config moge/configs/own.yaml --data.datasets.0.path data/own --init official
 # official: the published MoGe-2, see README.md; `--init base` needs no GPU
 data:
-  datasets:                          # sfm: the losses for measured depth; unknown pixels say nothing about the mask
+  datasets:                          # sfm: the losses for measured depth, lidar: for sparse depth; unknown pixels say nothing about the mask
     - {name: own, path: data/own, index: .train.txt, label_type: sfm, finite_depth_mask: only_known}
   fov_range_relative: [0.3, 1.0]
 val:
@@ -38,9 +38,13 @@ small:                               # replaces the above with `--init small`, w
     replay: 0.5
   val: {images: 12}
   loss:
-    sfm:
+    sfm: &small_losses
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16}}
       mask_l2: {function: mask_l2_loss, weight: 0.3}
+    synthetic: *small_losses
+    lidar:                           # sparsity_aware: an image counts fully, however few of its pixels have depth
+      <<: *small_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16, sparsity_aware: true}}
   optimizer:
     type: AdamW
     params:
@@ -59,8 +63,14 @@ base:                                # with `--init base`, which needs no GPU ei
     image_augmentation: [jittering]
   val: {images: 12}
   loss:
-    sfm:
+    sfm: &base_losses
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12}}
+      mask: {function: mask_bce_loss, weight: 0.1}
+      metric_scale: {function: metric_scale_loss, weight: 0.1}   # if a scale head is added, see docs/changing.md
+    synthetic: *base_losses
+    lidar:
+      <<: *base_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12, sparsity_aware: true}}
   optimizer:
     type: AdamW
     params:

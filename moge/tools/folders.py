@@ -116,7 +116,7 @@ def convert_folder(
             metres = to_z(metres, K)
         names.append(f"{target.name}/{name}")
         jpeg = jpeg_of(None if camera.distortion.any() else image, pixels)
-        write_instance(out / names[-1], jpeg, metres, K, source=source)
+        write_instance(out / names[-1], jpeg, metres, K, source=source, metric=is_metric(folder))
         nearest.append(np.nanmin(metres, initial=np.inf))
         farthest.append(np.nanmax(metres, initial=0))
     if names:

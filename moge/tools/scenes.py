@@ -51,7 +51,8 @@ def convert_scenes(reader: Reader, out: Path, stride: int, problems: list[str]) 
                 if frame.sky is not None:
                     depth[frame.sky] = np.inf
                 K = normalised(frame.intrinsics, depth.shape)
-                write_instance(out / name, jpeg_of(frame.file, frame.image), depth, K)
+                jpeg = jpeg_of(frame.file, frame.image)
+                write_instance(out / name, jpeg, depth, K, metric=in_metres(reader, item))
                 names.append(name)
                 unknown = unknown or bool(np.isnan(depth).any())
     if reader.left_out:
@@ -59,11 +60,15 @@ def convert_scenes(reader: Reader, out: Path, stride: int, problems: list[str]) 
     if not names:
         raise ValueError(f"{reader.root}: no frame could be read")
     keys = f"path: {out}"
-    if isinstance(reader, TartanAir | ScanNet) or (
-        isinstance(reader, WAI) and all(map(reader.is_metric, range(len(reader))))
-    ):
+    if all(in_metres(reader, item) for item in range(len(reader))):
         keys += ", depth_unit: 1"
     if unknown:
         keys += ", finite_depth_mask: only_known"  # it must not teach the mask
     print(f"for data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
     return names
+
+
+def in_metres(reader: Reader, item: int) -> bool:
+    if isinstance(reader, WAI):
+        return reader.is_metric(item)
+    return isinstance(reader, TartanAir | ScanNet)

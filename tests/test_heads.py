@@ -1,0 +1,123 @@
+"""Every head of a network is trained or named, and new ones go on old weights."""
+
+import json
+
+import numpy as np
+import pytest
+import torch
+from runs import ROOT, checkpoint, metrics, script
+from systems import SYSTEMS, tiny_data
+from test_moge_train import V2
+from torch import nn
+
+from common.files.png import write_png16
+from common.images import write_image
+from common.unused import STEPS, UnusedHeads
+from moge import metrics as moge_metrics, train
+from moge.loss_table import losses_for
+from moge.nets.geometry import depth_to_points
+from moge.weights import build
+
+OWN = """--config moge/configs/own.yaml --data.image_sizes [[56,42]] --data.check false --workers 0
+    --max_steps 1 --accumulation 1 --log_every 1 --val.drawn 0"""
+
+
+@pytest.fixture(scope="module")
+def rgbd(tmp_path_factory):
+    """Converted images of a slope, 2 to 3 m away, and a MoGe-2 with all heads."""
+    folder = tmp_path_factory.mktemp("rgbd")
+    (folder / "in" / "depth").mkdir(parents=True)
+    rng = np.random.default_rng(0)
+    for number in range(3):
+        write_image(folder / f"in/color/{number}.jpg", rng.integers(0, 255, (48, 64, 3), np.uint8))
+        depth = np.tile(np.linspace(2000, 3000, 64), (48, 1)).astype(np.uint16)
+        write_png16(folder / f"in/depth/{number}.png", depth)
+    (folder / "in" / "intrinsics.txt").write_text("60 60 31.5 23.5")
+    script("moge/tools/data.py", "convert", folder / "in", folder / "own", "--val", 1)
+    torch.manual_seed(0)
+    torch.save({"model_config": V2, "model": build(V2).state_dict()}, folder / "model.pt")
+    return folder
+
+
+def fine_tune(rgbd, workspace, *more, code=0):
+    words = ["--data.datasets.0.path", rgbd / "own", "--init", rgbd / "model.pt"]
+    words += ["--loss.sfm.patch_16.params.num_patches", 8, "--workspace", workspace]
+    return script("moge/train.py", *OWN.split(), *words, *more, code=code)
+
+
+def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
+    output = fine_tune(rgbd, tmp_path)
+    assert "own: the depth is metric" in output and "no loss has trained" not in output
+    row = metrics(tmp_path)[1]
+    assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0 and row["loss/mask"] > 0
+    assert "loss/mask_l2" not in row
+    assert "error of the depth in metres, 1 own" in output
+    assert "error of the normals, 1 own" in output
+
+
+def test_depth_without_a_unit_leaves_the_scale_head_untrained_and_says_so(rgbd, tmp_path):
+    output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
+    assert "own: the depth has no unit" in output and "no loss has trained scale_head so" in output
+    assert "depth in metres" not in output
+
+
+def test_the_losses_follow_the_heads_and_keep_what_was_typed():
+    def table(section, *words):
+        with torch.device("meta"):
+            return losses_for(build(section), train.parse(list(words)))
+
+    without = {key: value for key, value in V2.items() if key != "normal_head"}
+    assert "normal_map" not in table(without).sfm and "metric_scale" in table(without).sfm
+    typed = table(V2, "loss.sfm.normal_map.weight=0", "loss.sfm.global.weight=2")
+    assert typed.sfm.normal_map == {"function": "normal_map_loss", "weight": 0}
+    assert typed.sfm["global"].weight == 2 and typed.good_real["global"].weight == 1
+    of_file = table(V2, "--config", f"{ROOT}/moge/configs/base.yaml")
+    assert {label: list(row) for label, row in of_file.items()} == {"synthetic": ["global", "mask"]}
+
+
+def test_the_error_of_normals_is_their_angle():
+    K = torch.tensor([[1.0, 0, 0.5], [0, 1, 0.5], [0, 0, 1]])
+    mask = torch.ones(32, 32, dtype=torch.bool)
+    mask[:8] = False
+    wall = {"points": depth_to_points(torch.where(mask, 2.0, 9.0), K), "depth_mask": mask}
+    tilted = torch.tensor([0.5, 0, -(0.75**0.5)]).expand(32, 32, 3)
+    assert moge_metrics.normal_errors(tilted, wall)["mae"] == pytest.approx(30, abs=0.01)
+
+
+def test_a_head_is_named_only_if_no_early_step_trains_it():
+    parts = {name: nn.Linear(1, 1) for name in ("always", "late", "never", "frozen", "optional")}
+    model = nn.ModuleDict(parts)
+    model["frozen"].requires_grad_(False)
+    lines = []
+    unused = UnusedHeads(model, lines.append, optional=["optional.*"])
+    for step in range(STEPS + 1):
+        model.zero_grad()
+        factors = {"always": 1, "late": step == 2, "never": 0}
+        sum(factor * model[name](torch.ones(1)) for name, factor in factors.items()).backward()
+        unused.check(finished=False)
+        assert len(lines) == (step >= STEPS - 1)
+    assert lines[0].startswith("WARNING: no loss has trained never so far")
+
+
+WITHOUT_LOSS = {
+    "lbm": ({"loss.regression": 0}, "transformer.offset_head"),
+    "stereo": ({"loss": "{stereo: {last: {function: disparity_l1_loss}}}"}, "classifier"),
+    "moge": ({"model": json.dumps(V2)}, "normal_head, scale_head"),
+    "pi3": ({"loss.translation": 0, "loss.rotation": 0}, "camera_decoder, camera_head"),
+}
+
+
+@pytest.mark.parametrize("name", WITHOUT_LOSS)
+def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
+    options, heads = WITHOUT_LOSS[name]
+    data = tiny_data(tmp_path_factory, name)
+    output = script(*SYSTEMS[name].words(data, tmp_path, options, {"max_steps": 1, "workers": 0}))
+    assert f"no loss has trained {heads} so far" in output
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_the_recipes_train_every_part(name, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    output = script(*SYSTEMS[name].words(data, tmp_path, {"max_steps": 1, "workers": 0}))
+    assert "no loss has trained" not in output
+    assert checkpoint(tmp_path, 1)["step"] == 1
