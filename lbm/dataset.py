@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from common import data, replay
+from common.epochs import EpochDataset, as_tensors
 from common.log import Logger
 
 from . import agreement
@@ -23,7 +24,7 @@ from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, ph
 from .readers import list_sequences, load_frames, load_tracks
 
 
-class KubricDataset:
+class KubricDataset(EpochDataset):
     """Augmented clips of Kubric MOVi-F; each is a pure function of (seed, position).
 
     size: (height, width) of the crops. The other options are described in configs/default.yaml.
@@ -59,6 +60,11 @@ class KubricDataset:
 
     def __str__(self) -> str:
         return f"{len(self)} sequences of {self.root}{self.report}"
+
+    def __getitem__(self, index: int) -> dict:
+        """A clip as `sample` returns it, in tensors, with the video as (T, 3, H, W)."""
+        sample = self.sample(self.names[self.checked(index)], self.rng(index))
+        return as_tensors(sample, channels_first=("video",))
 
     def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
         """The sample of a position; with attempt > 0 another in place of the one that failed."""

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from common import data, replay
+from common.epochs import EpochDataset
 from common.log import Logger
 
 from . import agreement
@@ -36,7 +37,7 @@ PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
 
 
 @dataclass(eq=False)
-class MultiViewDataset:
+class MultiViewDataset(EpochDataset):
     """Renderings of objects; each sample is a pure function of (seed, position).
 
     pred_type: "joint" gives normals and colours of each object, "mix" one of the two at random.
@@ -46,7 +47,7 @@ class MultiViewDataset:
     """
 
     root: str | None
-    names: Sequence[str]
+    names: Sequence[str] | None = None  # of the objects; None: all
     seed: int = 0
     num_views: int = 6
     resolution: int = 256
@@ -59,6 +60,8 @@ class MultiViewDataset:
     cache: Cache | None = None
 
     def __post_init__(self) -> None:
+        if self.names is None:
+            self.names = list_objects(self.root)
         self.views = view_names(self.num_views)
         if self.root is None:
             self.source = Noise(self.resolution)
@@ -174,11 +177,12 @@ class MultiViewDataset:
     def __getitem__(self, position: int) -> dict[str, Tensor]:
         """A sample in the form of the users' document: nine tensors, the condition picture, colours
         and normals, as they are (uint8) and prepared for each network (float32). Where `pred_type`
-        gives one domain, the other one's are absent.
+        gives one domain, the other one's are absent. `noise.noisy_batch` takes batches of them.
         """
-        if position >= len(self):
-            raise IndexError(position)  # the end, for a loop over the data set
-        sample = data.stack([self.read(position)])
+        position = self.checked(position)
+        name = self.names[data.epoch_item(self.seed, position, len(self))]
+        rng = data.rng(self.seed, self.epoch * len(self) + position, 0)
+        sample = data.stack([self.load(name, rng)])
         pictures = compose(sample)
         condition = pictures["condition"][0]
         entries = {

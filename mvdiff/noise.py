@@ -5,17 +5,43 @@ on whatever rank. Axes as in model.py: B objects, D domains, V views.
 """
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
-from common import data
+from common import config, data
 
+from .model import Frozen
 from .nets.diffusion import Diffusion
 
 # What is dropped together, by its published names
 DROP_TYPES = {"drop_as_a_whole": "object", "drop_joint": "pair", "drop_independent": "row"}
+
+
+@cache
+def published_noise() -> config.Config:
+    return config.read(Path(__file__).parent / "configs" / "default.yaml").noise
+
+
+@torch.no_grad()
+def noisy_batch(batch: dict[str, Tensor], frozen: Frozen, cfg=None) -> dict[str, Tensor]:
+    """Encode a DataLoader's batch of `MultiViewDataset` and add noise, from torch's global seed.
+    Returns what `add_noise` does, and "camera". cfg: section `noise` of a config, or the default.
+    """
+    cfg = cfg or published_noise()
+    domains = [name for name in ("normal", "image") if f"{name}_target_vae" in batch]
+    targets = torch.stack([batch[f"{name}_target_vae"] for name in domains], 1)
+    camera = torch.stack([batch[f"camera_embed_{name}"] for name in domains], 1)
+    side = frozen.image_encoder.image_size
+    clip = F.interpolate(batch["image_cond_CLIP"], side, mode="bicubic", antialias=True)
+    encoded = frozen.encode(targets, batch["image_cond_vae"], clip)
+    seeds = torch.randint(2**62, (len(targets),)).tolist()
+    generators = [torch.Generator(targets.device).manual_seed(seed) for seed in seeds]
+    draws = draw_step(generators, encoded["mean"], frozen.diffusion.steps, cfg)
+    return add_noise(encoded, draws, frozen.diffusion, cfg) | {"camera": camera}
 
 
 def object_generators(seed: int, positions: Tensor, device: torch.device) -> list[torch.Generator]:

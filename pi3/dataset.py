@@ -14,6 +14,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,7 @@ from numpy.random import Generator
 from torch import Tensor
 
 from common import data, dist, replay
+from common.epochs import EpochDataset
 from common.files import storage
 from common.log import Logger
 
@@ -30,7 +32,7 @@ from .formats import sampling
 from .model import PATCH
 from .nets.geometry import unproject
 from .nets.segformer import SegFormer
-from .readers import Reader, open_reader
+from .readers import Reader, find_reader, open_reader
 from .weights import missing_weights
 from .x.conditions import given
 
@@ -39,15 +41,43 @@ STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more 
 
 
 @dataclass
-class Mixture:
+class Mixture(EpochDataset):
     """Samples of data sets, each set by the seed and its key: position, views, width, height."""
 
-    readers: list[Reader]
-    weights: list[float]  # share of each data set
+    readers: list[Reader]  # or the path of one data set, in any layout
+    weights: list[float] | None = None  # share of each data set in `read`; None: equal
     seed: int = 0
     augment: bool = True  # False: whole images in their own colours
     aug_focal: float = 0.9  # each view keeps at least this part of the field of view; 0: all
     aug_crop: int = 16  # pixels, at most, by which a view is enlarged before it is cut
+    views: int = 4  # of a sample of `[i]`
+    size: Size = (224, 224)  # their width and height, multiples of 14
+
+    def __post_init__(self) -> None:
+        if isinstance(self.readers, str | Path):
+            self.readers = [find_reader(self.readers)]
+        self.weights = self.weights or [1.0] * len(self.readers)
+
+    @cached_property
+    def epoch_samples(self) -> list[tuple[Reader, int]]:
+        """The sequence of each sample of an epoch, which has about as many views as frames."""
+        samples = []
+        for reader in self.readers:
+            for item in range(len(reader)):
+                frames = len(reader.numbers(item))
+                samples += [(reader, item)] * (max(1, frames // self.views) if frames > 1 else 0)
+        return samples
+
+    def __len__(self) -> int:
+        return len(self.epoch_samples)
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        """Random views of a sequence as the networks and losses take them: see `unpack`."""
+        reader, item = self.epoch_samples[self.checked(index)]
+        batch = data.stack([self.sample(reader, item, self.views, self.size, self.rng(index))])
+        batch = unpack(batch) | given(batch)
+        batch["sky"] = torch.zeros_like(batch["mask"])
+        return {name: value[0] for name, value in batch.items() if name != "conditions"}
 
     def read(self, key: tuple[int, int, int, int], attempt: int = 0) -> dict:
         """The sample of a key; with attempt > 0 another one of the same data set."""

@@ -4,6 +4,7 @@ Poses are camera-to-world in OpenCV's axes, intrinsics in pixels whose centres a
 What is wrong with a file is a ValueError or an OSError that names it.
 """
 
+from contextlib import suppress
 from pathlib import Path
 
 from common.sets import tartanair
@@ -17,6 +18,16 @@ from common.sets.folders import read_frame  # noqa: F401
 from common.sets.rgbd import Frame  # noqa: F401
 from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F401
 from .formats.public import CO3D, ScanNet  # noqa: F401
+
+KINDS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "folder")
+
+
+def find_reader(root: str | Path) -> Reader:
+    """The reader of the training sequences in a folder, whatever its layout."""
+    for kind in KINDS[:-1]:
+        with suppress(FileNotFoundError):
+            return open_reader(kind, root)
+    return open_reader("folder", root)
 
 
 def open_reader(kind: str, root: str | Path, split: str = "train", **options) -> Reader:

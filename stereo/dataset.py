@@ -15,7 +15,8 @@ from pathlib import Path
 
 import numpy as np
 
-from common import data, replay
+from common import config, data, replay
+from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.log import Logger
 
@@ -23,6 +24,7 @@ from . import augment
 from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit
 from .readers import read_truth, read_views, spread
 
+DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (
     "disparity_stretching",  # scale, and stretch one axis
     "flipping",  # mirror, and exchange the views
@@ -113,15 +115,15 @@ def open_sets(entries: list[dict] | None, **shared) -> list[StereoSet]:
 
 
 @dataclass(eq=False)
-class StereoDataset:
+class StereoDataset(EpochDataset):
     """Crops for training. Of several sets one is drawn for each sample, and a pair of it; a single
     one is gone through in epochs. configs/default.yaml describes the options from `image_sizes` on.
     """
 
-    sets: list[StereoSet]
-    seed: int
-    samples_per_step: int  # on all ranks: these have one size
-    max_disparity: float  # larger ground truth does not count
+    sets: list[StereoSet]  # or the path of one, which gets the published augmentations
+    seed: int = 0
+    samples_per_step: int = 1  # on all ranks: these have one size
+    max_disparity: float = 416  # larger ground truth does not count
     labels: list[str] = ("stereo",)  # the label types
     image_sizes: list[list[int]] | None = ((736, 320),)
     area_range: list[float] | None = None
@@ -133,6 +135,9 @@ class StereoDataset:
     resize_to_fit: bool = False
 
     def __post_init__(self):
+        if isinstance(self.sets, str | Path):
+            published = config.read(DEFAULTS).data.image_augmentation
+            self.sets = [StereoSet(str(self.sets), image_augmentation=published)]
         if not self.sets:
             remedy = "name a folder of stereo pairs as data.datasets.0.path"
             raise ValueError(f"data.datasets is empty: {remedy}")
@@ -150,6 +155,18 @@ class StereoDataset:
                 raise ValueError(f"image_sizes: {width}x{height}: both must be multiples of 32")
         weights = np.array([source.weight for source in self.sets], float)
         self.shares = weights / weights.sum()
+
+    def __len__(self) -> int:
+        return sum(len(source.pairs) for source in self.sets)
+
+    def __getitem__(self, index: int) -> dict:
+        """A pair as `sample` returns it, in tensors, with the images as (3, H, W). The size of the
+        crops is drawn once an epoch.
+        """
+        part, item = self.locate(index, [len(source.pairs) for source in self.sets])
+        source = self.sets[part]
+        sample = self.sample(source, source.pairs[item], self.crop_at(self.epoch), self.rng(index))
+        return as_tensors(sample, channels_first=("left_image", "right_image"))
 
     def crop_at(self, step: int) -> tuple[int, int]:
         """(height, width) of all samples of a step, on all ranks."""

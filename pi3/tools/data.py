@@ -43,7 +43,7 @@ from ..draw import overlap_picture
 from ..eval import add_folder_options, folder_options
 from ..formats.folder import RGBDFolder
 from ..nets.geometry import transform
-from ..readers import Reader, open_reader
+from ..readers import KINDS, Reader, open_reader
 from . import captures, colmap
 from .colmap import SIDE, Capture
 
@@ -52,7 +52,7 @@ SIZE = (168, 126)  # of the views that are read and drawn
 
 def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     """{"layout split": reader} of a data set. form: of plain folders, see `folder_options`."""
-    for kind in ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "folder"):
+    for kind in KINDS:
         readers = {}
         for split in ("train", "test") if kind in ("scannet", "co3d") else ("train",):
             options = form if kind == "folder" else {}
