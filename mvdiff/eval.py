@@ -332,8 +332,11 @@ def main() -> None:
         print(table(results))
         print(f"{objects} objects, {unet.num_views} views of {size} x {size}, {steps} steps")
         rows = [{"run": name, **row} for name in results for row in results[name]["objects"]]
+        scores = dict(results)
+        if args.baselines:  # under its key of earlier versions, too
+            scores["truth, autoencoded"] = results["ground truth, autoencoded"]
         for path in files:
-            write_scores(path, results, rows, compared)
+            write_scores(path, scores, rows, compared)
             print(path)
         if args.tb:
             from torch.utils.tensorboard import SummaryWriter  # takes a second to import

@@ -34,7 +34,7 @@ from common.zoo.lora import add_lora, merge
 from .draw import to_uint8
 from .model import Frozen, UNet, sampler
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, view_names
-from .nets.clip import CLIPVision
+from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
 from .nets.published import FIXED, RENAMED  # noqa: F401 - importable from here as before
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
@@ -317,10 +317,19 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
     schedule["prediction_type"] = frozen.diffusion.prediction_type
     write_json(out / "scheduler" / "scheduler_config.json", schedule)
     side = frozen.image_encoder.image_size
-    preprocessor = {  # all else is as CLIP has it by default
+    preprocessor = {
         "image_processor_type": "CLIPImageProcessor",
+        "do_convert_rgb": True,
+        "do_resize": True,
         "size": {"shortest_edge": side},
+        "resample": 3,  # bicubic
+        "do_center_crop": True,
         "crop_size": {"height": side, "width": side},
+        "do_rescale": True,
+        "rescale_factor": 1 / 255,
+        "do_normalize": True,
+        "image_mean": MEAN,
+        "image_std": STD,
     }
     write_json(out / "feature_extractor" / "preprocessor_config.json", preprocessor)
     shutil.copy(HERE / "configs" / "model_index.json", out)

@@ -137,6 +137,10 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     assert new and all("joint_mid" in name for name in new)
     # From zero: they learn
     assert any(after[name].any() for name in new if "to_out.0.weight" in name)
+    preprocessor = weights.read_json(two / "pipeline/feature_extractor/preprocessor_config.json")
+    assert len(preprocessor) == 12 and preprocessor["resample"] == Image.Resampling.BICUBIC
+    assert preprocessor["image_mean"] == [0.48145466, 0.4578275, 0.40821073]
+    assert preprocessor["image_std"] == [0.26862954, 0.26130258, 0.27577711]
     index = weights.read_json(two / "pipeline" / "model_index.json")
     assert all((two / "pipeline" / part).is_dir() for part in index if not part.startswith("_"))
 
@@ -154,7 +158,9 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     words += f" --json {tmp_path}/scores.json --pictures 1 --picture_dir {tmp_path} --variant fp16"
     output = script(evaluation.main, *words.split())
     assert "truth, autoencoded" in output and "2 objects, 4 views of 32 x 32" in output
-    result = json.loads((tmp_path / "scores.json").read_text())["guidance 2"]
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert scores["truth, autoencoded"] == scores["ground truth, autoencoded"]
+    result = scores["guidance 2"]
     for key, value in result["mean"].items():
         assert logged[f"val/{key}"] == pytest.approx(value, rel=1e-3, abs=1e-3)
     with open(tmp_path / "new" / "scores.csv", newline="") as file:
