@@ -8,7 +8,6 @@ resume         the same command again
 
 import math
 import sys
-from collections.abc import Callable
 from importlib.util import spec_from_file_location
 from itertools import islice
 from pathlib import Path
@@ -21,7 +20,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import config, data, dist, replay
+from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
@@ -33,7 +32,7 @@ from common.zoo.lora import add_lora
 
 from . import earlier
 from .baselines import lucas_kanade
-from .dataset import open_data
+from .dataset import open_data, reference_source, with_replay
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
 from .loss import total_loss
@@ -107,7 +106,7 @@ def main() -> None:
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else dataset.read
+    read = with_replay(dataset, cfg, log)
     batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
     log.start(cfg, model, clips, step, last_step)
     validation = open_validation(cfg, state, checkpoints)
@@ -154,19 +153,10 @@ def check_held_out(dataset, cfg, log: Logger) -> None:
     warn_if_shared(log, trained, (name for name, _ in islice(videos, 20)))
 
 
-def with_replay(dataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which also gives clips of the data set that `data.replay_from` names."""
-    clips = lambda folder, generated: folder / "movi_f" if generated else folder
-    other = lambda *source: open_data(cfg, root=clips(*source), check=False)
-    scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
-    return replay.with_replay(dataset.read, cfg, log, "lbm", scenes, other)
-
-
 def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the videos of `val.root`."""
     if not cfg.val.root:
         return NoValidation(cfg, state.log)
-    file = lambda folder, generated: str(folder / "tapvid_davis.pkl" if generated else folder)
     measures = [
         Measure("aj", "AJ", higher_is_better=True),
         Measure("delta_avg", "points in place", "%", higher_is_better=True),
@@ -179,7 +169,7 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         measures,
         own=cfg.val.root,
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
-        reference=("lbm", "--scenes 0 --val_scenes 32 --val_frames 8", file),
+        reference=reference_source(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
         columns=["ground truth, middle", "ground truth, end", "found, middle", "found, end"],
     )

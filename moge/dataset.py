@@ -3,21 +3,25 @@
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
 
-    runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
+    if __package__:
+        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
 import difflib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from common import config, data
+from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import safe_join
+from common.log import Logger
 
 from .agreement import check_set, some_of
 from .augment import AUGMENTATIONS, training_sample
@@ -214,3 +218,17 @@ def open_data(cfg) -> MoGeDataset:
     """The training images, with normals where a loss asks for them."""
     functions = [entry.get("function") for row in cfg.loss.values() for entry in row.values()]
     return MoGeDataset(cfg.data, cfg.seed, normals="normal_map_loss" in functions)
+
+
+def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, which with `data.replay` also gives images of `data.replay_from`."""
+    if not cfg.data.replay:
+        return dataset.read
+
+    def other(folder: Path, generated: bool) -> MoGeDataset:
+        label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
+        entry = {"name": "replay", "path": str(folder), "label_type": label}
+        return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+
+    scenes = "--scenes 200 --val_scenes 0"
+    return replay.with_replay(dataset.read, cfg, log, "moge", scenes, other)

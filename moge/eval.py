@@ -24,12 +24,13 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist, watch
+from common import config, data, dist, replay, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.draw import contact_sheet
 from common.files import storage
 from common.files.disk import safe_join
 from common.images import write_image
+from common.log import Logger
 from common.progress import Result
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
@@ -91,6 +92,21 @@ def open_set(entry: dict, way_out: str = "") -> dict:
     if way_out:
         check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out)
     return entry | {"images": list(enumerate(names))}
+
+
+def reference_source() -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> list[dict]:
+        split = ".val.txt" if storage.is_file(folder / ".val.txt") else ".index.txt"
+        return [open_set({"path": str(folder), "split": split, "name": "reference"})]
+
+    return "moge", "--scenes 0 --val_scenes 32", reference
+
+
+def reference_set(cfg, log: Logger) -> list[dict]:
+    """The set that `val.keep` names; [] for none."""
+    return replay.reference_set(cfg, log, *reference_source()) or []
 
 
 def open_held_out(cfg, check: bool) -> list[dict]:

@@ -166,3 +166,26 @@ def boundary_f1(pred: Tensor, gt: Tensor, mask: Tensor, radius: int) -> float:
             edges = edges + found.sum(1) + true.sum(1)
     f1 = 2 * hits / edges.clamp(min=1)
     return ((f1 * thresholds).sum() / thresholds.sum()).item()
+
+
+# ------------------------------------------------------------------------------ for older programs
+
+
+def align_depths(pred: dict, gt: dict, samples: Tensor) -> dict[str, Tensor]:
+    """{name: depth (H, W)} after each alignment of depth or disparity, see `align`."""
+    return align(pred, gt, samples, "depth") | align_disparity(pred, gt)
+
+
+def align_points(pred: dict, gt: dict, samples: Tensor) -> dict[str, Tensor]:
+    """{name: points (H, W, 3)} after each alignment, see `align`."""
+    return align(pred, gt, samples, "points")
+
+
+def depth_errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
+    """`errors` of depths of any shape."""
+    return errors(pred.flatten(), gt.flatten())
+
+
+def point_errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
+    """`errors` of points (..., 3)."""
+    return errors(pred.reshape(-1, 3), gt.reshape(-1, 3))

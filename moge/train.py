@@ -9,7 +9,6 @@ resume         the same command again
 
 import math
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -23,9 +22,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from common import config, data, dist, optim, replay, schedule
+from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
-from common.files import storage
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.state import NoValidation, TrainState, new_state
@@ -34,9 +32,9 @@ from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
 from .baselines import constant_plane
-from .dataset import MoGeDataset, open_data
+from .dataset import open_data, with_replay
 from .draw import draw_predictions, draw_truth
-from .eval import open_held_out, open_set, predictor, validate
+from .eval import open_held_out, predictor, reference_source, validate
 from .loss import check_table, total_loss
 from .loss_table import losses_for
 from .model import MoGe
@@ -91,7 +89,7 @@ def main() -> None:
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else dataset.read
+    read = with_replay(dataset, cfg, log)
     batches = data.Batches(read, dataset.plan(cfg, step, last_step), step, cfg, log)
     log.start(cfg, model, data.samples_a_step(cfg), step, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
@@ -137,18 +135,6 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
-def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which also gives images of the data set that `data.replay_from` names."""
-
-    def other(folder: Path, generated: bool) -> MoGeDataset:
-        label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
-        entry = {"name": "replay", "path": str(folder), "label_type": label}
-        return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
-
-    scenes = "--scenes 200 --val_scenes 0"
-    return replay.with_replay(dataset.read, cfg, log, "moge", scenes, other)
-
-
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the sets that are held out."""
     if not held_out:
@@ -156,11 +142,6 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     trained = (f"{it.root}/{name.decode()}" for it in dataset.sources for name in it.names)
     scored = (f"{Path(it['path'])}/{name}" for it in held_out for _, name in it["images"])
     warn_if_shared(state.log, trained, scored)
-
-    def reference(folder: Path, generated: bool) -> list[dict]:
-        split = ".val.txt" if storage.is_file(folder / ".val.txt") else ".index.txt"
-        return [open_set({"path": str(folder), "split": split, "name": "reference"})]
-
     model = state.ema or state.model
     device = next(model.parameters()).device
     method = predictor(model, num_tokens=state.model.num_tokens_range[1])
@@ -178,7 +159,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         measures,
         own=held_out,
         score=lambda sets, drawn: validate(method, sets, cfg, device, drawn),
-        reference=("moge", "--scenes 0 --val_scenes 32", reference),
+        reference=reference_source(),
         baseline=("constant plane", lambda sets: validate(constant_plane, sets, cfg, device)),
         columns=["image", "ground truth", "depth", "error"],
     )

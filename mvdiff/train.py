@@ -8,7 +8,6 @@ resume         the same command again
 
 import math
 import sys
-from collections.abc import Callable
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -20,7 +19,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import config, data, dist, optim, replay
+from common import config, data, dist, optim
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
@@ -31,7 +30,7 @@ from common.weights import fit_weights, read_tensors
 
 from .augment import compose
 from .baselines import repeat_input
-from .dataset import list_objects, open_data, open_objects, open_scored, read_pictures
+from .dataset import open_data, read_pictures, reference_source, with_replay
 from .eval import sample_others, sampler, validate
 from .loss import group_errors, total_loss
 from .model import Frozen, UNet
@@ -108,7 +107,7 @@ def main() -> None:
     net = dist.parallel(unet, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay and not cfg.debug else dataset.read
+    read = with_replay(dataset, cfg, log)
     batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
     log.start(cfg, unet, objects, step, last_step)
     if dist.is_main():
@@ -167,23 +166,11 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
-def with_replay(dataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which also gives objects of the data set that `data.replay_from` names."""
-    if cfg.data.cache:
-        raise ValueError("data.replay needs pictures, data.cache has none: set only one of them")
-    size = cfg.data.resolution
-    scenes = f"--scenes 100 --size {size}x{size}"
-    other = lambda path, _: open_objects(cfg, dataset.clip_size, str(path), list_objects(str(path)))
-    return replay.with_replay(dataset.read, cfg, log, "mvdiff", scenes, other)
-
-
 def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):
     """What scores the objects that are held out."""
     if not (held_out and cfg.validate_every):
         return NoValidation(cfg, state.log)
     device = next(state.model.parameters()).device
-    size = cfg.data.resolution
-    reference = lambda folder, _: open_scored(cfg, frozen, str(folder), list_objects(str(folder)))
     options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
     generate = sampler(state.ema or state.model, frozen, *options)
     measures = [
@@ -197,7 +184,7 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         measures[1:] if cfg.data.pred_type == "color" else measures,
         own=held_out,
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
-        reference=("mvdiff", f"--scenes 32 --seed 1 --size {size}x{size}", reference),
+        reference=reference_source(cfg, frozen),
         baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
         columns=["sampled, ground truth"],
         given=0,

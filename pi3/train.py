@@ -11,8 +11,6 @@ resume         the same command again
 import math
 import re
 import sys
-from collections.abc import Callable
-from dataclasses import replace
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -24,7 +22,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import Tensor, nn
 
-from common import config, data, dist, replay
+from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.log import Logger, due
 from common.progress import Measure
@@ -34,12 +32,11 @@ from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
 from . import agreement
-from .dataset import REFERENCE, Mixture, open_data, plan, prepare, sequences_of
+from .dataset import open_data, plan, prepare, reference_source, sequences_of, with_replay
 from .draw import draw_batch, points_of
 from .eval import validate
 from .model import Pi3
 from .nets import blocks, dinov2
-from .readers import open_reader
 from .weights import CONDITIONS, build_model, initial_weights, load_segformer
 from .weights import stored_arguments, stored_config
 from .x.conditions import with_conditions
@@ -90,7 +87,7 @@ def main() -> None:
     net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else dataset.read
+    read = with_replay(dataset, cfg, log)
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
     batches = data.Batches(read, plan(cfg, step, last_step), step, cfg, log)
@@ -138,27 +135,11 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
-def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which also gives sequences of the data set that `data.replay_from` names."""
-
-    def other(folder: Path, generated: bool) -> Mixture:
-        reader = open_reader("tartanair" if generated else "folder", folder)
-        return replace(dataset, readers=[reader], weights=[1.0])
-
-    scenes = "--scenes 32 --val_scenes 0 --size 120x160"
-    return replay.with_replay(dataset.read, cfg, log, "pi3", scenes, other)
-
-
 def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the sequences that are held out. ready: see `train_step`."""
     if not held_out:
         return NoValidation(cfg, state.log)
     warn_if_shared(state.log, sequences_of([dataset]), sequences_of(held_out.values()))
-
-    def reference(folder: Path, generated: bool) -> dict[str, Mixture]:
-        kind, root = ("tartanair", folder / "val") if generated else ("folder", folder)
-        return {"reference": Mixture([open_reader(kind, root)], [1.0], augment=False)}
-
     measures = [
         Measure("point_error", "error of the points", "%", 100),
         Measure("abs_rel", "error of the depth", "%", 100),
@@ -171,7 +152,7 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
         measures,
         own=held_out,
         score=lambda sets, drawn: validate(state, ready, sets, cfg, drawn),
-        reference=("pi3", f"--scenes 0 --val_scenes {REFERENCE} --size 120x160", reference),
+        reference=reference_source(),
         columns=["views", "ground truth", "depth"],
     )
 

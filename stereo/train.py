@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from common import config, data, dist, optim, replay, schedule
+from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
 from common.draw import contact_sheet
 from common.log import Logger, due, warn_if_short
@@ -30,8 +30,10 @@ from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 
+from . import earlier
 from .baselines import sgbm
-from .dataset import StereoDataset, StereoSet, open_data, open_held_out, open_sets
+from .dataset import StereoDataset, open_data, open_held_out, reference_source
+from .dataset import with_replay as replay_pairs
 from .draw import points_of, write_sample
 from .eval import predictor, validate
 from .loss import check_losses, total_loss
@@ -52,6 +54,7 @@ def main() -> None:
     saved = checkpoints.find(cfg.checkpoint)
 
     # Data
+    earlier.keep_augmentation(cfg, saved, log)
     pairs = data.samples_a_step(cfg)
     dataset = open_data(cfg, pairs)
     held_out = open_held_out(cfg)
@@ -76,7 +79,7 @@ def main() -> None:
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else dataset.read
+    read = with_replay(dataset, cfg, log)
     batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
     log.start(cfg, model, pairs, step, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
@@ -116,15 +119,8 @@ def parse(words: list[str]) -> config.Config:
 
 
 def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which also gives pairs of the data set that `data.replay_from` names."""
-
-    def other(folder: Path, generated: bool) -> StereoDataset:
-        path = str(folder / "train" if generated else folder)
-        entry = {"path": path, "label_type": dataset.sets[0].label_type}
-        return open_data(cfg, data.samples_a_step(cfg), [entry])
-
-    scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
-    return replay.with_replay(dataset.read, cfg, log, "stereo", scenes, other)
+    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`."""
+    return replay_pairs(dataset, cfg, data.samples_a_step(cfg), log)
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
@@ -133,11 +129,6 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         return NoValidation(cfg, state.log)
     images = lambda sets: (str(pair.left) for source in sets for pair in source.pairs)
     warn_if_shared(state.log, images(dataset.sets), images(held_out))
-
-    def reference(folder: Path, generated: bool) -> list[StereoSet]:
-        path = str(folder / "val" if generated else folder)
-        return open_sets([{"path": path, "name": "reference"}], split="test")
-
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
     measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]
     return Validation(
@@ -147,7 +138,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         measures,
         own=held_out,
         score=lambda sets, drawn: validate(run, sets, cfg, drawn, state.log.text),
-        reference=("stereo", "--scenes 0 --val_scenes 32", reference),
+        reference=reference_source(),
         baseline=("SGBM (OpenCV)", lambda sets: validate(sgbm, sets, cfg)),
         columns=["left", "ground truth", "disparity", "error"],
     )

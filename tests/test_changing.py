@@ -16,6 +16,12 @@ SECTIONS = dict(
     part.split("\n", 1) for part in (ROOT / "docs/changing.md").read_text().split("\n## ")[1:]
 )
 EDIT = re.compile(r"In `([^`]+)`:\n|```diff\n(.*?)```", re.DOTALL)
+CHANGES_OF_LBM = (
+    "A loss term",
+    "Your own data set",
+    "More values and pictures in TensorBoard",
+    "Another optimizer",
+)
 
 
 def apply(title: str, project) -> None:
@@ -50,12 +56,7 @@ def changed(tmp_path_factory):
     """
     project = tmp_path_factory.mktemp("changed")
     copy(project, "lbm")
-    for title in (
-        "A loss term",
-        "Your own data set",
-        "More values and pictures in TensorBoard",
-        "Another optimizer",
-    ):
+    for title in CHANGES_OF_LBM:
         apply(title, project)
     (project / "my_clips").mkdir()
     rng = np.random.default_rng(0)
@@ -105,6 +106,18 @@ def test_the_small_tracker_learns_from_own_data(changed):
     words += ["max_steps=1", "workers=0", "amp=off", "val.keep=off", f"workspace={project}/small"]
     run(*words, cwd=project)
     assert metrics(project / "small")[1]["loss/smoothness"] > 0
+
+
+def test_own_data_leaves_the_other_data_set_alone(changed):
+    """The recipe's class stands right above KubricDataset, which replay needs."""
+    root = ROOT / "tests" / "released" / "data" / "lbm" / "movi_f"
+    code = f"from lbm.dataset import KubricDataset; print(KubricDataset({str(root)!r}))"
+    assert "2 sequences of" in run("-c", code, cwd=changed.parent)
+
+
+def test_every_diff_is_applied_here():
+    with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
+    assert with_diffs == {*CHANGES_OF_LBM, "A loss term for moge"}
 
 
 def test_a_loss_term_for_moge(tmp_path, tmp_path_factory):

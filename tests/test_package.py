@@ -175,6 +175,19 @@ def test_a_wheel_works_beside_other_packages(tmp_path):
     assert "lbm/infer.py" not in output
 
 
+def test_old_commands_of_the_installed_package(tmp_path):
+    """Those of modules whose commands are in tools/ today."""
+    python = environment(tmp_path / "env", wheel(tmp_path))
+    pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
+    modules = [f"{name}.dataset" for name in TRAINING]
+    modules += ["pi3.weights", "stereo.codec", "stereo.textures"]
+    commands = [["-m", f"trainers3d.{module}", "--help"] for module in modules]
+    commands.append(["-m", "trainers3d.stereo.dataset", "check", str(pairs)])
+    output = use(python, tmp_path / "place", commands)
+    assert output.count("usage: python -m trainers3d.") == len(modules)
+    assert "0 faults in 2 pairs" in output
+
+
 GENERATE = """
 from pathlib import Path
 from trainers3d.common import log, replay

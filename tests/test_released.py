@@ -137,6 +137,24 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
     assert len(list((home / "cache").iterdir())) == 1
 
 
+# The losses to which the stored runs go on in their own versions, with `stereo_augmentation: true`
+@pytest.mark.parametrize(
+    ("version", "losses"), [("f27ce82", (66.336, 65.649)), ("776e621", (67.620, 67.167))]
+)
+def test_a_run_keeps_the_meaning_of_stereo_augmentation(version, losses, data, tmp_path):
+    """Also at the second resume, whose checkpoint is of today."""
+    home = tmp_path / "home"
+    words = stored_run(version, "stereo", data, home)
+    path = home / "run" / "config.yaml"
+    switch = "stereo_augmentation: true"
+    path.write_text(path.read_text().replace("stereo_augmentation: null", switch))
+    for step, loss in enumerate(losses, 3):
+        output = runs.script(*words, "data.stereo_augmentation=true", f"max_steps={step}")
+        assert ("as when this run began" in output) == (version == "f27ce82")
+        found = runs.metrics(home / "run")[step]["loss/loss"]
+        assert found == pytest.approx(loss, rel=ROUNDING[str(step)])
+
+
 def scores(run: Path) -> dict:
     """Those of the validations of a run that started from weights, by today's names."""
     path = run / "progress.json"

@@ -2,7 +2,9 @@
 
 import json
 import math
+import shutil
 import signal
+from importlib import import_module
 
 import cv2
 import numpy as np
@@ -12,14 +14,19 @@ from runs import ROOT
 from torch import nn
 
 from common import config
+from common.log import Logger
 from common.state import StepGuard
 from lbm import metrics as tracking
 from lbm import readers
 from lbm.dataset import KubricDataset
 from lbm.model import LBM
+from moge import metrics as geometry
+from moge.baselines import constant_plane
 from moge.nets.alignment import align_scale_shift
+from moge.nets.geometry import depth_to_points
 from mvdiff.cache import hash_weights
 from mvdiff.dataset import NoiseDataset
+from mvdiff.weights import load_frozen, weights_folders
 from pi3.metrics import adam_scale_shift
 from pi3.tools import shots
 from stereo import metrics as disparities
@@ -86,6 +93,26 @@ def test_a_constant_is_aligned_to_the_weighted_median(value, trunc, best):
     points = torch.full((1, 7, 1), value)
     scale, shift = align_scale_shift(points, truth.view(1, 7, 1), weight[None], trunc)
     assert (scale * value + shift).item() == pytest.approx(best)
+
+
+def test_alignments_and_errors_of_moge():
+    depth = torch.linspace(1, 4, 48).view(6, 8)
+    plane = constant_plane(np.zeros((6, 8, 3), np.uint8), None)
+    points = depth_to_points(depth, plane["intrinsics"])
+    gt = {"depth": depth, "points": points, "depth_mask": depth > 0, "is_metric": False}
+    pred = {"depth_affine_invariant": 3 * depth + 1, "points_scale_invariant": points / 2}
+    samples = torch.arange(48)
+    aligned = geometry.align_depths(pred, gt, samples)
+    torch.testing.assert_close(aligned, {"depth_affine_invariant": depth})
+    aligned = geometry.align_points(pred, gt, samples)
+    expected = {"points_scale_invariant": points, "points_affine_invariant": points}
+    torch.testing.assert_close(aligned, expected)
+    for errors, truth in ((geometry.depth_errors, depth), (geometry.point_errors, points)):
+        assert errors(1.2 * truth, truth) == pytest.approx({"rel": 0.2, "delta1": 1}, abs=1e-5)
+        assert errors(-truth, truth) == pytest.approx({"rel": 2, "delta1": 0}, abs=1e-5)
+    # A shift adds nothing to a constant
+    aligned = geometry.align_depths(plane, gt, samples)
+    torch.testing.assert_close(aligned["depth_affine_invariant"], aligned["depth_scale_invariant"])
 
 
 def test_adam_finds_scale_and_shift():
@@ -177,3 +204,26 @@ def test_the_guard_makes_the_step(fused, monkeypatch):
         guard.read_last()
         weights.append(model.weight.item())
     assert weights == [1, 0.75, 0.75, 0.375] and guard.skipped == 2
+
+
+@pytest.mark.parametrize(
+    ("system", "nothing"),
+    [("lbm", None), ("stereo", []), ("moge", []), ("pi3", {}), ("mvdiff", None)],
+)
+def test_replay_and_reference_set(system, nothing, tmp_path):
+    """With the arguments and results of f27ce82. The trainings' tests mix samples in."""
+    module = import_module(f"{system}.dataset")
+    reference_set = import_module(
+        "moge.eval" if system == "moge" else module.__name__
+    ).reference_set
+    words = ["--config", f"{system}/configs/tiny.yaml", "val.keep=off"]
+    cfg = import_module(f"{system}.train").parse(words)
+    log = Logger(tmp_path)
+    dataset = NoiseDataset(0, 4, 16, 8)
+    pairs = [1] if system == "stereo" else []
+    assert module.with_replay(dataset, cfg, *pairs, log) == dataset.read
+    frozen = [load_frozen(weights_folders(cfg))] if system == "mvdiff" else []
+    assert reference_set(cfg, *frozen, log) == nothing
+    cfg.val.keep = str(shutil.copytree(DATA / system, tmp_path / "set"))
+    (tmp_path / "set" / ".val.txt").unlink(missing_ok=True)  # moge's is empty
+    assert len(reference_set(cfg, *frozen, log)) > 0

@@ -1,0 +1,33 @@
+"""What runs of earlier versions need to resume with the same command."""
+
+from pathlib import Path
+
+from common import config
+from common.checkpoint import Checkpoints
+from common.log import Logger
+
+ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up to f27ce82
+
+
+def keep_augmentation(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+    """Where a resumed run began with the earlier meaning of `stereo_augmentation: true`, spell that
+    out in `cfg`. The run's config.yaml then holds it for the next resume.
+    """
+    if not saved or "folder" not in saved or "optimizer" not in saved:
+        return
+    folder = Path(saved["folder"])
+    files = Checkpoints(folder, say=log.text).record()["steps"].get(saved["step"], {})
+    is_early = any(files.values())  # those versions recorded a checksum for each file
+    path = folder.with_name("config.yaml")
+    stored = config.read(path) if path.exists() else cfg
+    sections = {"data": cfg.data}
+    for i, entry in enumerate(cfg.data.datasets or []):
+        sections[f"data.datasets.{i}"] = entry
+    for name, section in sections.items():
+        key = f"{name}.stereo_augmentation"
+        before = config.find(stored, key)
+        was_one_way = before == ONE_WAY or (is_early and before is True)
+        if was_one_way and section.get("stereo_augmentation") is True:
+            section["stereo_augmentation"] = list(ONE_WAY)
+            kept = f"{' and '.join(ONE_WAY)}, as when this run began"
+            log.text(f"{key}: true means {kept}; to change that, give a list")
