@@ -53,6 +53,7 @@ class Benchmark:
         self.protocol = read_protocols(file)[self.name]
         self.args = args
         self.deviations: list[str] = []
+        self.notes: list[str] = [self.protocol.note] if "note" in self.protocol else []
         for option, wanted in self.protocol.options.items():
             typed = getattr(args, option)
             if typed != wanted:
@@ -97,7 +98,7 @@ class Benchmark:
             "deviations": self.deviations,
             "scores": compared,
             "published": published,
-            "note": self.protocol.get("note", ""),
+            "notes": self.notes,
         }
 
 
@@ -139,8 +140,7 @@ def comparison(result: dict[str, Any]) -> str:
     lines.append(f"this run:  --checkpoint {result['checkpoint']}")
     for entry in result["published"].values():
         lines.append(f"published: --checkpoint {entry['checkpoint']}, in {entry['source']}")
-    if result["note"]:
-        lines.append(result["note"])
+    lines += result["notes"]
     for deviation in result["deviations"]:
         lines.append(f"NOT COMPARABLE: {deviation}")
     return "\n".join(lines)

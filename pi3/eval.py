@@ -1,7 +1,7 @@
 """Score Pi3 on sequences with known poses and depth.
 
 python pi3/eval.py --checkpoint model.safetensors --kind folder --data my_sequences
-torchrun --nproc_per_node 4 pi3/eval.py --checkpoint RUN --kind scannet --data data/scannet
+torchrun --nproc_per_node 4 pi3/eval.py --checkpoint RUN --benchmark sintel --data data/sintel
 
 pose        10 random views of a sequence: per cent of their pairs whose relative rotation (RRA) or
             direction of translation (RTA) is right within 5, 15 and 30 degrees; area under that
@@ -32,16 +32,16 @@ from torch import Tensor
 from tqdm import tqdm
 
 from common import config, data, dist, watch
+from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.draw import contact_sheet
 from common.files.faults import noting
-from common.files.results import write_results
 from common.images import write_image
 from common.progress import Result
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from . import baselines, metrics
+from . import baselines, metrics, protocol
 from .agreement import examine_some, remedy
 from .augment import nearest, scale_intrinsics
 from .dataset import REFERENCE, Mixture, to_float32, unpack
@@ -50,13 +50,15 @@ from .formats.folder import AXES, DIRECTIONS
 from .model import PATCH, Pi3, Pi3X, as_arrays
 from .nets.given import Given, known_views
 from .nets.geometry import inference_size, transform
-from .readers import Reader, open_reader
+from .readers import KINDS, Reader, open_reader
 from .refine import is_wanted, refine
 from .weights import file_of, load_model
 from .x.loss import total_loss
 
+BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views
 METRICS = ("pose", "trajectory", "points", "depth")
+FIRST_SCORE = {"pose": "rotation", "trajectory": "ate", "points": "acc", "depth": "abs_rel"}
 ALIGNMENTS = ("l1_scale", "l1_scale_shift", "median", "lstsq", "metric")
 POSE = [f"{name}@{t}" for t in metrics.THRESHOLDS for name in ("rra", "rta", "auc")]
 PRINTED = {
@@ -66,6 +68,7 @@ PRINTED = {
     "trajectory": ("ate", "rpe_trans", "rpe_rot_deg"),
     "points": ("acc", "acc_med", "comp", "comp_med", "nc", "nc_med", "point_error"),
     "depth": metrics.DEPTH,
+    "scale only": [f"scale_{name}" for name in metrics.DEPTH],
     "metres": ("metric_abs_rel", "metric_delta1", "metric_ate"),
     "permutation": ("permutation",),
     "VGGT-Omega": ("AUC@3", "AUC@30", "delta", "AbsRel"),  # by tools/benchmark.py
@@ -128,7 +131,8 @@ def summary(rows: list[dict]) -> dict[str, float]:
     names = {name for row in rows for name in row if name.removeprefix("sift_") not in PAIRS}
     for name in sorted(names):
         known = [row for row in rows if np.isfinite(row.get(name, np.nan))]
-        weights = [row["valid_pixels"] if name in metrics.DEPTH else 1 for row in known]
+        by_pixels = name.removeprefix("scale_") in metrics.DEPTH
+        weights = [row["valid_pixels"] if by_pixels else 1 for row in known]
         if known:
             result[name] = float(np.average([row[name] for row in known], weights=weights))
     return result
@@ -210,6 +214,11 @@ def read_views(
         views.append(view)
     scene = {name: np.stack([view[name] for view in views]) for name in views[0]}
     scene["poses"] = to_float32(scene["poses"])
+    return with_points(scene, maps)
+
+
+def with_points(scene: dict[str, np.ndarray], maps: list[np.ndarray]) -> dict:
+    """Views that have been read and resized, with what `truth_of` adds, and their "maps"."""
     batch = unpack(data.stack([scene | {"has_normals": False}]))
     return truth_of(batch) | scene | {"maps": maps}
 
@@ -217,8 +226,13 @@ def read_views(
 def find_scene(
     model: Pi3, reader: Reader, item: int, frames: list[int], args, dtype
 ) -> tuple[dict[str, np.ndarray], dict]:
-    """The output for frames of a sequence, refined if wanted, and what `read_views` returns."""
-    truth = read_views(reader, item, frames, args.width, model.pixel_limit)
+    """The output for frames of a sequence, and what `read_views` returns, with "refined": whether
+    OpenCV was asked to improve the output.
+    """
+    if getattr(args, "benchmark", None):
+        truth = with_points(*protocol.read_views(reader, item, frames, args))
+    else:
+        truth = read_views(reader, item, frames, args.width, model.pixel_limit)
     given = None
     if args.conditions:
         shapes = [image.shape for image in truth["images"]]
@@ -226,7 +240,8 @@ def find_scene(
         known = [value if name in args.conditions else None for name, value in parts.items()]
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
     out = predict_scene(model, truth["images"], dtype, given)
-    if is_wanted(args.refine, args.checkpoint, len(frames)):
+    truth["refined"] = is_wanted(args.refine, args.checkpoint, len(frames))
+    if truth["refined"]:
         out = refine((reader.read(item, number).image for number in frames), out)
     return out, truth
 
@@ -237,9 +252,10 @@ def score_sequence(
     """Pose scores of the views `drawn`, and all others of `frames`. What has no score, such as the
     trajectory of two frames, is reported and left out.
     """
-    scores = {}
+    scores = {"refined": False}
     if "pose" in args.metrics or args.permutation:
         out, truth = find_scene(model, reader, item, drawn, args, dtype)
+        scores["refined"] |= truth["refined"]
         scores |= pose_scores(out, truth)
         if args.permutation:  # the largest change, relative to the output's largest value
             orders = truth["images"], truth["images"][::-1].copy()
@@ -258,6 +274,7 @@ def score_sequence(
     if parts or args.pictures:
         out, truth = find_scene(model, reader, item, frames, args, dtype)
         in_metres = "metric" in out and reader.in_metres(item)
+        scores["refined"] |= truth["refined"]
         scores["frames"] = len(frames)
         for part in parts:
             try:
@@ -288,7 +305,12 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
     views = zip(out["local_points"][..., 2], maps, strict=True)
     depth = [cv2.resize(z, true.shape[::-1], interpolation=cv2.INTER_CUBIC) for z, true in views]
     pairs = np.stack(depth), np.stack(maps)
-    scores = metrics.depth_errors(*pairs, args.align, args.max_depth, args.clip, args.align_lr)
+    limits = args.max_depth, args.clip
+    most = getattr(args, "align_pixels", metrics.FITTED)
+    scores = metrics.depth_errors(*pairs, args.align, *limits, args.align_lr, most)
+    if getattr(args, "scale_only", False):
+        errors = metrics.depth_errors(*pairs, "l1_scale", *limits)
+        scores |= {f"scale_{name}": errors[name] for name in metrics.DEPTH}
     if in_metres:
         errors = metrics.depth_errors(*pairs, "metric")
         scores |= {f"metric_{name}": errors[name] for name in ("abs_rel", "delta1")}
@@ -297,7 +319,8 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
 
 def draw_sequence(path: Path, out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> None:
     """PATH_depth.png: images over true and predicted depth; PATH_map.png: cameras from above."""
-    images, mask = truth["images"], truth["mask"]
+    images = truth["images"].astype(np.uint8)
+    mask = truth["mask"]
     shown = np.linspace(0, len(images) - 1, min(6, len(images))).astype(int)
     maps = both_depths(truth["depth"][shown], out["local_points"][shown, ..., 2])
     write_image(f"{path}_depth.png", contact_sheet([*images[shown], *maps], columns=len(shown)))
@@ -308,6 +331,38 @@ def draw_sequence(path: Path, out: dict[str, np.ndarray], truth: dict[str, np.nd
     write_image(f"{path}_map.png", top_down(poses, points, images[mask], truth=truth["poses"]))
 
 
+def open_checked(args: Namespace) -> Reader:
+    """The reader of --data, with warnings where its ground truth looks wrong."""
+    options = {"mask_bg": "off"} if args.kind == "co3d" else folder_options(args)
+    reader = open_reader(args.kind, args.data, args.split, **options)
+    if dist.is_main():
+        if reader.left_out:
+            print(reader.left_out)
+        if args.kind == "co3d" and not reader.published_lists():
+            taken = "all frames count, whatever the quality of their cameras"
+            print(
+                f"no CATEGORY_{args.split}.jgz: {taken}; --benchmark co3d takes the official ones"
+            )
+        for finding in examine_some(reader):
+            if finding.fault:
+                print(f"WARNING: {remedy(reader, finding)}")
+    return reader
+
+
+def choose_frames(reader: Reader, args: Namespace) -> dict[int, tuple[list[int], list[int]]]:
+    """{item: (views drawn for the poses, frames for all else)} of the sequences to score."""
+    rng = np.random.RandomState(protocol.SEED)
+    chosen = {}
+    for item in range(len(reader)):
+        frames = reader.numbers(item)
+        if len(frames) >= args.min_frames:
+            drawn = rng.permutation(frames)[: args.views].tolist()
+            chosen[item] = drawn, frames[:: args.stride][: args.max_frames]
+    if not chosen:
+        raise ValueError(f"{args.data}: no sequence of {args.min_frames} usable frames")
+    return chosen
+
+
 def main() -> None:
     args = parse_arguments()
     device = dist.start()
@@ -315,34 +370,32 @@ def main() -> None:
     options = folder_options(args)
     if options and args.kind != "folder":
         raise ValueError(f"--{next(iter(options))} has no effect on data in the format {args.kind}")
-    if args.kind == "co3d":
-        options = {"mask_bg": "off"}
-    reader = open_reader(args.kind, args.data, args.split, **options)
-    if dist.is_main():
-        if reader.left_out:
-            print(reader.left_out)
-        for finding in examine_some(reader):
-            if finding.fault:
-                print(f"WARNING: {remedy(reader, finding)}")
+    benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
+    if benchmark:
+        reader = protocol.open_benchmark(benchmark)
+        official = protocol.choose_frames(benchmark, reader)
+        chosen = {item: (frames, frames) for item, frames in official.items()}
+    else:
+        reader = open_checked(args)
+        chosen = choose_frames(reader, args)
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
     model = load_model(args.checkpoint, device)
     tell_weights(file_of(args.checkpoint))
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
 
-    frames = {item: reader.numbers(item) for item in range(len(reader))}
-    items = [item for item in frames if len(frames[item]) >= args.min_frames][: args.limit]
-    if not items:
-        raise ValueError(f"{args.data}: no sequence of {args.min_frames} usable frames")
-    rng = np.random.RandomState(42)  # the official draw, the same on all ranks
-    drawn = {item: rng.permutation(frames[item])[: args.views].tolist() for item in items}
-
     def score(item: int) -> dict:
-        chosen = frames[item][:: args.stride][: args.max_frames]
-        return score_sequence(model, reader, item, drawn[item], chosen, args, dtype)
+        return score_sequence(model, reader, item, *chosen[item], args, dtype)
 
-    rows, problems = score_all({reader.name(item): item for item in items}, score)
-    report(rows, problems, args.out)
+    items = {reader.name(item): item for item in list(chosen)[: args.limit]}
+    rows, problems = score_all(items, score)
+    compared = None
+    if benchmark and rows:
+        needed = [FIRST_SCORE[part] for part in args.metrics]
+        scored = sum(all(name in row for name in needed) for row in rows.values())
+        benchmark.check_scored(scored, len(items))
+        compared = benchmark.result({"this run": summary(list(rows.values()))}, scored)
+    report(rows, problems, args.out, compared=compared)
 
 
 def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]:
@@ -358,9 +411,17 @@ def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]
 
 
 def report(
-    rows: dict[str, dict], problems: list[str], out: Path | None, total=summary, kind="sequence"
+    rows: dict[str, dict],
+    problems: list[str],
+    out: Path | None,
+    total=summary,
+    kind="sequence",
+    compared: dict | None = None,
 ) -> None:
-    """Print and write the scores of all and of each; exit code 1 where some are left out."""
+    """Print and write the scores of all and of each; exit code 1 where some are left out.
+    compared: a `Benchmark.result`.
+    """
+    refined = {name: row.pop("refined", False) for name, row in rows.items()}
     if dist.is_main():
         for line in problems:
             print(f"left out: {line}")
@@ -371,11 +432,16 @@ def report(
             known = [f"{name} {result[name]:.4g}" for name in names if name in result]
             if known:
                 print(f"{title:12}{'  '.join(known)}")
+        if any(refined.values()):
+            print("refined by OpenCV; --no-refine: the network alone")
         if out:
-            each = {name: total([rows[name]]) for name in sorted(rows)}
+            each = {name: total([rows[name]]) | {"refined": refined[name]} for name in sorted(rows)}
             table = [{kind: name} | row for name, row in each.items()]
-            write_results(out, {"all": result, f"{kind}s": each}, table)
+            content = {"all": result, f"{kind}s": each, "refined": any(refined.values())}
+            write_scores(out, content, table, compared)
             print(out)
+        if compared:
+            print(comparison(compared))
     dist.finish()
     if problems:
         sys.exit(1)
@@ -403,10 +469,9 @@ def parse_arguments() -> Namespace:
     add = parser.add_argument
     count = config.number(int, 1)
     at_least_two = config.number(int, 2)
-    kinds = ["tartanair", "scannet", "co3d", "wai", "vggt_omega", "folder"]
     add("--checkpoint", "--ckpt", help=NAMES)
     add("--data", required=True, help="data set folder")
-    add("--kind", default="folder", choices=kinds, help="format of the data set")
+    add("--kind", default="folder", choices=KINDS, help="format of the data set")
     add("--split", default="test", choices=["train", "test"], help="of data sets that have one")
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each sequence")
@@ -417,7 +482,7 @@ def parse_arguments() -> Namespace:
     known = ["depths", "rays", "poses"]
     add("--conditions", nargs="+", choices=known, help="true values that Pi3X gets with the images")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
-    words = "of the images, officially 518; default: 0, in the size that infer.py gives them"
+    words = "of the images; default: 0, as in infer.py; officially 518 for points, otherwise 512"
     add("--width", type=config.number(int, 0), default=0, help=words)
     add("--limit", type=count, help="score only the first LIMIT sequences")
     add("--min_frames", type=at_least_two, default=2, help="skip shorter sequences; CO3D: 50")
@@ -428,10 +493,13 @@ def parse_arguments() -> Namespace:
     add("--max_points", type=config.number(int, 3), help="points: use at most so many")
     add("--align", default="l1_scale_shift", choices=ALIGNMENTS, help="depth: fit to ground truth")
     add("--align_lr", type=float, default=1e-4, help="depth: step of l1_scale_shift; NYU-v2: 1e-3")
+    words = "depth: fit scale and shift on at most so many pixels; 0: on all"
+    add("--align_pixels", type=config.number(int, 0), default=metrics.FITTED, help=words)
+    add("--scale_only", action="store_true", help="depth: also score it after l1_scale")
     add("--max_depth", type=float, help="depth: ignore ground truth beyond this")
     add("--clip", type=float, help="depth: upper bound of the aligned prediction; Sintel: 70")
     add_folder_options(parser)
-    return parser.parse_args()
+    return parse_with_benchmark(parser, BENCHMARKS)
 
 
 if __name__ == "__main__":

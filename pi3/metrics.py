@@ -12,6 +12,7 @@ from scipy.spatial import cKDTree
 
 THRESHOLDS = (5, 15, 30)  # degrees
 DEPTH = ("abs_rel", "sq_rel", "rmse", "log_rmse", "delta1", "delta2", "delta3")
+FITTED = 1_000_000  # pixels that scale and shift are fitted on, at most
 
 
 def relative_pose_errors(pred: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -205,13 +206,14 @@ def point_error(pred: np.ndarray, truth: np.ndarray, most: int = 20_000) -> floa
 
 
 def align_depth(
-    pred: np.ndarray, truth: np.ndarray, method: str, lr: float = 1e-4
+    pred: np.ndarray, truth: np.ndarray, method: str, lr: float = 1e-4, most: int = FITTED
 ) -> tuple[float, float]:
     """Scale and shift that bring predicted to true depth, both (n,).
 
     l1_scale: least absolute error, by ten reweighted least squares. l1_scale_shift: the same with a
-    shift, by at most 1000 Adam steps of size `lr`. median: ratio of the medians. lstsq: least
-    squares. metric: 1 and 0. The l1 methods amplify rounding: float32, as officially.
+    shift, by at most 1000 Adam steps of size `lr` on at most `most` values, or all if that is 0.
+    median: ratio of the medians. lstsq: least squares. metric: 1 and 0. The l1 methods amplify
+    rounding: float32, as officially.
     """
     if method == "metric":
         return 1.0, 0.0
@@ -231,12 +233,14 @@ def align_depth(
     if method != "l1_scale_shift":
         known = "l1_scale, l1_scale_shift, median, lstsq, metric"
         raise ValueError(f"alignment {method!r} is not one of {known}")
-    return adam_scale_shift(pred, truth, lr)
+    return adam_scale_shift(pred, truth, lr, most)
 
 
-def adam_scale_shift(pred: Tensor, truth: Tensor, lr: float) -> tuple[float, float]:
+def adam_scale_shift(
+    pred: Tensor, truth: Tensor, lr: float, most: int = FITTED
+) -> tuple[float, float]:
     """Scale and shift by Adam on the sum of absolute errors, from the ratio of the medians."""
-    step = math.ceil(len(truth) / 1_000_000)  # a million pixels are enough
+    step = math.ceil(len(truth) / most) if most else 1
     pred, truth = pred[::step], truth[::step]
     x = torch.tensor([truth.median() / pred.median(), 0.0])
     adam = torch.optim.Adam([x], lr)
@@ -260,17 +264,18 @@ def depth_errors(
     max_depth: float | None = None,
     clip: float | None = None,
     lr: float = 1e-4,
+    most: int = FITTED,
 ) -> dict[str, float]:
     """Errors of depth maps of equal shape after one alignment, over pixels with 0 < truth <
     max_depth: `DEPTH` and valid_pixels, their number. clip: upper bound of the aligned prediction.
-    ValueError without a valid pixel.
+    lr, most: see `align_depth`. ValueError without a valid pixel.
     """
     valid = (truth > 0) & (truth < (max_depth or math.inf))
     if not valid.any():
         raise ValueError("no valid depth")
     pred = pred[valid].astype(np.float64)
     truth = truth[valid].astype(np.float64)
-    scale, shift = align_depth(pred, truth, method, lr)
+    scale, shift = align_depth(pred, truth, method, lr, most)
     pred = np.minimum(scale * pred + shift, clip or math.inf)
     in_front = np.maximum(pred, 1e-5)  # what lies behind the camera is wrong at any threshold
     ratio = np.maximum(in_front / truth, truth / in_front)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from common.sets import tartanair
 
-from .formats import public
+from .formats import dtu, eth3d, nrgbd, public, re10k, seven_scenes, sintel, tum, video_depth
 from .formats.folder import RGBDFolder
 from .formats.sampling import Reader, tartanair_frames
 
@@ -19,7 +19,8 @@ from common.sets.rgbd import Frame  # noqa: F401
 from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F401
 from .formats.public import CO3D, ScanNet  # noqa: F401
 
-KINDS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "folder")
+KINDS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega")
+KINDS += ("sintel", "seven_scenes", "nrgbd", "dtu", "eth3d", "folder")
 
 
 def find_reader(root: str | Path) -> Reader:
@@ -31,13 +32,17 @@ def find_reader(root: str | Path) -> Reader:
 
 
 def open_reader(kind: str, root: str | Path, split: str = "train", **options) -> Reader:
-    """The reader of a layout: tartanair, scannet, co3d, wai, vggt_omega or folder."""
+    """The reader of a layout: one of KINDS, or tum, bonn or kitti, which only benchmarks use."""
     if kind == "tartanair":
         return TartanAir(root, **options)
     if kind == "folder":
         return RGBDFolder(root, **options)
     layouts = {"scannet": public.ScanNet, "co3d": public.CO3D}
     layouts |= {"wai": public.WAI, "vggt_omega": public.VGGTOmega}
+    layouts |= {"sintel": sintel.Sintel, "seven_scenes": seven_scenes.SevenScenes}
+    layouts |= {"nrgbd": nrgbd.NRGBD, "dtu": dtu.DTU, "eth3d": eth3d.ETH3D}
+    layouts |= {"re10k": re10k.RealEstate10K, "tum": tum.TUM}
+    layouts |= {"bonn": video_depth.Bonn, "kitti": video_depth.KITTI}
     return layouts[kind](root, split, **options)
 
 

@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from tqdm import tqdm
@@ -17,21 +18,27 @@ from ..files.storage import list_files, list_folders
 from .rgbd import Frame, Reader, line_of
 
 SET_LIST = "set_lists/set_lists_fewview_dev.json"  # in the folder of a category: its splits
+QUALITY = 0.5  # viewpoint quality above which the published lists take a sequence
+BROKEN = "broken CO3D annotations, download them again"
 
 
 class CO3D(Reader):
     """Objects that a camera circles. The cameras are in the published lists
     CATEGORY_{train,test}.jgz, else in CATEGORY/. Sequences with a lost one are left out, as in the
-    evaluation protocol.
+    evaluation protocol. curated: without the lists, select as they do, see `curated_frames`.
     """
 
-    def __init__(self, root: str | Path, split: str = "train"):
+    def __init__(self, root: str | Path, split: str = "train", curated: bool = False):
         self.split = split
-        super().__init__(root, f"co3d_{split}")
+        self.curated = curated
+        super().__init__(root, f"co3d_{split}_curated" if curated else f"co3d_{split}")
+
+    def published_lists(self) -> list[Path]:
+        names = list_files(self.root)
+        return [self.root / name for name in names if name.endswith(f"_{self.split}.jgz")]
 
     def find(self) -> Listing:
-        files = [self.root / name for name in list_files(self.root)]
-        files = [file for file in files if file.name.endswith(f"_{self.split}.jgz")]
+        files = self.published_lists()
         if not files:
             found = [self.root / name for name in list_folders(self.root)]
             needed = ["frame_annotations.jgz", *([SET_LIST] if self.split != "train" else [])]
@@ -42,24 +49,30 @@ class CO3D(Reader):
             raise FileNotFoundError(f"{self.root}: no CO3Dv2 annotations {names} in it")
         lines = []
         for file in tqdm(files, f"{self.root}: cameras", unit="category", delay=1):
-            lines += co3d_lines(file, self.split)
+            lines += co3d_lines(file, self.split, self.curated)
         return lines, [self.root, *files, *(file.parent / SET_LIST for file in files)]
 
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))
 
-    def frame(self, item: int, number: int) -> Frame:
+    def view(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Image, intrinsics and pose of a frame."""
         file, *camera = self.usable(item)[number]
-        folder = self.sequences[item]
-        image = read_image(folder / "images" / file, oriented=False)
-        depth = co3d_depth(read_depth(folder / "depths" / f"{file}.geometric.png"))
+        image = read_image(self.sequences[item] / "images" / file, oriented=False)
         if len(camera) == 2:  # world to camera and intrinsics, in OpenCV's axes and pixels
             pose, intrinsics = np.linalg.inv([*camera[0][:3], [0, 0, 0, 1]]), np.array(camera[1])
             intrinsics[:2, 2] -= 0.5  # PyTorch3D counts from the corner of the first pixel
         else:
-            R, T, focal, principal, scale = camera
+            R, T, focal, principal, _ = camera
             pose, intrinsics = co3d_camera(R, T, focal, principal, image.shape[1::-1])
-            depth *= scale
+        return image, intrinsics, pose
+
+    def frame(self, item: int, number: int) -> Frame:
+        image, intrinsics, pose = self.view(item, number)
+        file, *camera = self.usable(item)[number]
+        depth = co3d_depth(read_depth(self.sequences[item] / "depths" / f"{file}.geometric.png"))
+        if len(camera) > 2:  # PyTorch3D's camera, which ends with a factor for the depth
+            depth *= camera[-1]
         return Frame(image, depth, intrinsics, pose)
 
 
@@ -84,14 +97,22 @@ def co3d_depth(pixels: np.ndarray) -> np.ndarray:
     return np.where(np.isfinite(depth), depth, np.float32(0))
 
 
-def co3d_lines(annotations: Path, split: str = "train") -> list[str]:
+def read_jgz(path: Path) -> Any:
+    """The content of a file of annotations, which is gzipped JSON."""
+    with storage.blame(path, BROKEN):
+        packed = storage.read_bytes(path)
+        limit = 200 * len(packed) + 2**20  # real ones grow about tenfold
+        return json.loads(gzip.GzipFile(fileobj=io.BytesIO(packed)).read(limit))
+
+
+def co3d_lines(annotations: Path, split: str = "train", curated: bool = False) -> list[str]:
     """The sequences of an annotation file, see `line_of`, their frames being as of `co3d_frame`."""
     lines = []
-    with storage.blame(annotations, "broken CO3D annotations, download them again"):
-        packed = storage.read_bytes(annotations)
-        limit = 200 * len(packed) + 2**20  # real ones grow about tenfold
-        sequences = json.loads(gzip.GzipFile(fileobj=io.BytesIO(packed)).read(limit))
+    sequences = read_jgz(annotations)
+    with storage.blame(annotations, BROKEN):
         if isinstance(sequences, list):  # as downloaded
+            if curated:
+                sequences = curated_frames(sequences, annotations.parent, split)
             sequences = co3d_sequences(sequences, annotations.parent / SET_LIST, split)
         for frames in sequences.values():
             cameras = [co3d_frame(frame) for frame in frames]
@@ -99,6 +120,17 @@ def co3d_lines(annotations: Path, split: str = "train") -> list[str]:
                 folder = safe_join("", frames[0]["filepath"]).parents[1]
                 lines.append(line_of(Path(), folder, cameras))
     return lines
+
+
+def curated_frames(annotations: list[dict], category: Path, split: str) -> list[dict]:
+    """The frames that SET_LIST names, in its order, of sequences with good cameras."""
+    good = set()
+    for sequence in read_jgz(category / "sequence_annotations.jgz"):
+        if (sequence["viewpoint_quality_score"] or 0) > QUALITY:
+            good.add(sequence["sequence_name"])
+    frames = {(frame["sequence_name"], frame["frame_number"]): frame for frame in annotations}
+    listed = storage.read_json(category / SET_LIST)[split]
+    return [frames[name, number] for name, number, _ in listed if name in good]
 
 
 def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[str, list[dict]]:

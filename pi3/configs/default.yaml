@@ -13,6 +13,11 @@ data:
     co3d: 10000.0
     wai: 0.0
     vggt_omega: 0.0
+    sintel: 0.0
+    seven_scenes: 0.0
+    nrgbd: 0.0
+    dtu: 0.0
+    eth3d: 0.0
     folder: 0.0
   tartanair:                         # ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}
     root: null
@@ -44,6 +49,20 @@ data:
     z_far: null                      # null: all depth is used; uCO3D: 256
     has_normals: false
     metres: false
+  sintel:                            # training/{final,depth,camdata_left}/; this and the next four as in docs/benchmarks.md
+    root: null
+    test_root: null
+  seven_scenes:                      # SCENE/seq-01/; TrainSplit.txt and TestSplit.txt give the splits
+    root: null
+  nrgbd:                             # SCENE/{images,depth,poses.txt}
+    root: null
+    test_root: null
+  dtu:                               # scan1/{images,depths,binary_masks,cams}
+    root: null
+    test_root: null
+  eth3d:                             # SCENE/{images,ground_truth_depth,dslr_calibration_jpg}
+    root: null
+    test_root: null
   folder:                            # your own: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
     root: null
     test_root: null                  # sequences to validate on; null: those of root
@@ -74,6 +93,11 @@ val:
     co3d: 2000
     wai: 0
     vggt_omega: 0
+    sintel: 0
+    seven_scenes: 0
+    nrgbd: 0
+    dtu: 0
+    eth3d: 0
     folder: 0
   image_num: 8                       # views of a sample
   resolution: []                     # width and height; []: those of data.resolution, or 518 x 336

@@ -9,7 +9,9 @@ from numpy.random import Generator
 from common.files import storage
 from common.files.depth import map_matrix
 from common.files.disk import blame
-from common.files.images import read_png16
+from common.files.frames import list_frames
+from common.files.images import read_image, read_png16
+from common.files.tables import read_pose
 from common.sets import co3d, scannet, scenes as layouts
 from common.sets.rgbd import Frame
 from common.sets.scenes import inside, read_omega, read_wai
@@ -32,6 +34,14 @@ class ScanNet(sampling.Reader, scannet.ScanNet):
     z_far = 80.0
     choose = staticmethod(sampling.scannet_frames)
 
+    def every_frame(self, item: int) -> list[int]:
+        return [int(image.stem) for image in list_frames(self.sequences[item] / "color", (".jpg",))]
+
+    def posed_image(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray]:
+        folder = self.sequences[item]
+        image = read_image(folder / "color" / f"{number}.jpg", oriented=False)
+        return image, read_pose(folder / "pose" / f"{number}.txt")
+
 
 class CO3D(sampling.Reader, co3d.CO3D):
     """Objects that a camera circles. mask_bg: leave out all else: on, off or rand, at random."""
@@ -40,11 +50,17 @@ class CO3D(sampling.Reader, co3d.CO3D):
     metres = False  # its lengths have no unit
     choose = staticmethod(sampling.co3d_frames)
 
-    def __init__(self, root: str | Path, split: str = "train", mask_bg: str = "rand"):
+    def __init__(
+        self, root: str | Path, split: str = "train", mask_bg: str = "rand", curated: bool = False
+    ):
         if mask_bg not in ("on", "off", "rand"):
             raise ValueError(f"mask_bg is {mask_bg!r}, it must be on, off or rand")
-        super().__init__(root, split)
+        super().__init__(root, split, curated)
         self.mask_prob = {"on": 1.0, "off": 0.0, "rand": 0.5}[mask_bg]
+
+    def posed_image(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray]:
+        image, _, pose = self.view(item, number)
+        return image, pose
 
     def frame(self, item: int, number: int) -> Frame:
         frame = super().frame(item, number)

@@ -36,6 +36,15 @@ class Reader(rgbd.Reader):
         """Whether the lengths of a sequence are metres."""
         return is_metric(self.sequences[item]) if self.metres is None else self.metres
 
+    def every_frame(self, item: int) -> list[int]:
+        """All frames of a sequence, usable or not: benchmarks choose among these."""
+        return self.numbers(item)
+
+    def posed_image(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray]:
+        """The image of a frame as it is stored, and its pose: what scores of cameras need."""
+        frame = self.read(item, number)
+        return frame.image, frame.pose
+
     def draw(self, rng: Generator, item: int, usable: list[int], count: int) -> list[int]:
         """So many of the usable frames of a sequence, for a sample."""
         return [usable[i] for i in self.choose(rng, len(usable), count)]

@@ -27,6 +27,7 @@ from common.sets.folders import read_frame
 from common.sets.rgbd import Frame
 
 from ..formats.folder import RGBDFolder, to_opencv
+from ..formats.tum import FREIBURG
 from .colmap import Capture, colmap, make_pose  # noqa: F401 - colmap stood here before
 
 
@@ -147,14 +148,6 @@ def in_time(source: Path, images: str, depths: str, rows: np.ndarray, limit: flo
             frames.append((path, maps[map_time], row))
     count_missing(source, len(frames), len(photos), f"no depth or no pose within {limit} s")
     return frames
-
-
-# Published calibrations of TUM's colour cameras: fx, fy, cx, cy; k1, k2, p1, p2, k3 of OpenCV.
-FREIBURG = {
-    "1": ((517.3, 516.5, 318.6, 255.3), (0.2624, -0.9531, -0.0054, 0.0026, 1.1633)),
-    "2": ((520.9, 521.0, 325.1, 249.7), (0.2312, -0.7849, -0.0033, -0.0001, 0.9172)),
-    "3": ((535.4, 539.2, 320.1, 247.6), (0.0, 0.0, 0.0, 0.0, 0.0)),
-}
 
 
 # The columns of a trajectory, as TUM, EuRoC and ROS call them

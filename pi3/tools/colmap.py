@@ -6,13 +6,11 @@ dense/{images,sparse,stereo/depth_maps}, or dense/0/...            with dense de
 
 import struct
 from collections.abc import Callable, Sequence
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 import cv2
 import numpy as np
-from scipy.spatial.transform import Rotation
 
 from common.files import storage
 from common.files.depth import in_metres
@@ -21,6 +19,9 @@ from common.files.frames import in_order, order_of
 from common.files.tables import Camera, pinhole
 from common.sets.folders import read_view
 from common.sets.rgbd import Frame
+
+from ..formats.colmap_text import Registered, lines_of, make_pose, read_cameras, read_images
+from ..formats.colmap_text import image_lines  # noqa: F401 - it stood here before
 
 SIDE = 800  # pixels, the longer side of an image that is written, where nothing else is asked for
 
@@ -38,13 +39,6 @@ PARAMETERS = (3, 4, 4, 5, 8, 8, 12, 5, 4, 5, 12, 16, 4, 5, 3, 4, 6, 2)
 # Those that are undistorted here, by OpenCV
 ONE_FOCAL = ("SIMPLE_PINHOLE", "SIMPLE_RADIAL", "RADIAL")
 UNDISTORTED = (*ONE_FOCAL, "PINHOLE", "OPENCV", "FULL_OPENCV")
-
-
-class Registered(NamedTuple):  # an image with a pose
-    name: str
-    camera: int
-    world_to_camera: np.ndarray  # (4, 4)
-    points: np.ndarray  # (n,) ids of the points that it sees
 
 
 class Model(NamedTuple):
@@ -110,37 +104,14 @@ def read_binary(folder: Path) -> Model:
 
 
 def read_text(folder: Path) -> Model:
-    cameras = {}
-    for line in filter(None, lines_of(folder / "cameras.txt")):
-        number, model, width, height, *parameters = line.split()
-        cameras[int(number)] = (model, int(width), int(height), [*map(float, parameters)])
-
-    images = []
-    for line, seen in image_lines(folder / "images.txt"):
-        _, w, x, y, z, *t, camera, name = line.split(maxsplit=9)
-        pose = make_pose(t, (x, y, z, w))
-        points = np.array(seen.split()[2::3], np.int64)
-        images.append(Registered(name, int(camera), pose, points))
-
+    cameras = read_cameras(folder)
+    images = read_images(folder)
     points = {}
     for line in filter(None, lines_of(folder / "points3D.txt")):
         words = line.split()
         if is_good(float(words[7]), len(words[8:]) // 2):
             points[int(words[0])] = np.array(words[1:4], np.float64)
     return Model(cameras, images, points)
-
-
-def lines_of(path: Path) -> list[str]:
-    """The lines of a text file, without comments."""
-    lines = [line.strip() for line in storage.read_text(path).split("\n")]
-    return [line for line in lines if not line.startswith("#")]
-
-
-def image_lines(path: Path) -> list[tuple[str, str]]:
-    """The two lines of each image in images.txt, its camera and its key points, perhaps none."""
-    lines = lines_of(path)
-    pairs = zip_longest(lines[::2], lines[1::2], fillvalue="")
-    return [(camera, points) for camera, points in pairs if camera]
 
 
 def is_good(error: float, views: int) -> bool:
@@ -195,14 +166,6 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     place_of = lambda image: (str(Path(image.name).parent), order_of(image.name))
     name_of = lambda image: str(Path(image.name).with_suffix("")).replace("/", "_")
     return shot, {name_of(image): image for image in sorted(model.images, key=place_of)}
-
-
-def make_pose(t: Any, quaternion: Any) -> np.ndarray:
-    """A pose (4, 4) of a translation and x, y, z, w."""
-    pose = np.eye(4)
-    pose[:3, :3] = Rotation.from_quat(quaternion).as_matrix()
-    pose[:3, 3] = t
-    return pose
 
 
 def opencv_camera(model: str, width: int, height: int, parameters: Sequence[float]) -> Camera:

@@ -1,0 +1,139 @@
+# The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys, except for
+#   reader       further arguments of the reader of `kind`
+#   sequences    regular expression for the names of the sequences' folders
+#   list         file in --data that names the sequences, in the order in which views are drawn
+#   last         categories that come after the others in that order
+#   first        the first frame that is used
+#   frames       how many frames all sequences have together
+#   lost_poses   sequences with a frame without a pose are skipped by the protocol itself
+#   cameras      whether the data has poses and intrinsics
+# With `pose`, a generator with seed 42 draws `views` frames of each sequence in turn, and all pairs
+# are pooled. Otherwise every stride-th frame is used, and scores are means over sequences: for
+# depth, weighted by valid pixels.
+shared:
+  unit: sequences
+  reader: {fewest: 0}
+  sequences: .*
+  list: null
+  last: []
+  first: 0
+  frames: null
+  lost_poses: false
+  cameras: true
+  options:
+    split: test
+    width: 512            # 504 after a second resizing, to whole patches
+    amp: bf16
+    refine: false
+    conditions: null
+    min_frames: 2
+    views: 10
+    stride: 1
+    max_frames: null
+    max_points: null
+    max_distance: 0.1
+    align: l1_scale_shift
+    align_lr: 1e-4
+    align_pixels: 0
+    scale_only: true
+    max_depth: null
+    clip: null
+    limit: null
+
+benchmarks:
+  co3d:
+    title: CO3Dv2
+    count: 2506
+    reader: {mask_bg: "off", curated: true}
+    last: [ball, book, couch, frisbee, hotdog, kite, remote, sandwich, skateboard, suitcase]
+    options: {kind: co3d, metrics: [pose], min_frames: 50}
+    published:
+      official:
+        checkpoint: official
+        source: &paper arXiv 2507.13347 (second hand)
+        scores: {rra@30: 99.05, rta@30: 97.33, auc@30: 88.41}
+  re10k:
+    title: RealEstate10K
+    count: 1719
+    list: re10k_test_1719.txt
+    options: {kind: re10k, metrics: [pose]}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {rra@30: 99.99, rta@30: 95.62, auc@30: 85.90}}
+
+  sintel:
+    title: Sintel, trajectories and video depth
+    count: 14
+    sequences: alley_2|ambush_[456]|cave_[24]|market_[256]|shaman_3|sleeping_[12]|temple_[23]
+    options: {kind: sintel, metrics: [trajectory, depth], max_depth: 70.0, clip: 70.0}
+    published:
+      official:
+        checkpoint: official
+        source: *paper
+        scores: {ate: 0.074, rpe_trans: 0.040, rpe_rot_deg: 0.282, abs_rel: 0.210, scale_abs_rel: 0.233}
+  tum:
+    title: TUM-dynamics
+    count: 8
+    frames: 720
+    sequences: rgbd_dataset_freiburg3_(sitting|walking)_(static|xyz|halfsphere|rpy)
+    options: {kind: tum, metrics: [trajectory], stride: 3, max_frames: 90}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {ate: 0.014, rpe_trans: 0.009, rpe_rot_deg: 0.312}}
+  scannet:
+    title: ScanNet
+    count: 100
+    reader: {}
+    sequences: scene0(70[7-9]|7[1-9]\d|80[0-6])_00  # 707 to 806
+    lost_poses: true
+    options: {kind: scannet, metrics: [trajectory], stride: 3, max_frames: 90}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {ate: 0.031, rpe_trans: 0.013, rpe_rot_deg: 0.347}}
+
+  7scenes:
+    title: 7-Scenes, sparse
+    count: 18
+    frames: 86
+    reader: {fewest: 0, overflow: true}
+    options: {kind: seven_scenes, metrics: [points], width: 518, stride: 200}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {acc: 0.048, comp: 0.072, nc: 0.742}}
+    note: The official code has since changed the focal length from 554.26 to 525, which is used here.
+  nrgbd:
+    title: NRGBD, sparse
+    count: 9
+    frames: 26
+    options: {kind: nrgbd, metrics: [points], width: 518, stride: 500}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {acc: 0.026, comp: 0.028, nc: 0.916}}
+  dtu:
+    title: DTU
+    count: 22
+    frames: 220
+    sequences: scan(1|4|9|10|11|12|13|15|23|24|29|32|33|34|48|49|62|75|77|110|114|118)
+    options: {kind: dtu, metrics: [points], width: 518, stride: 5, max_distance: 100.0}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {acc: 1.198, comp: 1.849, nc: 0.678}}
+  eth3d:
+    title: ETH3D
+    count: 13
+    frames: 97
+    options: {kind: eth3d, metrics: [points], width: 518, stride: 5}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {acc: 0.194, comp: 0.210, nc: 0.883}}
+
+  bonn:
+    title: Bonn, video depth
+    count: 5
+    frames: 550
+    sequences: rgbd_bonn_(balloon2|crowd2|crowd3|person_tracking2|synchronous)
+    first: 30
+    cameras: false
+    options: {kind: bonn, metrics: [depth], max_frames: 110, max_depth: 70.0}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {abs_rel: 0.043, scale_abs_rel: 0.049}}
+  kitti:
+    title: KITTI, video depth
+    count: 13
+    cameras: false
+    options: {kind: kitti, metrics: [depth], max_frames: 110}
+    published:
+      official: {checkpoint: official, source: *paper, scores: {abs_rel: 0.037, scale_abs_rel: 0.038}}

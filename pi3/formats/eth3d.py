@@ -1,0 +1,76 @@
+"""ETH3D's high-resolution multi-view scenes: SCENE/{dslr_calibration_jpg/, images/NAME,
+ground_truth_depth/NAME}. Images and depth are distorted, and are undistorted as they are read.
+"""
+
+from pathlib import Path
+
+import cv2
+import numpy as np
+
+from common.files import storage
+from common.files.disk import blame, safe_join
+from common.files.images import read_image
+from common.files.tables import pinhole
+from common.sets.rgbd import Frame
+
+from .colmap_text import Registered, read_cameras, read_images
+from .listed import ListedFrames
+
+MODEL = "dslr_calibration_jpg"
+
+
+class ETH3D(ListedFrames):
+    """Photographs in the order of their names, with depth in metres from a laser. As in the
+    published evaluation, only the radial distortion is removed, and the intrinsics are kept.
+    """
+
+    sought = f"ETH3D scene with {MODEL}/"
+    has_normals = False
+
+    def folders(self) -> list[Path]:
+        return [scene for scene in self.subfolders() if storage.is_dir(scene / MODEL)]
+
+    def files_in(self, folder: Path) -> list[list[Path]]:
+        names = [view.name for view in views_of(folder)]
+        kinds = ("images", "ground_truth_depth")
+        return [[safe_join(folder / kind, name) for kind in kinds] for name in names]
+
+    def frame(self, item: int, number: int) -> Frame:
+        folder = self.sequences[item]
+        view = views_of(folder)[number]
+        with blame(folder / MODEL / "cameras.txt", "expected THIN_PRISM_FISHEYE cameras"):
+            *_, parameters = read_cameras(folder / MODEL)[view.camera]
+            fx, fy, cx, cy, k1, k2, _, _, k3, k4, _, _ = parameters
+        intrinsics = pinhole(fx, fy, cx, cy)
+        image_file, depth_file = self.files(item, number)
+        image = read_image(image_file, oriented=False)
+        with blame(depth_file, "not float32 values of the image's size"):
+            depth = np.frombuffer(storage.read_bytes(depth_file), "<f4").reshape(image.shape[:2])
+        image, depth = undistort(image, depth, intrinsics, np.array([k1, k2, k3, k4]))
+        return Frame(image, depth, intrinsics, np.linalg.inv(view.world_to_camera))
+
+
+def views_of(folder: Path) -> list[Registered]:
+    """The images of a scene, by name."""
+    with blame(folder / MODEL / "images.txt", "not a COLMAP model, or cut short"):
+        return sorted(read_images(folder / MODEL), key=lambda view: view.name)
+
+
+def undistort(
+    image: np.ndarray, depth: np.ndarray, K: np.ndarray, radial: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """An image (H, W, 3) and its depth (H, W) of a fisheye camera, for a pinhole camera with the
+    same K. Each known depth moves to its nearest new pixel; the others are 0.
+    """
+    height, width = depth.shape
+    maps = cv2.fisheye.initUndistortRectifyMap(K, radial, np.eye(3), K, (width, height), cv2.CV_32F)
+    image = cv2.remap(image, maps[0], maps[1], cv2.INTER_LINEAR)
+    moved = np.zeros_like(depth)
+    rows, columns = np.nonzero(np.isfinite(depth))
+    if len(rows):
+        pixels = np.stack([columns, rows], -1).astype(np.float32)
+        pixels = cv2.fisheye.undistortPoints(pixels[None], K, radial, P=K)
+        x, y = np.rint(pixels.reshape(-1, 2)).astype(int).T
+        inside = (x >= 0) & (x < width) & (y >= 0) & (y < height)
+        moved[y[inside], x[inside]] = depth[rows[inside], columns[inside]]
+    return image, moved

@@ -1,0 +1,81 @@
+"""What the readers of the benchmarks' data sets share: each frame is a list of files."""
+
+import os
+from pathlib import Path
+
+import numpy as np
+
+from common.files import storage
+from common.files.index import Listing
+from common.files.tables import pinhole
+from common.sets.rgbd import Frame
+
+from . import sampling
+
+
+class ListedFrames(sampling.Reader):
+    """Sequences whose frames are numbered from 0. One that lacks a file is left out, and so is a
+    sequence with fewer than `fewest` others. A subclass has
+
+    folders()             the sequences
+    files_in(folder)      the files of each frame of a sequence
+    frame(item, number)   a `Frame`, made of `files(item, number)`
+    """
+
+    choose = staticmethod(sampling.video_frames)
+
+    def __init__(self, root: str | Path, split: str = "train", fewest: int = 2):
+        self.split = split
+        self.fewest = fewest
+        super().__init__(root, f"{type(self).__name__.lower()}_{split}")
+        if not self.sequences:
+            raise FileNotFoundError(self.left_out)
+
+    def folders(self) -> list[Path]:
+        raise NotImplementedError
+
+    def files_in(self, folder: Path) -> list[list[Path]]:
+        raise NotImplementedError
+
+    def subfolders(self, *parts: str) -> list[Path]:
+        """The folders in the root, or in this folder below it."""
+        above = self.root.joinpath(*parts)
+        return [above / name for name in storage.list_folders(above)]
+
+    def find(self) -> Listing:
+        folders = self.folders()
+        lines, watched = self.look_into(folders, ".")
+        firsts = [files for folder in folders for files in self.files_in(folder)[:1]]
+        return lines, [*watched, *(file.parent for files in firsts for file in files)]
+
+    def frames_in(self, folder: Path) -> tuple[list, list[str]]:
+        """(number, names of its files) of the usable frames, and what the others lack."""
+        usable = []
+        faults = []
+        for number, files in enumerate(self.files_in(folder)):
+            missing = [file for file in files if not storage.is_file(file)]
+            if missing:
+                faults.append(f"{missing[0]}: no such file")
+            else:
+                usable.append((number, [os.path.relpath(file, self.root) for file in files]))
+        return usable, faults
+
+    def numbers(self, item: int) -> list[int]:
+        return [number for number, _ in self.usable(item)]
+
+    def every_frame(self, item: int) -> list[int]:
+        return list(range(len(self.files_in(self.sequences[item]))))
+
+    def files(self, item: int, number: int) -> list[Path]:
+        return [self.root / name for name in dict(self.usable(item))[number]]
+
+
+def vga_camera(focal: float, width: int) -> np.ndarray:
+    """The intrinsics of images of 640 x 480 with the centre (320, 240), or of resized copies."""
+    scale = width / 640
+    return pinhole(focal * scale, focal * scale, 320 * scale, 240 * scale)
+
+
+def without_depth(image: np.ndarray, intrinsics: np.ndarray, pose: np.ndarray) -> Frame:
+    """A frame whose depth is unknown everywhere."""
+    return Frame(image, np.zeros(image.shape[:2], np.float32), intrinsics, pose)

@@ -1,0 +1,338 @@
+"""`pi3/eval.py --benchmark` on the sets of pi3_downloads.py. In place of the network, a function
+tells the frames by their colour and answers from the made-up world, not from the readers.
+"""
+
+import csv
+import json
+import shutil
+from types import SimpleNamespace
+
+import numpy as np
+import pi3_downloads as world
+import pytest
+from runs import call, once, run
+from scipy.spatial.transform import Rotation
+
+from common import config
+from common.benchmarks import read_protocols
+from pi3 import eval as evaluation
+from pi3 import metrics, protocol
+from pi3.dataset import open_data
+from pi3.formats import eth3d, seven_scenes, tum
+from pi3.readers import open_reader
+from pi3.train import DEFAULTS
+
+PROTOCOLS = read_protocols(evaluation.BENCHMARKS)
+SMALL = ("--width", 56)  # 56 x 42, 7 / 8 of the files' size
+
+
+@pytest.fixture
+def download(tmp_path_factory):
+    return lambda name: once(tmp_path_factory, f"benchmark {name}", world.WRITERS[name])
+
+
+@pytest.fixture
+def evaluate(download, tmp_path, monkeypatch, capsys):
+    def evaluate(name, spoil=None, data=None, words=SMALL, code=0) -> SimpleNamespace:
+        """spoil(numbers, poses, local points) changes a perfect prediction in place."""
+        passes = []
+
+        def predict_scene(model, images, dtype, given):
+            numbers = [world.number_of(image) for image in images]
+            passes.append(numbers)
+            period = world.LONG_CIRCLE if name in ("co3d", "re10k") else 18
+            poses = np.stack([world.pose(n, period) for n in numbers])
+            height, width = images.shape[1:3]
+            x, y = np.meshgrid(np.arange(width), np.arange(height))
+            pixels = np.stack([(x + 0.5) * 8 / 7 - 0.5, (y + 0.5) * 8 / 7 - 0.5, 0 * x + 1], -1)
+            rays = pixels @ np.linalg.inv(world.camera(name if name in world.FOCAL else "dtu")).T
+            local = np.stack([world.distance(n) * rays for n in numbers])
+            if spoil:
+                spoil(numbers, poses, local)
+            local /= 2  # a prediction has its own scale and axes
+            poses[:, :3, 3] /= 2
+            poses = world.pose(5) @ poses
+            points = np.einsum("nij,nhwj->nhwi", poses[:, :3, :3], local)
+            points += poses[:, None, None, :3, 3]
+            return {"camera_poses": poses, "local_points": local, "points": points}
+
+        monkeypatch.setattr(evaluation, "predict_scene", predict_scene)
+        monkeypatch.setattr(evaluation, "load_model", lambda *arguments: None)
+        monkeypatch.setattr(evaluation, "examine_some", None)  # never called
+        out = tmp_path / "scores.json"
+        words = ["--benchmark", name, "--data", data or download(name), "--out", out, *words]
+        assert call(evaluation.main, *words) == code
+        content = json.loads(out.read_text())
+        compared = content["benchmark"]
+        assert content["refined"] is False  # though the default weights are `base`
+        assert (
+            compared["scores"]["this run"].keys()
+            == compared["published"]["official"]["scores"].keys()
+        )
+        screen = capsys.readouterr().out
+        return SimpleNamespace(**content, passes=passes, screen=screen, scores=content["all"])
+
+    return evaluate
+
+
+def test_every_benchmark_has_a_tiny_set():
+    assert world.WRITERS.keys() == PROTOCOLS.keys()
+
+
+def draws(*counts) -> list[list[int]]:
+    """The official draw for sequences of so many frames."""
+    rng = np.random.RandomState(42)
+    return [rng.choice(count, 10, replace=False).tolist() for count in counts]
+
+
+@pytest.mark.parametrize("name", ["co3d", "re10k"])
+def test_angles(name, evaluate):
+    """The second sequence is missing, but takes its turn in the draw. Balls come after bananas."""
+    first, _, *others = draws(50, 51, 53, 52) if name == "co3d" else draws(12, 13, 14)
+    perfect = evaluate(name)
+    assert perfect.passes == [first, *others]
+    assert [perfect.scores[key] for key in ("rra@5", "rta@5", "auc@30")] == [100, 100, 100]
+    missing = "3 of 2506" if name == "co3d" else "2 of 1719"
+    assert perfect.benchmark["deviations"][1:] == [f"incomplete download: {missing} sequences"]
+
+    def turn_the_first(numbers, poses, local):
+        poses[0, :3, :3] @= Rotation.from_euler("y", 20.5, degrees=True).as_matrix()
+
+    # 9 of 45 pairs are wrong below 21 degrees: at 20 of the 30 thresholds
+    scores = evaluate(name, turn_the_first).scores
+    assert (scores["rra@15"], scores["rra@30"], scores["rta@5"]) == pytest.approx((80, 100, 100))
+    assert scores["auc@30"] == pytest.approx(100 - 20 * 20 / 30)
+
+
+def test_co3d_without_the_published_lists(evaluate, tmp_path, monkeypatch, capsys):
+    world.co3d_raw(tmp_path / "raw")
+    result = evaluate("co3d", data=tmp_path / "raw")
+    assert list(result.sequences) == ["apple/good"] and result.scores["auc@30"] == 100
+    assert result.passes == [[5 + n for n in draws(55)[0]]]
+    monkeypatch.setattr(evaluation, "examine_some", lambda reader: [])
+    args = SimpleNamespace(kind="co3d", data=tmp_path / "raw", split="test")
+    assert len(evaluation.open_checked(args)) == 2
+    assert "no CATEGORY_test.jgz: all frames count" in capsys.readouterr().out
+
+
+def test_re10k_without_its_list(evaluate, download, tmp_path):
+    data = shutil.copytree(download("re10k"), tmp_path / "data")
+    (data / "re10k_test_1719.txt").unlink()
+    result = evaluate("re10k", data=data)
+    assert list(result.sequences) == ["a", "c", "d"]
+    assert "re10k_test_1719.txt, so all sequences are taken" in result.benchmark["deviations"][1]
+
+
+@pytest.mark.parametrize(
+    "name, frames, degrees",
+    [("sintel", range(18), 20), ("tum", range(0, 270, 3), 60), ("scannet", range(0, 270, 3), 60)],
+)
+def test_trajectories(name, frames, degrees, evaluate):
+    words = ("--width", 14, "--metrics", "trajectory")
+    perfect = evaluate(name, words=words) if name != "sintel" else evaluate(name)
+    assert perfect.passes == [list(frames)]
+    assert max(perfect.scores["ate"], perfect.scores["rpe_trans"]) < 1e-5
+    assert perfect.scores["rpe_rot_deg"] < 0.05  # arccos of float32 rotations
+    if name == "scannet":
+        assert "incomplete download: 2 of 100 sequences" in perfect.screen
+        assert "Skipped for a missing pose, as officially: scene0708_00." in perfect.screen
+
+    def zigzag(numbers, poses, local):
+        poses[::2, 2, 3] += 3
+        poses[1::2, 2, 3] -= 3
+
+    # The best similarity shrinks the circle of radius 4 by 16 / (16 + 9)
+    scores = evaluate(name, zigzag, words=words[:2]).scores
+    assert scores["ate"] == pytest.approx(np.hypot(0.36 * 4, 0.64 * 3), rel=1e-5)
+    step = 2 * 4 * np.sin(np.radians(degrees) / 2)
+    assert scores["rpe_trans"] == pytest.approx(np.hypot(0.36 * step, 0.64 * 6), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    "name, frames", [("7scenes", [0, 200]), ("nrgbd", [0, 500]), ("dtu", [0, 5]), ("eth3d", [0, 5])]
+)
+def test_points(name, frames, evaluate):
+    exact = 5e-4 if name == "7scenes" else 1e-5  # its registration rounds to millimetres
+    perfect = evaluate(name)
+    assert perfect.passes == [frames]
+    assert max(perfect.scores["acc"], perfect.scores["comp"]) < exact
+    assert perfect.scores["nc"] > 0.999
+
+    def chessboard(numbers, poses, local):
+        """Every other point is 1 cm in front of the wall, the others behind: no motion helps."""
+        x, y = np.meshgrid(np.arange(56), np.arange(42))
+        local[..., 2] += 0.01 * (-1) ** (x + y)
+
+    scores = evaluate(name, chessboard).scores
+    assert (scores["acc"], scores["comp"]) == pytest.approx((0.01, 0.01), rel=0.02)
+
+
+@pytest.mark.parametrize(
+    "name, frames, pixels, wrong",
+    [
+        ("sintel", range(18), 47 * 64, 1 / 18),
+        ("bonn", range(30, 140), 6 * 8, 0.1),
+        ("kitti", range(5, 115), 5 * 8, 0.1),
+    ],
+)
+def test_video_depth(name, frames, pixels, wrong, evaluate):
+    words = ("--width", 14)
+    perfect = evaluate(name, words=words)
+    assert perfect.passes == [list(frames)]
+    assert perfect.scores["valid_pixels"] == len(frames) * pixels
+    assert max(perfect.scores["abs_rel"], perfect.scores["scale_abs_rel"]) < 2e-4
+
+    def too_far(numbers, poses, local):
+        local[np.array(numbers) % 10 == 9] *= 1.5
+
+    # An L1 fit follows the other frames
+    scores = evaluate(name, too_far, words=words).scores
+    assert scores["abs_rel"] == pytest.approx(0.5 * wrong, abs=3e-4)
+    assert scores["scale_abs_rel"] == pytest.approx(0.5 * wrong, abs=3e-4)
+
+
+def test_sintel_clips_the_prediction_at_70_m(evaluate):
+    def sky(numbers, poses, local):
+        local[9] *= 12  # 72 m instead of 6
+
+    scores = evaluate("sintel", sky, words=("--width", 14, "--align", "median")).scores
+    assert scores["abs_rel"] == pytest.approx((70 - 6) / 6 / 18, rel=1e-4)
+
+
+def test_both_alignments_of_depth_are_weighted_by_pixels():
+    rows = [{"scale_abs_rel": 1.0, "valid_pixels": 30}, {"scale_abs_rel": 5.0, "valid_pixels": 10}]
+    assert evaluation.summary(rows)["scale_abs_rel"] == 2
+
+
+def test_scale_and_shift_can_be_fitted_on_all_pixels():
+    truth = np.tile([1.0, 2.0, 2.0], 4)
+    assert metrics.align_depth(np.ones(12), truth, "l1_scale_shift", 0, most=4) == (1, 0)
+    assert metrics.align_depth(np.ones(12), truth, "l1_scale_shift", 0, most=0) == (2, 0)
+
+
+@pytest.mark.parametrize("name", PROTOCOLS)
+def test_image_sizes(name, download):
+    """Images of 4 : 3 become 518 x 392 for points, otherwise 512 x 378 and then 504 x 378."""
+    rules = PROTOCOLS[name]
+    reader = open_reader(rules.options.kind, download(name), "test", **rules.reader)
+    args = SimpleNamespace(**rules.options, pictures=None)
+    scene, _ = protocol.read_views(reader, 0, [0, 1], args)
+    points = name in ("7scenes", "nrgbd", "dtu", "eth3d")
+    assert scene["images"].shape == ((2, 392, 518, 3) if points else (2, 378, 504, 3))
+    assert rules.options.amp == "bf16"
+    assert rules.options.max_distance == (100 if name == "dtu" else 0.1)
+    if points:  # the larger factor for both axes
+        assert np.diag(scene["intrinsics"][0])[:2] == pytest.approx(world.FOCAL[name] * 392 / 48)
+
+
+def test_missing_and_damaged_files_are_reported(evaluate, download, tmp_path):
+    data = shutil.copytree(download("dtu"), tmp_path / "data")
+    for scan in ("scan4", "scan9"):
+        shutil.copytree(data / "scan1", data / scan)
+    (data / "scan4/depths/00000005.npy").unlink()
+    (data / "scan9/cams/00000005_cam.txt").write_text("extrinsic 1 0")
+    result = evaluate("dtu", data=data, code=1)
+    deviations = ["incomplete download: 2 of 22 sequences", "1 of 2 sequences could not be scored"]
+    assert result.benchmark["deviations"][1:] == deviations
+    assert "scan4/depths/00000005.npy: no such file" in result.screen
+    assert "00000005_cam.txt: not a camera of MVSNet" in result.screen
+    assert "DTU: 1 of 22 sequences" in result.screen and "(second hand)" in result.screen
+    shutil.copy(data / "scan1/depths/00000005.npy", data / "scan4/depths")  # the download goes on
+    assert "DTU: 2 of 22 sequences" in evaluate("dtu", data=data, code=1).screen
+
+
+def test_all_sequences_but_too_few_frames(evaluate, download, tmp_path):
+    for number in range(13):
+        shutil.copytree(download("eth3d") / "pipes", tmp_path / f"data/scene{number}")
+    result = evaluate("eth3d", data=tmp_path / "data", words=(*SMALL, "--limit", 1))
+    assert result.benchmark["deviations"][2:] == ["incomplete download: 26 of 97 frames"]
+
+
+@pytest.mark.parametrize(
+    "name, data, words, message",
+    [
+        ("bonn", "bonn", "--metrics pose", "has only --metrics depth"),
+        ("bonn", "bonn", "--pictures here", "has no cameras: leave out --pictures"),
+        ("tum", "tum", "--kind scannet", "has its own reader"),
+        ("tum", "tum", "--depth_scale 5000", "--depth_scale has no effect"),
+        ("nrgbd", "dtu", "", "no NRGBD scene with images/img0.png in it"),
+        ("co3d", "co3d", "--min_frames 60", "no complete sequence of co3d"),
+    ],
+)
+def test_mistakes_get_one_line(name, data, words, message, download):
+    with pytest.raises((ValueError, FileNotFoundError), match=message):
+        call(evaluation.main, "--benchmark", name, "--data", download(data), *words.split())
+
+
+def test_a_real_network_on_two_ranks(download, tmp_path):
+    words = ["--benchmark", "re10k", "--data", download("re10k"), "--checkpoint", "small", *SMALL]
+    screen = run("pi3/eval.py", *words, "--out", tmp_path / "scores.csv", ranks=2)
+    assert screen.count("WARNING: incomplete download") == screen.count("RealEstate10K: 2 of") == 1
+    rows = list(csv.DictReader((tmp_path / "scores.csv").read_text().splitlines()))
+    assert [(row["sequence"], row["refined"]) for row in rows] == [("a", "False"), ("c", "False")]
+
+
+def test_results_say_that_they_were_refined(download, tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "refine", lambda images, out: out)
+    words = ["--benchmark", "dtu", "--data", download("dtu"), "--checkpoint", "small", "--refine"]
+    words += ["--width", 28, "--pictures", tmp_path, "--out", tmp_path / "scores.json"]
+    assert call(evaluation.main, *words) == 0
+    content = json.loads((tmp_path / "scores.json").read_text())
+    assert content["refined"] is content["sequences"]["scan1"]["refined"] is True
+    assert (tmp_path / "scan1_map.png").exists()
+
+
+@pytest.mark.parametrize("name", ["sintel", "7scenes", "nrgbd", "dtu", "eth3d"])
+def test_training_takes_the_same_readers(name, download):
+    kind = PROTOCOLS[name].options.kind
+    words = [f"data.weights.{other}=0" for other in ("tartanair", "scannet", "co3d")]
+    words += ["val.samples.scannet=0", "val.samples.co3d=0", "load_vggt=false"]
+    words += [f"data.weights.{kind}=1", f"data.{kind}.root={download(name)}", "data.augment=false"]
+    samples, _ = open_data(config.parse(words, "", DEFAULTS))
+    sample = samples.read((0, 2, 56, 42))
+    for n, pose, depth in zip(sample["frames"], sample["poses"], sample["depth"], strict=True):
+        assert np.allclose(pose, world.pose(n), atol=1e-5)
+        assert np.median(depth[depth > 0]) == pytest.approx(world.distance(n), abs=1e-3)
+    assert name != "7scenes" or sample["sequence"] == "chess/seq-01"
+
+
+def test_registration_of_7_scenes():
+    """By hand: pixel (420, 140) at 2 m is the point (0.34359, -0.34017, 2), which the colour camera
+    has at (0.30130, -0.35730, 2.00183), in its pixel (399.02, 146.29).
+    """
+    stored = np.zeros((480, 640), np.uint16)
+    stored[140, 420] = 2000
+    registered = seven_scenes.register(stored)
+    assert np.argwhere(registered).tolist() == [[146, 399]] and registered.max() == 2001
+
+
+def test_unknown_depth_of_7_scenes_overflows_in_the_benchmark_only(tmp_path):
+    for n in range(2):
+        world.put(tmp_path / f"a/seq-01/frame-{n:06d}.color.png", world.image(n))
+        world.put(tmp_path / f"a/seq-01/frame-{n:06d}.depth.png", np.full((48, 64), 65535, "u2"))
+        world.put(tmp_path / f"a/seq-01/frame-{n:06d}.pose.txt", world.words(np.eye(4)))
+    world.put(tmp_path / "a/TestSplit.txt", "sequence1")
+    reader = open_reader("seven_scenes", tmp_path, "test")
+    assert not reader.read(0, 0).depth.any()
+    reader = open_reader("seven_scenes", tmp_path, "test", **PROTOCOLS["7scenes"].reader)
+    assert 0.3 < reader.depth(reader.read(0, 0).depth).max() < 0.6  # the tilt adds up to 0.5 m
+
+
+def test_undistortion_of_eth3d():
+    """A ray at the angle a from the axis is stored at f a (1 + k1 a^2), and belongs at f tan(a)."""
+    angle = 0.5
+    k1 = (60 / (100 * angle) - 1) / angle**2  # so that it is stored 60 pixels from the centre
+    depth = np.full((21, 161), np.nan, np.float32)
+    depth[10, 80 + 60] = 3
+    image = np.zeros((21, 161, 3), np.uint8)
+    image[10, 80 + 60] = 255
+    K = np.array([[100.0, 0, 80], [0, 100, 10], [0, 0, 1]])
+    image, depth = eth3d.undistort(image, depth, K, np.array([k1, 0, 0, 0]))
+    column = 80 + round(100 * np.tan(angle))
+    assert np.argwhere(depth).tolist() == [[10, column]] and depth.max() == 3
+    assert image[10, :, 0].argmax() == column
+
+
+def test_tum_gives_each_pose_to_the_closest_image_alone():
+    images = np.array([0.000, 0.012, 0.100, 0.200])
+    assert tum.associate(images, np.array([0.010, 0.119, 0.221])) == {1: 0, 2: 1}
