@@ -4,6 +4,7 @@ would have there; their commands are accepted. tests/released/make.py wrote what
 
 import json
 import shutil
+import subprocess
 import sys
 from functools import cache, partial
 from importlib import import_module
@@ -122,6 +123,23 @@ def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
     runs.run(f"{system}/my_train.py", *words, cwd=tmp_path)
     check_third_step(home)
     assert any(name.startswith("val") for name in runs.metrics(home / "run")[3])
+
+
+def test_the_upgrade_of_a_fork(tmp_path):
+    """The commands of docs/compatibility.md as printed; a stored train.py stands for f27ce82's."""
+    old = (HERE / "776e621" / "lbm" / "train.py.txt").read_text()
+    own_line = "# A line of one's own\n"
+    (tmp_path / "lbm").mkdir()
+    (tmp_path / "lbm" / "train.py").write_text(old)
+    (tmp_path / "lbm" / "my_train.py").write_text(old + own_line)
+    commit = "git -c user.name=test -c user.email=test@example.com commit -qm old"
+    history = f"git init -q; git add lbm/train.py; {commit}; git tag f27ce82"
+    subprocess.run(["bash", "-ec", history], cwd=tmp_path, check=True)
+    today = Path(shutil.copy(ROOT / "lbm" / "train.py", tmp_path / "lbm")).read_text()
+    page = (ROOT / "docs" / "compatibility.md").read_text()
+    commands = page.split("```sh\n")[1].split("```")[0]
+    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True)
+    assert (tmp_path / "lbm" / "my_train.py").read_text() == today + own_line
 
 
 @pytest.mark.parametrize("version", VERSIONS[1:])
