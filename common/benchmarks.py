@@ -13,9 +13,12 @@ Each folder has its protocols in configs/benchmarks.yaml: under `benchmarks` by 
 and further keys that the folder's file explains.
 """
 
+import textwrap
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from . import config, dist
 from .files.results import write_results
@@ -54,6 +57,9 @@ class Benchmark:
         self.args = args
         self.deviations: list[str] = []
         self.notes: list[str] = [self.protocol.note] if "note" in self.protocol else []
+        precision = self.protocol.options.get("amp", "off")
+        if precision != "off" and not torch.cuda.is_available():
+            self.notes.append(f"Computed in float32 on a CPU; the protocol uses {precision}.")
         for option, wanted in self.protocol.options.items():
             typed = getattr(args, option)
             if typed != wanted:
@@ -125,9 +131,11 @@ def comparison(result: dict[str, Any]) -> str:
     cells = {}  # {column: {metric: text}}
     for column, scores in result["scores"].items():
         cells[column] = {name: f"{value:.4g}" for name, value in scores.items()}
+    sources = []
     for name, entry in result["published"].items():
         column = "published" if len(result["published"]) == 1 else f"published, {name}"
-        cells[column] = {metric: f"{value:g}" for metric, value in entry["scores"].items()}
+        cells[column] = {metric: str(value) for metric, value in entry["scores"].items()}
+        sources.append(f"{column}: --checkpoint {entry['checkpoint']}, in {entry['source']}")
     metrics = list(dict.fromkeys(name for column in cells.values() for name in column))
 
     lines = ["", f"{result['title']}: {result['scored']} of {result['expected']} {result['unit']}"]
@@ -137,10 +145,9 @@ def comparison(result: dict[str, Any]) -> str:
         for name in metrics:
             values = "".join(f"{column.get(name, '-'):>24}" for column in cells.values())
             lines.append(name.ljust(width) + values)
-    lines.append(f"this run:  --checkpoint {result['checkpoint']}")
-    for entry in result["published"].values():
-        lines.append(f"published: --checkpoint {entry['checkpoint']}, in {entry['source']}")
-    lines += result["notes"]
+    lines.append(f"this run: --checkpoint {result['checkpoint']}")
+    lines += sources
+    lines += [textwrap.fill(note, 100) for note in result["notes"]]
     for deviation in result["deviations"]:
         lines.append(f"NOT COMPARABLE: {deviation}")
     return "\n".join(lines)

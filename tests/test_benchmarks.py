@@ -212,6 +212,7 @@ def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypa
     assert content["benchmark"]["deviations"] == [f"incomplete download: 2 of {count} pairs"]
     assert content["benchmark"]["options"]["amp"] == "fp16" and not content["small"]["refined"]
     assert "published: --checkpoint 23-51-11/model_best_bp2.pth" in screen
+    assert ("the protocol uses fp16" in screen) != torch.cuda.is_available()
     if name == "middlebury":
         names = [row["pair"] for row in content["small"]["per_pair"]]
         assert names == ["MiddEval3/trainingH/s0", "MiddEval3/trainingH/s1"]

@@ -42,7 +42,7 @@ benchmarks:
     published:
       MoGe:
         checkpoint: v1
-        source: &second arXiv 2507.02546, tables 1 to 3 and B.4
+        source: arXiv 2410.19115 and 2507.02546
         scores:
           points_scale_invariant.rel: 4.63
           points_scale_invariant.delta1: 97.1
@@ -53,7 +53,7 @@ benchmarks:
           boundary.radius1_f1: 11.4
       MoGe-2:
         checkpoint: vitl-plain
-        source: *second
+        source: &second arXiv 2507.02546, tables 1 to 3 and B.4
         scores:
           points_scale_invariant.rel: 5.34
           points_scale_invariant.delta1: 98.3
