@@ -13,8 +13,9 @@ Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA fact
 
 import argparse
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
+from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
@@ -118,11 +119,15 @@ def without_prefixes(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def fit_weights(
-    model: nn.Module, weights: dict[str, Tensor], allow: Sequence[str] = (), origin="the file"
+    model: nn.Module,
+    weights: dict[str, Tensor],
+    allow: Sequence[str] = (),
+    origin="the file",
+    option: str = "",
 ) -> list[str]:
     """Load weights into a model. Returns a line for each name that is missing, unexpected or of
     another shape; ValueError lists them, and nothing is loaded, but for names that match a pattern
-    in `allow`.
+    in `allow` or lie in a module that does. option: with which the user adds patterns.
     """
     own = model.state_dict()
     differences = {name: f"{name} is missing" for name in own if name not in weights}
@@ -131,16 +136,43 @@ def fit_weights(
             differences[name] = f"{name} is unexpected"
         elif value.shape != own[name].shape:
             differences[name] = f"{name} is {tuple(value.shape)}, not {tuple(own[name].shape)}"
-    allowed = lambda name: any(fnmatchcase(name, pattern) for pattern in allow)
-    wrong = [line for name, line in differences.items() if not allowed(name)]
+    wrong = {name: line for name, line in differences.items() if not matches(name, allow)}
     if wrong:
-        named = "; ".join(wrong[:10]) + (" ..." if len(wrong) > 10 else "")
+        named = "; ".join(list(wrong.values())[:10]) + (" ..." if len(wrong) > 10 else "")
+        if option:
+            parts = parts_of(wrong, fitting=own.keys() - differences.keys())
+            example = f", as in {option}={','.join(parts)}" if len(parts) <= 5 else ""
+            named += f"; {option} names the parts that may be new or left over{example}"
         fault = f"the weights of {origin} do not fit the model{misfit(own, weights)}"
         raise ValueError(f"{fault}, {len(wrong)} differences: {named}")
     fitting = [name for name in own if name not in differences]
     values = {name: split_like(weights[name], own[name]) for name in fitting}
     model.load_state_dict(values, strict=False)
     return list(differences.values())
+
+
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """Whether a tensor's name, or that of a module above it, matches one of the patterns."""
+    return any(fnmatchcase(name, form) for one in patterns for form in (one, f"{one}.*"))
+
+
+def parts_of(names: Iterable[str], fitting: Iterable[str]) -> list[str]:
+    """The largest modules that hold these tensors and none of the `fitting` ones."""
+    paths = lambda name: accumulate(name.split("."), "{}.{}".format)  # a, a.b, a.b.c
+    shared = {path for name in fitting for path in paths(name)}
+    parts = [next((path for path in paths(name) if path not in shared), name) for name in names]
+    return list(dict.fromkeys(parts))
+
+
+def unused_weights(cfg, keys: Sequence[str], reason: str) -> list[str]:
+    """For options that name weights which will not be loaded: ValueError for one on the command
+    line, and a line for the log for one in a config file, which may serve other runs too.
+    """
+    given = [key for key in keys if cfg[key]]
+    for key in given:
+        if key in cfg.typed:
+            raise ValueError(f"{key}={cfg[key]} would be ignored, as {reason}: change one of them")
+    return [f"{key} is not used, as {reason}" for key in given]
 
 
 def write_small(name: str | Path, path: str | Path, encoder: str | None = None) -> None:

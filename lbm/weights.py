@@ -1,7 +1,7 @@
 """Weights of LBM: ours, the released lbm.pt, and official training files."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from common.weights import fit_weights, read_named, read_weights
+from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo.hub import Network, source_of
 
 from .dataset import KubricDataset
@@ -45,19 +45,22 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
 
 def initial_weights(model: LBM, cfg, dataset: KubricDataset, say: Callable[[str], None]) -> None:
     """Load what a new run starts from, by the config, and say so."""
+    teacher = None  # a tracker with a backbone of another width
+    if cfg.resnet18 and cfg.init:
+        teacher = load_model(cfg.init, input_size=model.input_size)
+    if cfg.init and (teacher is None or teacher.backbone.width == model.backbone.width):
+        for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
+            say(line)
+        say(load_weights(model, cfg.init, cfg.init_allow))
+        return
     if cfg.resnet18:
         load_resnet18(model, cfg.resnet18)
         say(f"backbone: ResNet-18 from {cfg.resnet18}")
-    if cfg.resnet18 and cfg.init:
-        teacher = load_model(cfg.init, input_size=model.input_size)
-        if teacher.backbone.width != model.backbone.width:
-            say(f"weights from {cfg.init}, {imitate(model, teacher, dataset)}")
-            return
-    if cfg.init:
-        say(load_weights(model, cfg.init))
+    if teacher is not None:
+        say(f"weights from {cfg.init}, {imitate(model, teacher, dataset, cfg.init_allow)}")
 
 
-def imitate(model: LBM, teacher: LBM, dataset: KubricDataset) -> str:
+def imitate(model: LBM, teacher: LBM, dataset: KubricDataset, allow: Sequence[str] = ()) -> str:
     """Take all but the ResNet from a tracker with another one. What fuses the stages of this one
     first learns to give that tracker's features. This takes a minute, after which a tracker that
     kept 72 % of the points in a filmed kitchen in place keeps 61 %. Returns words for the log.
@@ -88,18 +91,21 @@ def imitate(model: LBM, teacher: LBM, dataset: KubricDataset) -> str:
     for name, value in teacher.state_dict().items():
         if not name.startswith("backbone.") or name == PLACES:
             weights[name] = value
-    fit_weights(model, adapt(model, weights), origin="init")
+    fit_weights(model, adapt(model, weights), allow, "init", option="init_allow")
     return f"whose features are imitated with an error of {loss / wanted.var(0).mean():.0%}"
 
 
-def load_weights(model: LBM, name: str | Path) -> str:
-    """Load weights to train on from, named as for `load_model`. Returns a line for the log."""
+def load_weights(model: LBM, name: str | Path, allow: Sequence[str] = ()) -> str:
+    """Load weights to train on from, named as for `load_model`. Returns text for the log. allow:
+    see `fit_weights`.
+    """
     weights, _ = read_network(name)
     adapted = adapt(model, weights, resizing=True)
-    fit_weights(model, adapted, origin=name)
-    if adapted.get(PLACES) is weights.get(PLACES):
-        return f"weights from {name}"
-    return f"weights from {name}, resized for input_size {list(model.input_size)}"
+    differences = fit_weights(model, adapted, allow, name, option="init_allow")
+    line = f"weights from {name}"
+    if adapted.get(PLACES) is not weights.get(PLACES):
+        line += f", resized for input_size {list(model.input_size)}"
+    return "; ".join([line, *differences])
 
 
 def adapt(model: LBM, weights: dict[str, Tensor], resizing: bool = False) -> dict[str, Tensor]:

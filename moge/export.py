@@ -34,13 +34,19 @@ LIMITS = {"points": (1e-3, 1e-3), "mask": (1e-3, 0), "normal": (1e-3, 0)}
 LIMITS |= {"metric_scale": (1e-3, 1e-3)}
 
 
+def dinov2_of(model: MoGe) -> DINOv2:
+    if not isinstance(model.backbone, DINOv2):
+        raise ValueError("a network with an encoder of timm cannot be exported: run it in PyTorch")
+    return model.backbone
+
+
 class AnySize(nn.Module):
     """Images (B, 3, H, W) in 0..1 -> outputs in LIMITS. inner: any tensor of shape `inner_size`."""
 
     def __init__(self, model: MoGe):
         super().__init__()
         self.model = model
-        encoder = model.backbone
+        encoder = dinov2_of(model)
         if encoder.interpolate_offset:  # without registers
             encoder.interpolate_pos_embed = partial(position_embedding, encoder)
 
@@ -65,7 +71,7 @@ class OneSize(nn.Module):
         columns = model.resize(columns.view(width, 1, 1, width), (patch, self.inner[1]))
         self.register_buffer("rows", rows[:, 0, :, 0].mT.contiguous())  # (h, H)
         self.register_buffer("columns", columns[:, 0, 0].contiguous())  # (W, w)
-        encoder = model.backbone
+        encoder = dinov2_of(model)
         grid = (self.rows.shape[0] // PATCH, self.columns.shape[1] // PATCH)
         position = encoder.interpolate_pos_embed(*grid).detach()
         encoder.interpolate_pos_embed = lambda height, width: position

@@ -20,6 +20,7 @@ from .nets.decoder import ConvStack, HeadV1, uv_planes
 from .nets.dinov2 import DINOv2, dinov2
 from .nets.feature_store import FeatureStore
 from .nets.geometry import depth_to_points, intrinsics_of, recover_focal_shift, smooth_normals
+from .nets.timm_vit import PREFIX, TimmViT
 
 PATCH = 14  # pixels, the side of a token
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
@@ -101,11 +102,12 @@ class MoGe(nn.Module):
 class MoGeV1(MoGe):
     """Version 1.
 
-    encoder: a name of nets/dinov2.py; encoder_options: arguments of `DINOv2` that differ from it,
-    for small networks. intermediate_layers: the blocks that are read, by number, or the last so
-    many. dim_proj: width of the decoder's first level, dim_upsample: of those that follow, each of
-    twice the size. mask_threshold: of the raw mask. checkpointing: keep less for the backward pass
-    and compute it again; of one part alone: backbone or head.
+    encoder: a name of nets/dinov2.py, or timm/NAME; encoder_options: arguments of `DINOv2` that
+    differ from it, for small networks.
+    intermediate_layers: the blocks that are read, by number, or the last so many. dim_proj: width
+    of the decoder's first level, dim_upsample: of those that follow, each of twice the size.
+    mask_threshold: of the raw mask. checkpointing: keep less for the backward pass and compute it
+    again; of one part alone: backbone or head.
     """
 
     version = "v1"
@@ -260,7 +262,7 @@ class MoGeV2(MoGe):
         self.scale_head = None if scale_head is None else mlp(scale_head["dims"])
 
     @property
-    def backbone(self) -> DINOv2:
+    def backbone(self) -> DINOv2 | TimmViT:
         return self.encoder.backbone
 
     def forward(self, image: Tensor, num_tokens: int) -> dict[str, Tensor]:
@@ -329,9 +331,10 @@ def recomputes(part: str, checkpointing: bool | str) -> bool:
 
 def build_backbone(
     name: str, options: dict | None, layers: int | list[int], checkpointing: bool
-) -> DINOv2:
-    """A DINOv2 encoder. Blocks after the last one that is read never run: they do not train."""
-    backbone = dinov2(name, **(options or {}), checkpointing=checkpointing)
+) -> DINOv2 | TimmViT:
+    """The encoder. Blocks after the last one that is read never run: they do not train."""
+    build = TimmViT if name.startswith(PREFIX) else dinov2
+    backbone = build(name, **(options or {}), checkpointing=checkpointing)
     if not isinstance(layers, int):
         backbone.blocks[max(layers) + 1 :].requires_grad_(False)
     return backbone

@@ -38,7 +38,7 @@ from .eval import open_held_out, predictor, reference_source, validate
 from .loss import check_table, total_loss
 from .loss_table import losses_for
 from .model import MoGe
-from .weights import adopt_encoder, arguments_of, build_model, initial_weights, read_network
+from .weights import adopt_arguments, adopt_encoder, build_model, initial_weights
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
@@ -52,10 +52,9 @@ def main() -> None:
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
     saved = checkpoints.find(cfg.checkpoint)
-    if cfg.init and cfg.model == cfg.defaults.model:
-        stored = saved[""] if saved else read_network(cfg.init)[1]
-        cfg.model = config.Config(arguments_of(stored, cfg.init))
-    if cfg.backbone_weights and not cfg.init:
+    if cfg.init:
+        adopt_arguments(cfg, saved)
+    else:
         adopt_encoder(cfg, saved, log.text)
     model = build_model(cfg)
     cfg.loss = losses_for(model, cfg)

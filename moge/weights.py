@@ -10,15 +10,18 @@ import torch
 from torch import Tensor
 
 from common import config
-from common.weights import fit_weights, read_named, read_weights
+from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
+from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
 from common.zoo.pretrained import published_names
 
 from .model import MoGe, kind_and_arguments
 from .nets.dinov2 import SIZES
+from .nets.timm_vit import PREFIX, TimmViT
 
 SIZES_OF_ENCODERS = ("embed_dim", "depth", "num_heads", "img_size", "ffn_layer")
+SIZES_OF_ENCODERS += ("mlp_ratio", "num_register_tokens")
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 MIT = "MIT, any use"
 ENCODERS = {
@@ -75,7 +78,8 @@ def load_model(name: str | Path, device="cpu", version: str | None = None) -> Mo
 def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
     """Load what a new run starts from, by the config, and say so."""
     if cfg.init:
-        for line in load_weights(model, cfg.init, cfg.model, cfg.init_allow):
+        lines = unused_weights(cfg, ["backbone_weights"], "init has an encoder")
+        for line in lines + load_weights(model, cfg.init, cfg.model, cfg.init_allow):
             say(line)
         return
     encoder = cfg.model.encoder if model.version == "v1" else cfg.model.encoder.backbone
@@ -85,15 +89,20 @@ def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
         if cfg.allow_random_backbone:
             say("all weights are random: no init, no backbone_weights")
             return
-        if "embed_dim" in (encoder_section(cfg.model).get("encoder_options") or {}):
-            remedy = "give --init with a MoGe checkpoint, or --allow_random_backbone"
-            raise ValueError(f"{encoder} of this size would start from random weights: {remedy}")
-        size, words = ENCODERS[encoder.removeprefix("dinov2_")[:4]]
-        registers = "-with-registers" if encoder.endswith("_reg") else ""
-        file = f"facebook/dinov2{registers}-{size}/model.safetensors"
-        published = hub.fetch(Network("encoder", file, words, "Apache-2.0"), "backbone_weights")
-    fit_weights(model.backbone, read_encoder(published), allow=["mask_token"], origin=published)
+        published = encoder if encoder.startswith(PREFIX) else fetch_dinov2(encoder, cfg)
+    load_encoder(model.backbone, published)
     say(f"encoder: {published}")
+
+
+def fetch_dinov2(encoder: str, cfg) -> str:
+    """Download the published weights of the config's encoder; returns their name."""
+    if "embed_dim" in (encoder_section(cfg.model).get("encoder_options") or {}):
+        remedy = "give --init with a MoGe checkpoint, or --allow_random_backbone"
+        raise ValueError(f"{encoder} of this size would start from random weights: {remedy}")
+    size, words = ENCODERS[encoder.removeprefix("dinov2_")[:4]]
+    registers = "-with-registers" if encoder.endswith("_reg") else ""
+    file = f"facebook/dinov2{registers}-{size}/model.safetensors"
+    return hub.fetch(Network("encoder", file, words, "Apache-2.0"), "backbone_weights")
 
 
 def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str]) -> list[str]:
@@ -107,7 +116,7 @@ def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str])
         raise ValueError(f"{fault}: {remedy}")
     for line in config.diff(all_arguments(stored), all_arguments(section)):
         lines.append(f"WARNING: its model differs from the config's: {line}")
-    return lines + fit_weights(model, weights, allow, origin=name)
+    return lines + fit_weights(model, weights, allow, name, option="init_allow")
 
 
 def arguments_of(about: dict, name: str | Path) -> dict:
@@ -131,25 +140,80 @@ def all_arguments(section: dict) -> dict:
     return full
 
 
+def adopt_arguments(cfg, saved: dict | None) -> None:
+    """Give `cfg.model` the arguments of `init`, or of the checkpoint `saved`, if the config leaves
+    it as it is or only adds keys to it, such as a head.
+    """
+    defaults = cfg.defaults.model
+    if all(cfg.model.get(key) == value for key, value in defaults.items()):
+        added = {key: value for key, value in cfg.model.items() if key not in defaults}
+        stored = saved[""] if saved else read_network(cfg.init)[1]
+        cfg.model = config.Config(arguments_of(stored, cfg.init) | added)
+
+
 def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
-    """Give the encoder its published size if `backbone_weights` have it, or those of the checkpoint
-    `saved`, even if `encoder_options` name another, as in configs/tiny.yaml.
+    """Make the encoder in `cfg.model` that of `backbone_weights`, or of the checkpoint `saved`, and
+    fit to it what depends on its width and depth.
     """
     section = encoder_section(cfg.model)
-    options = section.get("encoder_options") or {}
-    name = section.get("backbone") or section.encoder
-    if "embed_dim" not in options:
+    name_key = "backbone" if "backbone" in section else "encoder"
+    name = section.get(name_key, "")
+    if not name or not (cfg.backbone_weights or name.startswith(PREFIX)):
         return
-    published = SIZES[name.removeprefix("dinov2_")[:4]]["embed_dim"]
+    options = section.get("encoder_options") or {}
     if saved:
-        stored = encoder_section(arguments_of(saved[""], "the checkpoint"))
-        width = (stored.get("encoder_options") or {}).get("embed_dim", published)
+        stored = encoder_section(saved[""].get("config") or cfg.model)
+        new_name = stored.get(name_key, name)
+        sizes = stored.get("encoder_options") or {}
     else:
-        width = len(read_encoder(cfg.backbone_weights).get("norm.weight", ()))
-    if width == published != options["embed_dim"]:
-        kept = options.keys() - SIZES_OF_ENCODERS
-        section.encoder_options = {key: options[key] for key in kept}
-        say(f"{name} has its published size, as its weights, not that of model.encoder_options")
+        new_name, sizes = encoder_of(cfg.backbone_weights, name, options, say)
+    new_options = {key: value for key, value in options.items() if key not in SIZES_OF_ENCODERS}
+    new_options |= {key: value for key, value in sizes.items() if key in SIZES_OF_ENCODERS}
+    old = sizes_of(name, options)
+    new = sizes_of(new_name, new_options)
+    if old == new and not new_name.startswith(PREFIX):
+        return
+    section[name_key] = new_name
+    section["encoder_options"] = new_options
+    layers = section.get("intermediate_layers")
+    if isinstance(layers, list) and (old["depth"] != new["depth"] or max(layers) >= new["depth"]):
+        count = min(len(layers), new["depth"])
+        section["intermediate_layers"] = [(i + 1) * new["depth"] // count - 1 for i in range(count)]
+    if cfg.model.get("scale_head"):  # it reads the class token
+        cfg.model.scale_head.dims[0] = new["embed_dim"]
+    size = new_options if sizes else "its published size"
+    say(f"the encoder is {new_name} with {size}, as its weights are")
+
+
+def encoder_of(
+    weights: str | Path | None, name: str, options: dict, say: Callable[[str], None]
+) -> tuple[str, dict]:
+    """The name of the encoder that weights are for, and the sizes in which it differs from the
+    published one. name, options: those of the config.
+    """
+    network = timm_name(weights) if weights else None
+    if network or name.startswith(PREFIX):
+        return network or name, {}
+    own = sizes_of(name, options)
+    heads_of = {own["embed_dim"]: own["num_heads"]}
+    sizes = dinov2_sizes(weights, heads_of, say)
+    by_width = {published["embed_dim"]: size for size, published in SIZES.items()}
+    registers = "_reg" if sizes["num_register_tokens"] else ""
+    name = f"dinov2_{by_width.get(sizes['embed_dim'], 'vits')}14{registers}"
+    published = sizes_of(name, {})
+    return name, {key: value for key, value in sizes.items() if value != published[key]}
+
+
+def sizes_of(name: str, options: dict) -> dict:
+    """The SIZES_OF_ENCODERS of an encoder in a config; of one of timm its width and depth."""
+    if name.startswith(PREFIX):
+        with torch.device("meta"):
+            encoder = TimmViT(name)
+        return {"embed_dim": encoder.embed_dim, "depth": len(encoder.blocks)}
+    sizes = {"img_size": 518, "ffn_layer": "mlp", "mlp_ratio": 4.0}
+    sizes["num_register_tokens"] = 4 if name.endswith("_reg") else 0
+    sizes |= SIZES.get(name.removeprefix("dinov2_")[:4], SIZES["vits"])
+    return {key: options.get(key, sizes[key]) for key in SIZES_OF_ENCODERS}
 
 
 def encoder_section(section: dict) -> dict:

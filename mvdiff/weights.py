@@ -13,6 +13,7 @@ import json
 import os
 import re
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from torch import Tensor, nn
 from common import data
 from common.files.mapped import read_metadata
 from common.log import Logger
-from common.weights import fit_weights, read_weights
+from common.weights import fit_weights, matches, read_weights
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint
 from common.zoo.hub import Network, source_of
@@ -260,7 +261,7 @@ def build_unet(unet_config: dict, cfg, roots: dict[str, str], log: Logger) -> UN
         remedy = f"set data.pred_type joint, which is {cfg.data.pred_type}"
         raise ValueError(f"cross-domain attention joins normals and colours: {remedy}")
     if not cfg.from_scratch:
-        for line in initial_weights(unet, roots["unet"]):
+        for line in initial_weights(unet, roots["unet"], cfg.init_allow):
             log.text(line)
     if cfg.lora:
         log.text(add_lora(unet, cfg.lora, cfg.lora_layers))
@@ -280,10 +281,10 @@ def train_only(unet: UNet, endings: list[str]) -> None:
             module.requires_grad_(True)
 
 
-def initial_weights(unet: UNet, name: str | Path) -> list[str]:
+def initial_weights(unet: UNet, name: str | Path, allow: Sequence[str] = ()) -> list[str]:
     """Load weights into a UNet that may have more: cross-domain layers, the camera embedding, and
     input channels for the picture, which begin with zeros. Returns lines for the log. ValueError
-    for any other difference, and where a new part is there by half.
+    for any other difference outside of `allow`, and where a new part is there by half.
     """
     weights, _ = read_unet(name)
     lines = [f"UNet from {name}"]
@@ -293,10 +294,11 @@ def initial_weights(unet: UNet, name: str | Path) -> list[str]:
         weights["conv_in.weight"] = F.pad(first, (0, 0, 0, 0, 0, new_channels))
         lines.append(f"new in it: {new_channels} input channels")
     lacking = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
-    new = fit_weights(unet, weights, allow=lacking, origin=name)
+    differences = fit_weights(unet, weights, [*lacking, *allow], name, option="init_allow")
+    new = [key for key in unet.state_dict() if matches(key, lacking)]
     if new:
         lines.append(f"new in it: {len(new)} tensors of {' and '.join(lacking)}")
-    return lines
+    return lines + [line for line in differences if matches(line.split()[0], allow)]
 
 
 # ------------------------------------------------------------------------------ writing

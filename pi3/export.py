@@ -24,6 +24,7 @@ from common.export import export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, Pi3, Pi3X
+from .nets.timm_vit import TimmViT
 from .weights import file_of, load_model
 
 # Largest differences from PyTorch, absolute and relative
@@ -68,6 +69,8 @@ class Graph(nn.Module):
 
     def __init__(self, model: Pi3, size: tuple[int, int] | None):
         super().__init__()
+        if isinstance(model.encoder, TimmViT):
+            raise ValueError("a network with an encoder of timm cannot be exported: use PyTorch")
         self.model = model
         model.camera_head.rotation = rotation_by_products
         if isinstance(model, Pi3X):  # a graph has no loop over parts of the views

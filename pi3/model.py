@@ -29,6 +29,7 @@ from .nets.heads import CameraHead, ContextTransformer, DenseHead, HeadTransform
 from .nets.matches import Matches
 from .nets.pose_block import PoseBlock, turn_by_place
 from .nets.rope import Rope, rope_tables, token_positions
+from .nets.timm_vit import TimmViT
 
 PATCH = 14
 NUM_REGISTERS = 5  # learned tokens in front of a view's patches; those of DINOv2 are dropped
@@ -45,6 +46,8 @@ class Pi3(nn.Module):
     encoder's position embedding is for. train_conf: with the confidence head. use_global_points:
     with a head for points in the first view's frame, which makes that view special. matches: see
     nets/matches.py. rope_base, rope_angles: see `rope_tables`.
+
+    enc_num_registers, enc_ffn, enc_mlp_ratio: see `DINOv2`. encoder: timm/NAME in place of that.
 
     checkpointing: compute the activations of decoder blocks again in the backward pass, but for the
     first `num_dec_blk_not_to_checkpoint`: more of these take more memory and less time.
@@ -64,6 +67,10 @@ class Pi3(nn.Module):
         enc_depth: int = 24,
         enc_heads: int = 16,
         enc_registers: bool = True,
+        enc_num_registers: int = 4,
+        enc_ffn: str = "mlp",
+        enc_mlp_ratio: float = 4.0,
+        encoder: str | None = None,
         dec_dim: int = 1024,
         dec_depth: int = 36,
         dec_heads: int = 16,
@@ -98,10 +105,16 @@ class Pi3(nn.Module):
         self.rope_angles = rope_angles
         self.blocks_kept = num_dec_blk_not_to_checkpoint if checkpointing else dec_depth
 
-        encoder = (pos_img_size, PATCH, enc_dim, enc_depth, enc_heads)
-        # Without the offset in the size of the position embedding, which an ONNX file would freeze
-        variant = REGISTERS if enc_registers else PLAIN | {"interpolate_offset": 0.0}
-        self.encoder = DINOv2(*encoder, mask_token=not enc_registers, **variant)
+        if encoder:
+            self.encoder = TimmViT(encoder)
+            enc_dim = self.encoder.embed_dim
+        else:
+            # Without the offset in the position embedding's size, which an ONNX file would freeze
+            variant = PLAIN | {"interpolate_offset": 0.0}
+            if enc_registers:
+                variant = REGISTERS | {"num_register_tokens": enc_num_registers}
+            shape = (pos_img_size, PATCH, enc_dim, enc_depth, enc_heads, enc_mlp_ratio, enc_ffn)
+            self.encoder = DINOv2(*shape, mask_token=not enc_registers, **variant)
         self.kept = FeatureStore() if keep_features else None
         self.register_token = nn.Parameter(torch.empty(1, 1, NUM_REGISTERS, dec_dim))
         nn.init.normal_(self.register_token, std=1e-6)
@@ -248,6 +261,8 @@ class Pi3X(Pi3):
         """
         if not train_conf:
             raise ValueError("Pi3X has a confidence head: set model.train_conf to true")
+        if sizes.get("encoder"):
+            raise ValueError(f"Pi3X needs a DINOv2 as its encoder, not {sizes['encoder']}")
         super().__init__(train_conf=True, **sizes)
         if self.decoder_head_dim % 8:
             raise ValueError("dec_dim of Pi3X must be a multiple of 8 x dec_heads")

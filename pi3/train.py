@@ -37,7 +37,7 @@ from .draw import draw_batch, points_of
 from .eval import validate
 from .model import Pi3
 from .nets import blocks, dinov2
-from .weights import CONDITIONS, build_model, initial_weights, load_segformer
+from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
 from .weights import stored_arguments, stored_config
 from .x.conditions import with_conditions
 from .x.loss import total_loss
@@ -66,6 +66,8 @@ def main() -> None:
     if cfg.init:
         stored = stored_arguments(cfg.init, saved)
         config.adopt(cfg.model, cfg.defaults.model, stored)
+    elif cfg.encoder_weights and not cfg.load_vggt:
+        adopt_encoder(cfg, saved, log.text)
     model = build_model(cfg)
     if saved is None:
         for line in initial_weights(model, cfg):

@@ -9,18 +9,19 @@ if __name__ == "__main__":  # its commands have moved to tools/convert.py
         runpy.run_path(__file__.replace("weights.py", "tools/convert.py"), run_name="__main__")
     raise SystemExit
 
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 import torch
 from torch import nn
 
-from common.weights import fit_weights, read_named, read_weights
+from common.weights import fit_weights, matches, read_named, read_weights, unused_weights
 from common.zoo import hub
+from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.messages import config_of_run
-from common.zoo.pretrained import published_names
 
 from .model import Pi3, Pi3X, freeze
 from .nets.published import from_vggt
@@ -40,6 +41,14 @@ NETWORKS = [
 # Tensors of Pi3X that Pi3 does not have
 CONDITIONS = ("depth_*", "ray_embed.*", "pose_inject_blk.*")
 ONLY_IN_X = (*CONDITIONS, "metric_*", "point_head.*", "conf_head.*")
+ENCODER_KEYS = {  # of the section `model`, by the arguments of DINOv2
+    "embed_dim": "enc_dim",
+    "depth": "enc_depth",
+    "num_heads": "enc_heads",
+    "img_size": "pos_img_size",
+    "ffn_layer": "enc_ffn",
+    "mlp_ratio": "enc_mlp_ratio",
+}
 VGGT_FILE = Path("ckpts/VGGT-1B/model.safetensors")  # where the official code has it
 VGGT = Network(
     "VGGT",
@@ -116,6 +125,29 @@ def stored_arguments(name: str | Path, saved: dict | None = None) -> dict:
     return stored | about.get("config", {})
 
 
+def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
+    """Make the encoder in `cfg.model` that of `encoder_weights`, or of the checkpoint `saved`."""
+    if saved:
+        keys = ("encoder", "enc_registers", "enc_num_registers", *ENCODER_KEYS.values())
+        found = {key: value for key, value in saved[""].get("config", {}).items() if key in keys}
+    elif network := timm_name(cfg.encoder_weights) or cfg.model.encoder:
+        found = {"encoder": network}
+    else:
+        is_set = cfg.model.enc_heads != cfg.defaults.model.enc_heads
+        heads_of = {cfg.model.enc_dim: cfg.model.enc_heads}
+        if cfg.model.enc_dim in WIDTHS and not is_set:
+            heads_of = {}
+        sizes = dinov2_sizes(cfg.encoder_weights, heads_of, say)
+        found = {key: sizes[argument] for argument, key in ENCODER_KEYS.items()}
+        found["enc_registers"] = sizes["num_register_tokens"] > 0
+        if found["enc_registers"]:
+            found["enc_num_registers"] = sizes["num_register_tokens"]
+    changes = [f"{key} {value}" for key, value in found.items() if value != cfg.model[key]]
+    if changes:
+        say(f"the encoder has {', '.join(changes)}, as its weights do")
+    cfg.model.update(found)
+
+
 def build_model(cfg) -> Pi3:
     """The network, with random weights."""
     if cfg.keep_features and not cfg.freeze_encoder:
@@ -154,33 +186,38 @@ def missing_weights(cfg) -> list[str]:
 def initial_weights(model: Pi3, cfg) -> list[str]:
     """Load what a new run starts from, by the config. Returns lines for the log."""
     if cfg.init:
-        return load_weights(model, cfg.init, cfg.conf_init)
+        lines = unused_weights(cfg, ["encoder_weights", "vggt_path"], "init has an encoder")
+        return lines + load_weights(model, cfg.init, cfg.conf_init, cfg.init_allow)
     if cfg.model.train_conf and cfg.conf_freeze:
         raise ValueError("stage conf needs a trained network: set init= to that of stage highres")
     if cfg.load_vggt:
+        lines = unused_weights(cfg, ["encoder_weights"], "load_vggt is true")
         path = cfg.vggt_path or (VGGT_FILE if VGGT_FILE.exists() else hub.fetch(VGGT, "vggt_path"))
-        lines = load_vggt(model, path)
+        lines += load_vggt(model, path)
         if not cfg.data.resolution:
             lines.append("WARNING: stage highres starts from stage lowres: set init= to its run")
         return lines
+    lines = unused_weights(cfg, ["vggt_path"], "load_vggt is false")
     if cfg.encoder_weights:
-        weights = published_names(read_weights(cfg.encoder_weights)[0])
-        weights = {f"encoder.{name}": value for name, value in weights.items()}
-        new = [name for name in model.state_dict() if not name.startswith("encoder.")]
-        fit_weights(model, weights, allow=[*new, "encoder.mask_token"], origin=cfg.encoder_weights)
-        return [f"encoder from {cfg.encoder_weights}"]
-    return ["all weights are random: no init, no encoder_weights, and load_vggt is false"]
+        load_encoder(model.encoder, cfg.encoder_weights)
+        return [*lines, f"encoder from {cfg.encoder_weights}"]
+    return [*lines, "all weights are random: no init, no encoder_weights, and load_vggt is false"]
 
 
-def load_weights(model: Pi3, name: str | Path, conf_init: str = "random") -> list[str]:
+def load_weights(
+    model: Pi3, name: str | Path, conf_init: str = "random", allow: Sequence[str] = ()
+) -> list[str]:
     """Load weights to train from. A confidence head that they lack is random, or with conf_init
     "point_decoder" a copy of the point head's transformer. Pi3X may start from Pi3, with an encoder
-    for depth that is a copy of the image's and adds nothing at first.
+    for depth that is a copy of the image's and adds nothing at first. allow: further parts that may
+    differ, see `fit_weights`.
     """
     weights, _ = read_network(name)
     from_pi3 = isinstance(model, Pi3X) and "metric_token" not in weights
-    fit_weights(model, weights, allow=["conf_*", *(ONLY_IN_X if from_pi3 else ())], origin=name)
+    usual = ["conf_*", *(ONLY_IN_X if from_pi3 else ())]
+    differences = fit_weights(model, weights, [*usual, *allow], name, option="init_allow")
     lines = [f"weights from {name}"]
+    lines += [line for line in differences if matches(line.split()[0], allow)]
     if from_pi3:
         lines.append("of Pi3: the point head, the metric scale and all for known cameras are new")
         encoder = model.encoder.state_dict()

@@ -19,7 +19,7 @@ def total_loss(out: dict, batch: dict[str, Tensor], table: dict) -> dict[str, Te
     out: of the network. batch: "disparity" and "disparity_mask" (B, H, W), and "label" (B,), the
     place of each sample's label type in the table. A term counts by the share of its samples.
     """
-    out = {"init": out["init"].float(), "preds": [pred.float() for pred in out["preds"]]}
+    out = out | {"init": out["init"].float(), "preds": [pred.float() for pred in out["preds"]]}
     losses = {}
     for number, (label, terms) in enumerate(table.items()):
         mine = batch["label"] == number
@@ -167,5 +167,7 @@ def check_losses(table: dict, iters: int) -> None:
             try:
                 total_loss(out, batch, {label: {name: term}})
             except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+                if isinstance(error, KeyError) and term.get("function") in FUNCTIONS:
+                    continue  # it takes the output of a head that was added
                 known = f"functions are {', '.join(FUNCTIONS)}"
                 raise ValueError(f"loss.{label}.{name}: {error!r}; {known}") from None

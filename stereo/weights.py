@@ -1,5 +1,6 @@
 """Weights of FoundationStereo: ours, the published files, and those of its two branches alone."""
 
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -8,7 +9,7 @@ from torch import Tensor, nn
 
 from common import config, dist
 from common.log import Logger
-from common.weights import fit_weights, read_named, read_weights
+from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
@@ -79,16 +80,24 @@ def vit_size(weights: dict[str, Tensor], origin: str | Path) -> str | None:
 
 
 def load_weights(
-    model: FoundationStereo, weights: dict[str, Tensor], origin: str | Path, strict: bool = True
+    model: FoundationStereo,
+    weights: dict[str, Tensor],
+    origin: str | Path,
+    strict: bool = True,
+    init_allow: Sequence[str] | None = None,
 ) -> list[str]:
-    """Load weights. Without `strict` what does not fit is left out; returns a line for each."""
+    """Load weights; returns a line for each that is left out. Without `strict` that is all that
+    does not fit. init_allow: that of a training, see `fit_weights`.
+    """
+    allow = (init_allow or []) if strict else ["*"]
     theirs = weights[LOOKUP_KERNEL].shape[1]
     ours = model.update_block.encoder.convc1.in_channels
     levels = theirs * model.corr_levels / ours
-    if strict and theirs != ours and levels.is_integer():
+    if not allow and theirs != ours and levels.is_integer():
         fault = f"the checkpoint has corr_levels={levels:.0f}"
         raise ValueError(f"corr_levels is {model.corr_levels}, but {fault}")
-    return fit_weights(model, weights, allow=[] if strict else ["*"], origin=origin)
+    option = "" if init_allow is None else "init_allow"
+    return fit_weights(model, weights, allow, origin, option)
 
 
 def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo:
@@ -132,7 +141,8 @@ def started_from_weights(cfg, saved: dict | None) -> bool:
 def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, cfg) -> list[str]:
     """Load the weights of `init`, or those of the two branches. Returns lines for the log."""
     if weights:
-        lines = load_weights(model, weights, cfg.init, cfg.init_strict)
+        lines = unused_weights(cfg, ["vit_checkpoint", "cnn_checkpoint"], "init has both branches")
+        lines += load_weights(model, weights, cfg.init, cfg.init_strict, cfg.init_allow)
         return [*lines, f"weights from {cfg.init}"]
     vit, cnn = cfg.vit_checkpoint, cfg.cnn_checkpoint
     if not vit and cfg.model.vit_size and not cfg.allow_random_vit:  # as the recipe has it

@@ -9,8 +9,10 @@ import subprocess
 
 import numpy as np
 import pytest
-from runs import ROOT, checkpoint, metrics, run
+from runs import ROOT, checkpoint, metrics, run, script
 from systems import SYSTEMS, tiny_data
+
+from common.zoo.pretrained import ENCODER
 
 SECTIONS = dict(
     part.split("\n", 1) for part in (ROOT / "docs/changing.md").read_text().split("\n## ")[1:]
@@ -67,10 +69,10 @@ def changed(tmp_path_factory):
             tracks=rng.uniform(0, 64, (4, 8, 2)).astype(np.float32),
             visible=np.ones((4, 8), bool),
         )
-    _, script, *words = commands("Another layer width")[0].split()
+    _, *words = commands("Another layer width")[0].split()
     small = SYSTEMS["lbm"].options | {"log_every": 1, "vis_every": 1, "max_steps": 2, "workers": 0}
     words += [f"{key}={value}" for key, value in small.items()]
-    run(script, *words, f"workspace={project}/run", cwd=project)
+    run(*words, f"workspace={project}/run", cwd=project)
     return project / "run"
 
 
@@ -130,6 +132,31 @@ def test_a_loss_term_for_moge(tmp_path, tmp_path_factory):
     run("moge/train.py", *words, *small, cwd=tmp_path)
     row = metrics(tmp_path / "run")[1]
     assert 0 < row["loss/smoothness"] < row["loss/loss"]
+
+
+def test_a_new_head_on_old_weights(tmp_path, tmp_path_factory):
+    title = "A new head on old weights"
+    copy(tmp_path, "stereo")
+    apply(title, tmp_path)
+    _, *words = shlex.split(commands(title)[0])
+    words += [f"data.datasets.0.path={tiny_data(tmp_path_factory, 'stereo')}/train"]
+    words += ["data.replay=0", "val.datasets=[]", "data.check=false", "train_iters=1"]
+    output = run(*words, "max_steps=1", "workers=0", f"workspace={tmp_path}/run", cwd=tmp_path)
+    assert "confidence_head.weight is missing" in output and "no loss has trained" not in output
+    assert metrics(tmp_path / "run")[1]["loss/confidence"] > 0
+    heads = "print([load_model(name).confidence_head is None for name in ('small', 'run')])"
+    output = run("-c", f"from stereo.weights import load_model; {heads}", cwd=tmp_path)
+    assert "[True, False]" in output
+
+
+def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
+    fetch(ENCODER)
+    command = re.search(r"python (moge/train.py .*)", SECTIONS["A new head on old weights"])
+    words = [f"data.datasets.0.path={tiny_data(tmp_path_factory, 'moge')}", "val.datasets=[]"]
+    words += ["data.datasets.0.depth_unit=1", "data.check=false", "accumulation=1", "batch_size=1"]
+    words += ["max_steps=1", "workers=0", "ema=false", f"workspace={tmp_path}"]
+    assert "no loss has trained" not in script(*shlex.split(command[1]), *words)
+    assert metrics(tmp_path)[1]["loss/metric_scale"] > 0
 
 
 def test_a_folder_inside_a_package(tmp_path):

@@ -115,9 +115,31 @@ def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
     assert f"no loss has trained {heads} so far" in output
 
 
+NEW = {
+    "lbm": "transformer.vis_head",
+    "stereo": "classifier",
+    "moge": "head.projects",
+    "pi3": "camera_head",
+    "mvdiff": "conv_out",
+}
+
+
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_the_recipes_train_every_part(name, tmp_path, tmp_path_factory):
+def test_init_allow_names_what_is_new_or_left_over(name, tmp_path, tmp_path_factory):
+    """The error's own advice makes the run start, from all other weights."""
     data = tiny_data(tmp_path_factory, name)
-    output = script(*SYSTEMS[name].words(data, tmp_path, {"max_steps": 1, "workers": 0}))
-    assert "no loss has trained" not in output
-    assert checkpoint(tmp_path, 1)["step"] == 1
+    words = lambda run: SYSTEMS[name].words(data, tmp_path / run, {"max_steps": 1, "workers": 0})
+    assert "no loss has trained" not in script(*words("old"))
+    saved = checkpoint(tmp_path / "old", 1)
+    new = NEW[name]
+    kept = {key: value for key, value in saved["model"].items() if not key.startswith(f"{new}.")}
+    saved["model"] = kept | {"old_head.0.weight": torch.ones(1)}
+    file = tmp_path / "old" / "checkpoint" / "changed.pt"
+    torch.save(saved, file)
+    start = [f"init={file}", *(["from_scratch=false"] if name == "mvdiff" else [])]
+    advice = script(*words("new"), *start, code=2).split()[-1]
+    assert advice == f"init_allow={new},old_head"
+    assert "old_head.0.weight is unexpected" in script(*words("new"), *start, advice)
+    key = next(key for key, value in kept.items() if value.ndim > 1)
+    trained = checkpoint(tmp_path / "new", 1)["model"]
+    torch.testing.assert_close(trained[key], kept[key], atol=5e-3, rtol=0)

@@ -123,6 +123,7 @@ def test_every_command_of_the_manual_belongs_to_a_test():
     """test_readme_*.py run those of the systems, and tests of their own the other pages."""
     tested = {command for system in SYSTEMS for command in manual_commands(system)}
     others = ("benchmarks", "changing", "fine-tuning", "planning", "reliability")
+    others += ("encoders", "few-labels")
     for page in PAGES:
         if page.stem not in others and page != ROOT / "README.md":
             assert set(readme_commands(page)) <= tested, page

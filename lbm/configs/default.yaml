@@ -70,6 +70,7 @@ compile: auto                        # torch.compile of the work for each frame:
 workspace: workspace/lbm             # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
+init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 validation: false                    # score the checkpoint, or init, and stop

@@ -45,7 +45,8 @@ model:                               # arguments of MoGeV1 or MoGeV2 in moge/mod
   num_tokens_range: [1200, 2500]     # range of patches of 14 x 14 pixels to which an image is resized
   last_conv_channels: 32
   last_conv_size: 1
-backbone_weights: null               # DINOv2 weights (dinov2_vitl14_pretrain.pth); null: torch hub's copy, or from Hugging Face
+backbone_weights: null               # any DINOv2, or timm/NAME, which replaces model.encoder (docs/encoders.md); null: the weights of
+                                     # model.encoder, from torch hub's cache or Hugging Face
 allow_random_backbone: false         # train without them: for small networks
 
 loss:                                # {label type: {name: {function, weight, params}}}; functions of moge/loss.py. This is
@@ -99,7 +100,7 @@ ema_warmup: false                    # true: average over at most a tenth of the
 workspace: workspace/moge            # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
-init_allow: []                       # patterns of names that may be missing, left over or of another shape, such as normal_head.*
+init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and the losses' random choices

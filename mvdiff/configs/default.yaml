@@ -38,6 +38,7 @@ val:
 
 # Weights to start from: folders with unet/ vae/ image_encoder/ scheduler/
 init: null                           # for all parts: image-variation or Wonder3D weights, a run's folder, or small: that of configs/small.yaml
+init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*.to_*"]              # the linear layers that get them, by name
 parts:                               # other folders for single parts

@@ -117,6 +117,10 @@ model:
   enc_depth: 24
   enc_heads: 16
   enc_registers: true                # DINOv2 with registers
+  enc_num_registers: 4               # and how many
+  enc_ffn: mlp                       # mlp | swiglufused, as in ViT-g
+  enc_mlp_ratio: 4.0
+  encoder: null                      # timm/NAME instead of a DINOv2. `encoder_weights` sets this and all enc_*
   dec_dim: 1024                      # decoder
   dec_depth: 36
   dec_heads: 16
@@ -162,7 +166,7 @@ sky:
 # Recipe
 load_vggt: true                      # encoder and decoder start from VGGT-1B; false: from random values
 vggt_path: null                      # its file; null: ckpts/VGGT-1B/model.safetensors, or else it is fetched, 5 GB
-encoder_weights: null                # with load_vggt false: weights of a DINOv2 to start from, such as facebook/dinov2-small
+encoder_weights: null                # with load_vggt false: any DINOv2, such as facebook/dinov2-small, or timm/NAME (docs/encoders.md)
 freeze_encoder: true
 keep_features: false                 # run a frozen encoder once for each image, needs data.augment false; up to 4 GB of memory
 conf_freeze: true                    # with model.train_conf: train only the confidence head
@@ -189,6 +193,7 @@ parallel: ddp                        # several GPUs: ddp | fsdp, which splits we
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 auto_resume: true                    # false: checkpoint none
 init: null                           # weights to start from; small: those of the small network in this folder
+init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 666                            # of data and initial weights

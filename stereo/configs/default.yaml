@@ -88,7 +88,8 @@ compile: false                       # torch.compile of the recurrent part
 workspace: workspace/stereo_train    # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
-init_strict: true                    # they must fit; false: leave out and list what does not
+init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
+init_strict: true                    # false: the same as init_allow ["*"]
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and dropout

@@ -1,0 +1,102 @@
+"""An image encoder by the name of its weights: which network it is, and loading it."""
+
+import json
+import math
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ..weights import fit_weights, read_weights
+from . import hub
+from .pretrained import published_names
+
+WIDTHS = (384, 768, 1024, 1536)  # of the published DINOv2
+HEAD_WIDTH = 64  # in all of them
+DINOV2_OF_TIMM = re.compile(r"vit_\w+_patch14_(reg4_)?dinov2")  # these need no timm
+CLASSIFIER = ("head*", "fc_norm", "attn_pool")  # in timm's files
+
+
+def read_description(name: str | Path) -> dict[str, Any]:
+    """The config.json beside weights; {} where there is none."""
+    path = Path(name) if Path(name).is_dir() else Path(name).parent
+    path = path / "config.json"
+    found = hub.NAME.fullmatch(str(name))
+    if found and hub.is_name(name):
+        revision = f"@{found['revision']}" if found["revision"] else ""
+        try:
+            path = hub.download(f"{found['repo']}{revision}/config.json")
+        except FileNotFoundError:
+            return {}
+    try:
+        return json.loads(path.read_bytes()) if path.is_file() else {}
+    except ValueError as error:
+        raise ValueError(f"{path} is damaged ({error}): download it again") from None
+
+
+def timm_name(name: str | Path) -> str | None:
+    """`timm/NETWORK` for weights that need that package: timm's on Hugging Face, and those with
+    its config.json beside them. None for others.
+    """
+    found = hub.NAME.fullmatch(str(name))
+    if found and hub.is_name(name) and found["repo"].startswith("timm/"):
+        network = found["repo"].removeprefix("timm/")
+    else:
+        network = read_description(name).get("architecture")
+    return f"timm/{network}" if network and not DINOV2_OF_TIMM.match(network) else None
+
+
+def dinov2_sizes(
+    name: str | Path, heads_of: dict[int, int], say: Callable[[str], None]
+) -> dict[str, Any]:
+    """The arguments of `DINOv2` that its weights need. No tensor shows the number of heads: it is
+    that of config.json, else of `heads_of`, {width: heads} as the user has set them, else as
+    published.
+    """
+    weights = published_names(read_weights(name)[0])
+    gated = "blocks.0.mlp.w12.weight" in weights
+    if not {"pos_embed", "patch_embed.proj.weight", "blocks.0.ls1.gamma"} <= weights.keys():
+        remedy = "for another vision transformer, name timm's version of it: timm/NAME"
+        raise ValueError(f"{name} holds no weights of a DINOv2: {remedy}")
+    width, _, patch, _ = weights["patch_embed.proj.weight"].shape
+    if patch != 14:
+        raise ValueError(f"{name} has patches of {patch}, not 14: name timm's version, timm/NAME")
+    about = read_description(name)
+    if about.get("hidden_size") != width:  # of something else in the folder
+        about = {}
+    usual = max(1, width // HEAD_WIDTH)
+    heads = about.get("num_attention_heads") or heads_of.get(width) or usual
+    is_guess = width not in WIDTHS and width not in heads_of
+    if not about and (is_guess or (width in WIDTHS and heads != usual)):
+        say(
+            f"WARNING: {name} runs with {heads} heads, which no config.json beside it confirms;"
+            f" the published DINOv2 have one for each {HEAD_WIDTH} channels"
+        )
+    ratio = about.get("mlp_ratio", 4) if gated else len(weights["blocks.0.mlp.fc1.bias"]) / width
+    registers = weights.get("register_tokens")
+    return {
+        "embed_dim": width,
+        "depth": sum(bool(re.fullmatch(r"blocks\.\d+\.ls1\.gamma", key)) for key in weights),
+        "num_heads": heads,
+        "num_register_tokens": 0 if registers is None else registers.shape[1],
+        "img_size": patch * math.isqrt(weights["pos_embed"].shape[1] - 1),
+        "ffn_layer": "swiglufused" if gated else "mlp",
+        "mlp_ratio": float(ratio),
+    }
+
+
+def load_encoder(encoder: Any, name: str | Path) -> None:
+    """Load weights into a `DINOv2` or a `TimmViT` of a folder's nets/."""
+    if not hasattr(encoder, "vit"):
+        weights = published_names(read_weights(name)[0])
+        fit_weights(encoder, weights, allow=["mask_token"], origin=str(name))
+        return
+    default = encoder.vit.pretrained_cfg
+    if hub.is_name(name) and name == f"timm/{default['architecture']}":  # without a tag
+        name = default.get("hf_hub_id") or name
+    fit_weights(encoder.vit, read_weights(name)[0], allow=CLASSIFIER, origin=str(name))
+    trained_with = read_description(name).get("pretrained_cfg", {})
+    for key in trained_with.keys() & {"mean", "std"}:
+        encoder.get_buffer(key).copy_(torch.tensor(trained_with[key]).view(3, 1, 1))
