@@ -210,6 +210,8 @@ def parse(argv, doc: str, defaults_file: Path, free: tuple = ()) -> Config:
     for path in [Path(text).expanduser() for key, text in words if key == "config"]:
         in_project = defaults_file.parents[2] / path
         files[path] = read(path if path.exists() or not in_project.exists() else in_project)
+        if not files[path] and os.environ.get("RANK", "0") == "0":
+            print(f"WARNING: config file {path} is empty: it changes none of the defaults")
         init = files[path].get("init", init)
     init = dict(words).get("init", init)
     config = Config(defaults)
@@ -328,6 +330,7 @@ def nearest(key: str, defaults: Config) -> str:
     return names[difflib.get_close_matches(key.lower(), names, 1, 0)[0]]
 
 
+QUOTED = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")  # a number, as in lr: "1e-4"
 # Numbers that may be null: what is left out then, or follows from other options
 OPTIONAL = re.compile(
     "every|keep_last|clip|patience|timeout|steps|gamma|interval|replay|offset|perturbation|objects"
@@ -342,6 +345,8 @@ def fit(value, default, key: str):
         if kind in (int, float) and not OPTIONAL.search(key):
             raise ValueError(f"'{key}' is empty: give it a number, or leave it out")
         return [] if default == [] else None
+    if kind in (int, float) and isinstance(value, str) and QUOTED.fullmatch(value):
+        return fit(int(value) if value.lstrip("+-").isdigit() else float(value), default, key)
     if kind in (int, type(None)) and type(value) is float and value.is_integer():  # steps: 1e5
         return int(value)
     if default is None or (default == {} and isinstance(value, dict)):

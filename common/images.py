@@ -1,8 +1,9 @@
 """Reading and writing images, videos and point clouds. The code is in files/."""
 
 # ruff: noqa: F401
-from .files.images import read_image, read_video, write_image
+from .files.images import read_image, write_image
 from .files.ply import write_ply
+from .files.video import read_video
 
 # Released versions had these here
 from .draw import at_height, colorize, contact_sheet

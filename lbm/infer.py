@@ -24,11 +24,11 @@ from tqdm import tqdm
 from common import config, dist
 from common.draw import sheet
 from common.files.disk import blame
-from common.files.images import IMAGES
+from common.files.images import IMAGES, read_visible
 from common.files.npy import load_npy
 from common.files.photographs import list_photographs
 from common.files.tables import read_table
-from common.images import read_image, read_video, write_image
+from common.images import read_video, write_image
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise
 
@@ -68,7 +68,7 @@ class Video:
         last = None
         for name in self.names:
             try:
-                frame = read_image(self.path / name)
+                frame, _ = read_visible(self.path / name)
             except (OSError, ValueError) as error:
                 if last is None:
                     raise

@@ -29,10 +29,11 @@ from tqdm import tqdm
 
 from common import config, dist
 from common.draw import sheet, write_points
+from common.files.depth import fit_depth
 from common.files.faults import noting
-from common.files.images import IMAGES
+from common.files.images import IMAGES, read_visible
 from common.files.photographs import list_photographs, result_names
-from common.images import read_image, write_image, write_ply
+from common.images import write_image, write_ply
 from common.memory import free_memory
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise
@@ -72,6 +73,14 @@ def shrink(image: np.ndarray, longest: int | None, most: float = math.inf) -> np
         return image
     size = (max(1, round(width * factor)), max(1, round(height * factor)))
     return cv2.resize(image, size, interpolation=cv2.INTER_AREA)
+
+
+def without_hidden(out: dict, visible: np.ndarray) -> dict:
+    """The results of an image, unknown where that is transparent. visible: (H, W) bool."""
+    out["mask"] = out["mask"] & visible
+    for name in out.keys() & {"depth", "distance", "points"}:
+        out[name][~visible] = np.inf
+    return out
 
 
 def write_geometry(
@@ -155,15 +164,18 @@ def main() -> None:
     for path, name in tqdm(named[dist.rank() :: dist.world_size()], unit="image"):
         folder = args.out / name
         with noting(failed, remedy=f"lower --resize for {path}, for example to 1000"):
-            photo = read_image(path)
+            photo, visible = read_visible(path)
             fitting = max(free_memory(device) / MEMORY, 500 * 500)
             image = shrink(photo, args.resize, fitting)
+            visible = fit_depth(visible, image.shape)
             if args.panorama:
                 if abs(image.shape[1] / image.shape[0] - 2) > 0.02:
                     raise ValueError(f"{path}: a panorama is twice as wide as high")
-                text = write_panorama(folder, image, infer_panorama(model, image, **options), args)
+                out = without_hidden(infer_panorama(model, image, **options), visible)
+                text = write_panorama(folder, image, out, args)
             else:
                 out = model.infer_image(image, fov_x=args.fov_x, **options)
+                out = without_hidden(out, visible)
                 keep = out["mask"] & ~depth_edges(out["depth"], out["mask"], args.threshold)
                 text = write_geometry(folder, image, out, keep, args, unit)
                 if len(scenes) < SHOWN:

@@ -7,8 +7,8 @@ A folder of renderings holds for each object
     <part>/<name>/mask_000_<view>.png      0 where there is no object
 
 where <part> is the first 3 or 2 letters of the name, or absent. Without masks the pictures' alpha
-counts; .webp and .jpg are read as well. Or it holds, written by `tools/data.py prepare`, one file
-<name>.npy for each object, and pack.json.
+counts; each kind may be .webp or .jpg as well. Or it holds, written by `tools/data.py prepare`, one
+file <name>.npy for each object, and pack.json.
 """
 
 import hashlib
@@ -26,16 +26,18 @@ import torch
 from PIL import Image, ImageOps
 
 from common.files import storage
-from common.files.images import IMAGES, read_rgba
+from common.files.images import IMAGES
 from common.files.index import listed
 from common.files.photographs import list_photographs
 from common.files.storage import read_json
 from common.images import read_image
 
+from .masks import read_cut_out
 from .nets import clip
 from .nets.camera import DOMAINS
 
 FILES = {"color": "rgb", "normal": "normals"}
+ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")
 RECORD = "pack.json"  # of what `prepare` wrote
 OBJECT_SIZE = 0.54  # of a rendering's side, what the longer one of its object takes on average
 
@@ -103,6 +105,17 @@ def find_objects(root: Path) -> tuple[list[str], list[Path]]:
     return sorted(names), [root, *(root / part for part in parts)]
 
 
+def endings_in(folder: Path) -> dict[str, str]:
+    """{"rgb", "normals", "mask": ending} of the kinds of files that an object's folder has."""
+    files = set(storage.list_files(folder))
+    found = {}
+    for kind in ("rgb", "normals", "mask"):
+        for ending in (found.get("rgb"), *ENDINGS):
+            if f"{kind}_000_front.{ending}" in files:
+                found.setdefault(kind, ending)
+    return found
+
+
 class Renderings:
     """Reads the views of a folder's objects, at one resolution. crop: None: files must be square;
     "center" or "random": cut out the middle, or one random window an object.
@@ -120,6 +133,7 @@ class Renderings:
         self.views = views
         self.resolution = resolution
         self.crop = crop
+        first = list(islice(names, 8))
         self.is_prepared = storage.is_file(self.root / RECORD)
         if self.is_prepared:
             record = read_json(self.root / RECORD)
@@ -127,9 +141,10 @@ class Renderings:
             if record | {"domains": list(DOMAINS)} != self.record():
                 remedy = "choose the same resolution and views, or prepare it again"
                 raise ValueError(f"{root} was prepared with {record}: {remedy}")
-            self.domains = domains or self.find_domains(list(islice(names, 8)))
+            self.domains = domains or self.find_domains(first)
         else:
-            self.letters, self.suffix, self.has_masks = self.find_layout(list(islice(names, 8)))
+            self.letters, self.suffix, self.has_masks = self.find_layout(first)
+            self.endings = self.find_endings(first)
 
     def record(self) -> dict:
         """What the content of a prepared object depends on."""
@@ -150,12 +165,16 @@ class Renderings:
         """(letters of <part>, suffix, whether there are masks), of the first object found."""
         for name in names:
             for letters in (3, 2, 0):
-                files = storage.list_files(self.root / name[:letters] / name)
-                for suffix in ("png", "webp", "jpg"):
-                    if f"rgb_000_front.{suffix}" in files:
-                        return letters, suffix, f"mask_000_front.{suffix}" in files
+                endings = endings_in(self.root / name[:letters] / name)
+                if "rgb" in endings:
+                    return letters, endings["rgb"], "mask" in endings
         which = f"of object {names[0]!r}, nor of {len(names) - 1} others"
         raise FileNotFoundError(f"{self.root}: no rgb_000_front.png (.webp, .jpg) {which}")
+
+    def find_endings(self, names: list[str]) -> dict[str, str]:
+        """{kind of file: its ending}, of the first object found."""
+        found = (endings_in(self.root / name[: self.letters] / name) for name in names)
+        return next(endings for endings in found if "rgb" in endings)
 
     def files(self, name: str) -> list[Path]:
         """The files that hold an object."""
@@ -175,7 +194,8 @@ class Renderings:
         return f"WARNING: renderings of {size} pixels are enlarged to {self.resolution}: {remedy}"
 
     def path(self, name: str, kind: str, view: str) -> Path:
-        return self.root / name[: self.letters] / name / f"{kind}_000_{view}.{self.suffix}"
+        ending = self.endings.get(kind, self.suffix)
+        return self.root / name[: self.letters] / name / f"{kind}_000_{view}.{ending}"
 
     def read(
         self, name: str, needed: dict[str, tuple[str, ...]], place: tuple[float, float] = (0.5, 0.5)
@@ -217,6 +237,8 @@ class Renderings:
     def open(self, path: Path, mode: str, place: tuple[float, float]) -> np.ndarray:
         """The pixels of a picture at this resolution."""
         image = open_picture(path).convert(mode)
+        if mode == "L" and is_lossy(path):  # a mask, whose ringing must not count as the object
+            image = image.point(lambda value: 255 * (value > 127))
         size = self.resolution
         if self.crop:
             image = fit_square(image, size, None if self.crop == "center" else place)
@@ -237,6 +259,13 @@ def open_picture(path: str | Path) -> Image.Image:
         if image.mode == "F" or image.mode.startswith("I"):  # 16 bits, which Pillow would cut
             return Image.fromarray(read_image(path))
         return ImageOps.exif_transpose(image)  # a telephone may have been held upright
+
+
+def is_lossy(path: Path) -> bool:
+    """Whether an image file is a JPEG, or a WebP that is not lossless."""
+    if path.suffix.lower() == ".webp":
+        return b"VP8L" not in storage.read_bytes(path)[:64]
+    return path.suffix.lower() in (".jpg", ".jpeg")
 
 
 def has_alpha(image: Image.Image) -> bool:
@@ -314,9 +343,9 @@ def read_input(
     assume_foreground: without alpha all of it is the object. size, crop_size, published: see
     `frame_object`. ValueError or OSError names the file.
     """
-    image = Image.fromarray(path if isinstance(path, np.ndarray) else read_rgba(path))
+    image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     if not has_alpha(image) and not assume_foreground:
-        remedy = "cut the object out first, or use --assume_foreground"
+        remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
         raise ValueError(f"{path}: the picture has no alpha channel: {remedy}")
     with storage.blame(path):
         rgba = frame_object(image, size, crop_size, published)

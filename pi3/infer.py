@@ -23,13 +23,17 @@ from scipy.special import expit
 from common import config, dist
 from common.draw import sheet, write_points
 from common.export import OnnxFile
+from common.files.cells import read_numbers
 from common.files.depth import in_metres, list_depths, read_depth
 from common.files.faults import noting
-from common.files.images import IMAGES
-from common.files.photographs import list_photographs, result_names
-from common.files.tables import read_intrinsics, read_numbers, read_pose
-from common.images import read_image, read_video, write_image, write_ply
+from common.files.frames import list_frames
+from common.files.images import IMAGES, image_size, read_visible
+from common.files.pairing import pair_with
+from common.files.photographs import has_aspect, list_photographs, result_names
+from common.files.tables import read_pose
+from common.images import read_video, write_image, write_ply
 from common.memory import is_exhausted
+from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
@@ -69,12 +73,16 @@ def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
 
 
 def read_inputs(
-    paths: list[Path], interval: int | None, failed: list[str]
+    paths: list[Path],
+    interval: int | None,
+    failed: list[str],
+    visible: dict[str, np.ndarray] | None = None,
 ) -> Iterator[tuple[str, np.ndarray]]:
     """(name, image (h, w, 3) uint8 RGB) of each image file, or of every 10th frame of a video; with
     `interval` of every N-th.
 
-    failed: gets a line for each image that cannot be read; ValueError if none can.
+    failed: gets a line for each image that cannot be read; ValueError if none can. visible: gets
+    the mask (h, w) of each image that has transparent parts.
     """
     if len(paths) == 1 and paths[0].suffix.lower() not in IMAGES:
         for number, frame in enumerate(read_video(paths[0])):
@@ -84,7 +92,10 @@ def read_inputs(
     paths = paths[:: interval or 1]
     for name, path in zip(result_names(paths), paths, strict=True):
         with noting(failed):
-            yield name, read_image(path)
+            image, mask = read_visible(path)
+            if visible is not None and not mask.all():
+                visible[name] = mask
+            yield name, image
     if len(failed) == len(paths):
         raise ValueError(failed[0])
 
@@ -105,27 +116,42 @@ def to_one_size(
 
 
 def read_conditions(
-    folder: Path, shapes: dict[str, tuple[int, ...]], size: tuple[int, int]
+    folder: Path,
+    shapes: dict[str, tuple[int, ...]],
+    size: tuple[int, int],
+    camera_name: str | None = None,
 ) -> Given:
-    """Known values of images, by their names, in a sequence written by tools/data.py: depth/NAME.*,
-    pose/NAME.txt, intrinsics/NAME.txt or intrinsics.txt. Each may be missing.
+    """Known values of images, by their names, in a sequence as training reads it: depth, poses and
+    cameras. Each may be missing.
     """
+    named = [Path(f"{name}.png") for name in shapes]
+    photos = pair_with(named, list_frames(part_of(folder, COLOUR) or folder / "color"))
+    maps = pair_with(named, list(list_depths(part_of(folder, DEPTH) or folder / "depth").values()))
+    poses = pair_with(named, list_frames(folder / "pose", (".txt",)))
     rows = []  # depth, intrinsics and pose of each image
-    maps = list_depths(folder / "depth") if (folder / "depth").is_dir() else {}
-    photos = {path.stem: path for path in (folder / "color").glob("*")}
-    for name, shape in shapes.items():
-        depth = K = pose = None
-        if name in maps:
-            depth = in_metres(read_depth(maps[name]))
-        cameras = (folder / "intrinsics" / f"{name}.txt", folder / "intrinsics.txt")
-        camera = next(filter(Path.is_file, cameras), None)
-        if camera:  # for images of the sequence's size
-            source = depth if depth is not None or name not in photos else read_image(photos[name])
-            height, width = shape[:2] if source is None else source.shape[:2]
-            K = scale_intrinsics(read_intrinsics(camera), shape[1] / width, shape[0] / height)
-        file = folder / "pose" / f"{name}.txt"
-        if file.is_file() and np.isfinite(read_numbers(file, (12, 16))).all():  # else it was lost
-            pose = read_pose(file)
+    for name, photo, depth_file, pose_file in zip(shapes, photos, maps, poses, strict=True):
+        shape = shapes[name]
+        depth = K = pose = camera = None
+        files = (f"intrinsics/{name}.txt", "intrinsics.txt", "camera.json")
+        if any((folder / file).is_file() for file in files):
+            camera = camera_of(folder, name, image=photo, camera_name=camera_name)
+            if camera.distortion.any():
+                remedy = "`tools/data.py convert` undistorts the sequence: use its images"
+                raise ValueError(f"{folder}: a camera with distortion: {remedy}")
+        if depth_file:
+            depth = in_metres(read_depth(depth_file), (camera and camera.depth_scale) or 1000.0)
+            if not has_aspect(depth, shape[1::-1]):
+                remedy = "align the depth with the colour camera first"
+                raise ValueError(f"{depth_file}: not of its image's aspect ratio: {remedy}")
+        if camera:
+            # Without a size, it is for the sequence's images; without those, by its centre
+            sizes = [shape[1::-1], *([] if depth is None else [depth.shape[::-1]])]
+            off_centre = np.abs(2 * camera.K[:2, 2] / np.array(sizes) - 1).max(1)
+            made_for = image_size(photo) if photo else sizes[off_centre.argmin()]
+            width, height = camera.size or made_for
+            K = scale_intrinsics(camera.K, shape[1] / width, shape[0] / height)
+        if pose_file and np.isfinite(read_numbers(pose_file, (12, 16))).all():  # else it was lost
+            pose = read_pose(pose_file)
         rows.append((depth, K, pose))
     known = dict(zip(("depth", "intrinsics", "poses"), zip(*rows, strict=True), strict=True))
     counts = {kind: sum(x is not None for x in values) for kind, values in known.items()}
@@ -218,15 +244,17 @@ def main() -> None:
         pixel_limit = model.pixel_limit
     unit = " m" if isinstance(model, Pi3X) else ""  # else up to scale
     failed = []
-    found = read_inputs(inputs, args.interval, failed)
-    images, shapes = to_one_size(found, args.pixel_limit or pixel_limit)
+    visible = {}
+    pixel_limit = args.pixel_limit or pixel_limit
+    images, shapes = to_one_size(read_inputs(inputs, args.interval, failed, visible), pixel_limit)
     names = list(shapes)
     size = images.shape[2:0:-1]
     given = None
     if args.conditions:
         if not unit:
             raise ValueError("--conditions is for Pi3X: add --checkpoint x")
-        given = read_conditions(args.conditions, shapes, size)._replace(keeps_unit=args.given_unit)
+        given = read_conditions(args.conditions, shapes, size, args.camera)
+        given = given._replace(keeps_unit=args.given_unit)
     print(f"{len(images)} images of {size[0]}x{size[1]}: finding cameras and points", flush=True)
     try:
         out = predict_parts(model, images, args.chunk, args.overlap, dtype, given)
@@ -243,6 +271,9 @@ def main() -> None:
     # The patches of `base` do not join smoothly: all their borders would count as edges.
     edge = args.edge or ("none" if args.checkpoint == "base" else "depth_normal")
     keep = usable(out, args.conf, edge)
+    for name, mask in visible.items():
+        alpha = resized(np.uint8(mask) * 255, shapes[names[0]], pixel_limit)
+        keep[names.index(name)] &= alpha > 127
     depth = out["local_points"][..., 2]
     poses = out["camera_poses"]
     points, colours = out["points"][keep], images[keep]
@@ -287,6 +318,7 @@ def parse_arguments() -> Namespace:
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("--out", "--save_path", required=True, type=Path, help="output folder")
     add("--conditions", type=Path, metavar="FOLDER", help="depth and cameras for Pi3X: a sequence")
+    add("--camera", metavar="NAME", help="which camera of its camera file, if that has several")
     words = "return lengths in the unit of these, not in the network's own metres; default: yes"
     add("--given_unit", action=BooleanOptionalAction, default=True, help=words)
     add("--interval", type=count, help="use every INTERVAL-th image; default: 1, for a video 10")

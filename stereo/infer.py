@@ -30,6 +30,7 @@ from common import config, dist
 from common.draw import sheet, write_points
 from common.files.disk import tell_once
 from common.files.faults import noting
+from common.files.images import read_alpha
 from common.files.photographs import list_photographs
 from common.files.png import encode_kitti, write_png16
 from common.images import write_image, write_ply
@@ -53,6 +54,8 @@ def find_pairs(left: Path, right: Path) -> list[Pair]:
     for path in (left, right):
         if not path.exists():
             raise FileNotFoundError(f"{path}: no such image or folder")
+    if left.is_file() and left.samefile(right):
+        raise ValueError(f"{left} is named twice: name the left image, and then the right one")
     if left.is_file() and right.is_file():
         return [Pair(left.stem, str(left), str(right), "", "")]
     lefts, rights = ({path.stem: path for path in list_photographs(side)} for side in (left, right))
@@ -94,6 +97,7 @@ def parse_arguments() -> argparse.Namespace:
     words = "image size of the calibration, if the file does not have it"
     size = {"type": config.number(int, 1), "nargs": 2, "metavar": ("WIDTH", "HEIGHT")}
     add("--intrinsics_size", **size, help=words)
+    add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
     add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
     add("--get_pc", type=int, default=1, help="0: do not write a point cloud")
     add("--z_far", type=float, default=10.0, help="largest depth in the point cloud, in metres")
@@ -145,10 +149,14 @@ def write_results(
 ) -> tuple | None:
     """Write what is asked for of a pair. With a calibration returns points, colours and poses."""
     left, right = read_views(pair)
+    if np.array_equal(left, right):
+        tqdm.write(f"WARNING: {pair.name}: both views are the same image: all disparities are 0")
+    if read_alpha(pair.left) is not None:
+        tqdm.write(f"WARNING: {pair.name}: alpha is ignored: transparent parts are matched, too")
     size = left.shape[1], left.shape[0]
     camera = None
     if args.intrinsics:  # first: a mistake there need not wait for the network
-        given = args.intrinsics_size, args.baseline, tell_once
+        given = args.intrinsics_size, args.baseline, tell_once, args.camera
         camera = read_camera(args.intrinsics, pair.name, size, *given)
     points = find_points(left, right)
     lowest, farthest = points.reach()

@@ -1,24 +1,56 @@
 """Folders of numbered pictures and maps."""
 
+import os
 import re
 from collections.abc import Iterable
 from decimal import Decimal
+from itertools import pairwise
 from pathlib import Path
 
 from . import storage
 from .images import HEIF, IMAGES, REMEDY, UNREAD  # noqa: F401 - released versions had HEIF here
 
+DOTTED = re.compile(r"(.*?\d)\.(\d+)")  # the start of scene1.12, and of 17.25
+
 
 def in_order(names: Iterable[str | Path]) -> list:
     """Names sorted by the value of the numbers in them: 2 before 10, and time stamps too."""
-    return sorted(names, key=order_of)
+    names = list(names)
+    fractions = not has_dotted_counters(names)
+    return sorted(names, key=lambda name: order_of(name, fractions))
 
 
-def order_of(name: str | Path) -> tuple[list[str | Decimal], str]:
-    """What `in_order` sorts by: text and numbers in turn, then the name itself."""
-    parts: list[str | Decimal] = list(re.split(r"(\d+(?:\.\d+)?)", Path(name).stem))
+def order_of(name: str | Path, fractions: bool = True) -> tuple[list[str | Decimal], str]:
+    """What `in_order` sorts by: text and numbers in turn, then the name itself. fractions: 1.12 is
+    one number, and not two.
+    """
+    number = r"(\d+(?:\.\d+)?)" if fractions else r"(\d+)"
+    parts: list[str | Decimal] = list(re.split(number, Path(name).stem))
     parts[1::2] = [Decimal(part) for part in parts[1::2]]
     return parts, str(name)
+
+
+def has_dotted_counters(names: list[str | Path]) -> bool:
+    """Whether the digits after a dot count frames, as in scene1.9, scene1.10, and are no fractions
+    of a second. Those are padded or start with 0; else they never end in 0, nor count up evenly.
+    """
+    series: dict[str, list[str]] = {}
+    for name in names:
+        found = DOTTED.match(os.path.splitext(os.path.basename(name))[0])
+        if found:
+            series.setdefault(found[1], []).append(found[2])
+    every = [digits for group in series.values() for digits in group]
+    if len(set(map(len, every))) < 2 or any(re.match(r"0\d", digits) for digits in every):
+        return False
+    if any(len(digits) > 1 and digits.endswith("0") for digits in every):
+        return True
+    for group in series.values():
+        numbers = sorted(set(map(int, group)))
+        steps = {after - before for before, after in pairwise(numbers)}
+        counts_up = len(steps) == 1 or numbers[-1] < 3 * len(numbers)
+        if len(numbers) >= 3 and len(set(map(len, group))) > 1 and counts_up:
+            return True
+    return False
 
 
 def list_frames(folder: str | Path, endings: tuple[str, ...] = IMAGES) -> list[Path]:

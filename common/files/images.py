@@ -1,7 +1,8 @@
-"""Images and videos of unknown origin, read with care: OSError or ValueError names the file."""
+"""Images of unknown origin, read with care: OSError or ValueError names the file."""
 
 import io
 import re
+import shlex
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
 from . import storage
 from .disk import tell_once, write_bytes
@@ -20,6 +21,7 @@ IMAGES = (".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff")
 IMAGES += (".avif", ".jp2", ".ppm", ".pgm")
 UNREAD = (".gif", ".psd", ".dng", ".cr2", ".cr3", ".nef", ".arw", ".raf", ".jxl")
 HEIF = (".heic", ".heif", ".hif")  # of telephones
+VIDEOS = (".mp4", ".mov", ".m4v", ".avi", ".mkv", ".webm", ".mpg", ".mpeg", ".wmv", ".mts")
 REMEDY = "save as JPEG or PNG"
 try:
     import pillow_heif  # optional
@@ -30,6 +32,7 @@ except ImportError:
     UNREAD += HEIF
     REMEDY += ", or pip install pillow-heif for HEIC"
 
+NARROW = 96 / 256  # of its type's range: an image that uses less would have too few grey levels
 # PIL refuses, by the header alone, what has twice as many, and warns of an attack below that.
 Image.MAX_IMAGE_PIXELS = 100_000_000
 warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
@@ -37,9 +40,17 @@ warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
 
 def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     """(BGR or grey array, texts of a PNG). PIL checks the header; it decodes what OpenCV cannot."""
+    if Path(path).suffix.lower() in VIDEOS:
+        frames = f"mkdir frames && ffmpeg -i {shlex.quote(str(path))} frames/%06d.png"
+        raise ValueError(f"{path}: a video, but this takes images: extract its frames, `{frames}`")
     data = storage.read_bytes(path)
     try:
+        if is_float_colour(data):
+            return cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_UNCHANGED)[..., :3], {}
         picture = Image.open(io.BytesIO(data))
+        is_wide = picture.format == "TIFF" and picture.mode in ("F", "I")
+        if is_wide and flags != cv2.IMREAD_UNCHANGED:
+            flags = flags & ~cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH  # OpenCV cannot repeat these
         text = {k: v for k, v in picture.info.items() if isinstance(v, str)}
         image = cv2.imdecode(np.frombuffer(data, np.uint8), flags)
         if image is None and flags != cv2.IMREAD_UNCHANGED:
@@ -63,18 +74,37 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     return np.ascontiguousarray(image), text
 
 
+def is_float_colour(data: bytes) -> bool:
+    """Whether a file is a TIFF with colours as floats, which Pillow does not open."""
+    if data[:4] not in (b"II*\0", b"MM\0*"):
+        return False
+    tags = TiffImagePlugin.ImageFileDirectory_v2(data[:8])
+    file = io.BytesIO(data)
+    file.seek(tags.next)
+    tags.load(file)
+    pixels = tags.get(TiffImagePlugin.IMAGEWIDTH, 0) * tags.get(TiffImagePlugin.IMAGELENGTH, 0)
+    is_float = 3 in tags.get(TiffImagePlugin.SAMPLEFORMAT, ())
+    has_colours = tags.get(TiffImagePlugin.SAMPLESPERPIXEL, 1) >= 3
+    return is_float and has_colours and pixels <= Image.MAX_IMAGE_PIXELS
+
+
+def image_size(path: str | Path) -> tuple[int, int]:
+    """(width, height) of an image as it is stored."""
+    with suppress(UnidentifiedImageError):
+        return Image.open(io.BytesIO(storage.read_bytes(path))).size
+    return decode(path, cv2.IMREAD_UNCHANGED)[0].shape[1::-1]
+
+
 def read_image(path, oriented: bool = True, beside=None) -> np.ndarray:
-    """An image as (H, W, 3) uint8 RGB: alpha is dropped, grey repeated, 10 to 16 bits become 8.
+    """An image as (H, W, 3) uint8 RGB: alpha is dropped, grey repeated, more bits become 8.
     oriented: turn it as its EXIF data say; not where depth or a camera matrix belongs to the stored
     pixels. beside: path of an image that needs the same brightness, as the other of a pair.
     """
     flags = cv2.IMREAD_COLOR | (0 if oriented else cv2.IMREAD_IGNORE_ORIENTATION)
     image, _ = decode(path, flags | cv2.IMREAD_ANYDEPTH)
-    if image.dtype == np.uint16:
+    if image.dtype != np.uint8:
         image = to_8_bits(image, path, beside or path)
-    elif image.dtype != np.uint8:
-        image, _ = decode(path, flags)
-    return cv2.cvtColor(image, cv2.COLOR_BGR2RGB)
+    return cv2.cvtColor(image, cv2.COLOR_BGR2RGB if image.ndim == 3 else cv2.COLOR_GRAY2RGB)
 
 
 def read_png16(path: str | Path, alpha: bool = False) -> tuple[np.ndarray, dict[str, str]]:
@@ -96,44 +126,80 @@ def write_image(path, rgb: np.ndarray) -> None:
 def read_rgba(path: str | Path, oriented: bool = True) -> np.ndarray:
     """`read_image` with the alpha of the file, (H, W, 4) uint8; 255 where it has none."""
     rgb = read_image(path, oriented)
-    alpha = np.full(rgb.shape[:2], 255, np.uint8)
-    with Image.open(io.BytesIO(storage.read_bytes(path))) as picture:
+    alpha = read_alpha(path, oriented)
+    return np.dstack([rgb, np.full(rgb.shape[:2], 255, np.uint8) if alpha is None else alpha])
+
+
+def read_alpha(path: str | Path, oriented: bool = True) -> np.ndarray | None:
+    """The alpha of an image, (H, W) uint8; None where nothing is transparent."""
+    if Path(path).suffix.lower() in (".jpg", ".jpeg"):
+        return None
+    with suppress(UnidentifiedImageError):
+        picture = Image.open(io.BytesIO(storage.read_bytes(path)))
         if "A" in picture.getbands() or "transparency" in picture.info:
             if oriented:
                 picture = ImageOps.exif_transpose(picture)
             alpha = np.asarray(picture.convert("RGBA").getchannel("A"))
-    return np.dstack([rgb, alpha])
+            return alpha if alpha.min() < 255 else None
+    return None
 
 
-def read_video(path: str | Path) -> Iterator[np.ndarray]:
-    """The frames of a video, (H, W, 3) uint8 RGB. Tells where many of them cannot be read."""
-    if Path(path).suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
-        raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
-    video = cv2.VideoCapture(str(path))
-    announced = int(video.get(cv2.CAP_PROP_FRAME_COUNT))
-    found, frame = video.read()
-    if not found:
-        raise ValueError(f"{path}: OpenCV cannot open this video: it may be damaged or cut short")
-    count = 0
-    while found:
-        count += 1
-        yield cv2.cvtColor(frame, cv2.COLOR_BGR2RGB)
-        found, frame = video.read()
-    if count < min(announced - 3, 0.98 * announced):  # a few missing at the end are usual
-        tell_once(f"WARNING: {path}: {count} of {announced} frames could be read: it is damaged")
+def read_visible(path: str | Path) -> tuple[np.ndarray, np.ndarray]:
+    """An image as a viewer shows it on white, (H, W, 3) uint8, and the mask (H, W) of what is not
+    transparent. Cut-out tools leave the old background in the file, below an alpha of 0.
+    """
+    rgb = read_image(path)
+    alpha = read_alpha(path)
+    if alpha is None or not alpha.any():  # some renderers write 0 everywhere
+        return rgb, np.ones(rgb.shape[:2], bool)
+    tell_once(f"{Path(path).parent}: images with alpha: their transparent parts are shown as white")
+    opacity = alpha[..., None] / np.float32(255)
+    return np.uint8(rgb * opacity + 255 * (1 - opacity) + 0.5), alpha > 127
 
 
-# ------------------------------------------------------------------------------ 10 to 16 bits
+# ------------------------------------------------------------------------------ more than 8 bits
 
 
 def to_8_bits(image: np.ndarray, path: str | Path, beside: str | Path) -> np.ndarray:
-    """A uint16 image (H, W, 3) as uint8, by the factor that all frames of a film get, or it would
-    flicker, and the image beside it.
+    """An image (H, W, ...) of 16 bits or floats as uint8, by the range that all frames of a video
+    get, or it would flicker, and the image beside it. That is the range of a camera's 10 to 16
+    bits; but thermal and float images are stretched, see `stretch_of`.
     """
-    bits = max(bits_of_series(*series_of(name)) for name in (path, beside))
-    if bits_of(image) > bits + 2:  # of another camera
-        bits = bits_of(image)
-    return np.minimum(image >> (bits - 8), 255).astype(np.uint8)
+    both = sorted({series_of(path), series_of(beside)})
+    if image.dtype == np.uint16:
+        bits = max(bits_of_series(*series) for series in both)
+        if bits_of(image) > bits + 2:  # of another camera
+            bits = bits_of(image)
+        stretch = stretch_of(both, 2**bits) if is_grey(image) else None
+        if stretch is None:
+            return np.minimum(image >> (bits - 8), 255).astype(np.uint8)
+    else:
+        stretch = stretch_of(both, None) or (0.0, 1.0)
+    low, high = stretch
+    where = " and ".join(str(folder / pattern) for folder, pattern in both)
+    kind = "float images" if image.dtype.kind == "f" else "images with a narrow range"
+    tell_once(f"{where}: {kind}: values from {low:.6g} to {high:.6g} are stretched to 0 to 255")
+    levels = (np.nan_to_num(image.astype(np.float64), nan=low).clip(low, high) - low) / (high - low)
+    return np.uint8(255 * levels + 0.5)
+
+
+def stretch_of(both: list[tuple[Path, str]], full: int | None) -> tuple[float, float] | None:
+    """The values of some series that become black and white; None where they need no stretching.
+    full: the range of their bits. Floats have none, unless they fill 0 to 1 or 0 to 255.
+    """
+    ranges = [found for series in both for found in ranges_of_series(*series)]
+    low = min((found[0] for found in ranges), default=0.0)
+    high = max((found[1] for found in ranges), default=0.0)
+    if full is not None:  # the counts of a thermal camera lie close together, and far above 0
+        return (low, high) if 0 < high - low < min(low, NARROW * full, 8192) else None
+    for white in (1.0, 255.0):
+        if low >= 0 and high <= white and high - low >= NARROW * white:
+            return 0.0, white
+    return (low, high) if high > low else None
+
+
+def is_grey(image: np.ndarray) -> bool:
+    return image.ndim == 2 or bool((image[::8, ::8] == image[::8, ::8, :1]).all())
 
 
 def bits_of(image: np.ndarray) -> int:
@@ -146,13 +212,31 @@ def series_of(path: str | Path) -> tuple[Path, str]:
     return Path(path).parent, re.sub(r"\d+", "#", Path(path).name)
 
 
-@lru_cache(maxsize=256)
-def bits_of_series(folder: Path, pattern: str) -> int:
-    """The most that `bits_of` says of eight 16-bit images spread over a series."""
+def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:
+    """Eight images spread over a series, as they are stored; not those of 8 bits."""
     names = [name for name in storage.list_files(folder) if series_of(name)[1] == pattern]
-    bits = [8]
     for name in names[:: -(-len(names) // 8) or 1]:
         with suppress(OSError, ValueError):
             image, _ = decode(folder / name, cv2.IMREAD_UNCHANGED)
-            bits += [bits_of(image)] if image.dtype == np.uint16 else []
-    return max(bits)
+            if image.dtype != np.uint8:
+                yield image
+
+
+@lru_cache(maxsize=256)
+def bits_of_series(folder: Path, pattern: str) -> int:
+    """The most that `bits_of` says of the 16-bit samples of a series."""
+    samples = samples_of(folder, pattern)
+    return max((bits_of(image) for image in samples if image.dtype == np.uint16), default=8)
+
+
+@lru_cache(maxsize=256)
+def ranges_of_series(folder: Path, pattern: str) -> list[tuple[float, float]]:
+    """The least and the largest value of each sample of a series, without dead and hot pixels."""
+    ranges = []
+    for image in samples_of(folder, pattern):
+        colours = image[..., :3] if image.ndim == 3 else image
+        values = colours[np.isfinite(colours)]
+        if values.size:
+            low, high = np.percentile(values, [0.5, 99.5])
+            ranges.append((float(low), float(high)))
+    return ranges

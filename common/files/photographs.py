@@ -13,7 +13,8 @@ from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
 # Released versions had these here
-from .images import read_rgba, read_video  # noqa: F401
+from .images import read_rgba  # noqa: F401
+from .video import read_video  # noqa: F401
 
 MAPS = "mask|matte|alpha|depth|disparity|normals?|segmentation"  # in names of files beside others
 MAP_NAME = re.compile(f"(?<![a-z])({MAPS})(?![a-z])", re.IGNORECASE)
@@ -21,10 +22,12 @@ KIND = re.compile(f"[-_. ]*(?<![a-z])({MAPS}|rgb|colou?r)(?![a-z])[-_. ]*", re.I
 
 
 def has_aspect(image: np.ndarray, size: tuple[int, ...]) -> bool:
-    """Whether an image (H, W, ...) has the aspect ratio of a size (width, height), to a pixel."""
+    """Whether an image (H, W, ...) has the aspect ratio of a size (width, height), to a pixel
+    or a percent: ScanNet's images have 1296 x 968 pixels, and its depth maps 640 x 480.
+    """
     height, width = image.shape[:2]
     ratio = (width * size[1]) / (height * size[0])
-    return abs(ratio - 1) * min(height, width, *size) <= 1
+    return abs(ratio - 1) <= max(0.01, 1 / min(height, width, *size))
 
 
 def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:

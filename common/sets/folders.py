@@ -2,45 +2,68 @@
 
 color/NAME.*, depth/NAME.*                 or NAME.rgb.* and NAME.depth.* in one folder
 intrinsics.txt or camera.json for all      or intrinsics/NAME.txt for each
+
+The folders may have other names, see COLOUR and DEPTH.
 """
 
-import re
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import cv2
 import numpy as np
 
 from ..files import storage
-from ..files.depth import DEPTHS, list_depths, map_matrix, read_depth
+from ..files.cameras import Camera, read_camera, scale_camera
+from ..files.depth import DEPTHS, fit_depth, list_depths, map_matrix, read_depth
 from ..files.disk import tell_once
 from ..files.frames import list_frames
-from ..files.images import read_image
-from ..files.photographs import MAP_NAME, has_aspect, list_photographs, name_of
-from ..files.tables import Camera, read_camera, scale_camera
+from ..files.images import read_alpha, read_image
+from ..files.pairing import pair_with
+from ..files.photographs import MAP_NAME, has_aspect, list_photographs
+
+# Names of the folders, the usual one first
+COLOUR = ("color", "colour", "colors", "rgb", "rgbs", "images", "image", "imgs", "img", "frames")
+DEPTH = ("depth", "depths", "depth_maps", "depthmaps", "depth_images", "aligned_depth")
+
+
+def part_of(folder: Path, names: tuple[str, ...]) -> Path | None:
+    """The folder in a folder that has one of these names, in any case. ValueError where several
+    have, and none the usual one.
+    """
+    if storage.is_dir(folder / names[0]):
+        return folder / names[0]
+    found = [name for name in storage.list_folders(folder) if name.lower() in names]
+    if len(found) > 1:
+        remedy = f"rename the one to use to {names[0]}/"
+        raise ValueError(f"{folder}: it has both {found[0]}/ and {found[1]}/: {remedy}")
+    return folder / found[0] if found else None
 
 
 def list_pairs(folder: Path) -> list[tuple[Path, Path | None]]:
-    """The images of a folder, each with its depth map or None, matched by names or numbers."""
-    if storage.is_dir(folder / "color"):
-        images = list_photographs(folder / "color")
-        depths = list(list_depths(folder / "depth").values())
+    """The images of a folder, each with its depth map or None; see `pair_with`."""
+    colour = part_of(folder, COLOUR)
+    if colour:
+        images = list_photographs(colour)
+        depths = list(list_depths(part_of(folder, DEPTH) or folder / "depth").values())
     else:
         words = lambda path: MAP_NAME.findall(path.stem.lower())
         depths = [path for path in list_frames(folder, DEPTHS) if words(path) == ["depth"]]
         images = [path for path in list_frames(folder) if depths and not words(path)]
-    for key in (name_of, lambda path: str(re.findall(r"\d+", path.stem))):
-        found = {key(path): path for path in depths}
-        names = [key(path) for path in images]
-        if len(set(names)) == len(names) and not found.keys().isdisjoint(names):
-            return [(image, found.get(name)) for image, name in zip(images, names, strict=True)]
-    return [(image, None) for image in images]
+    return list(zip(images, pair_with(images, depths), strict=True))
 
 
 def camera_of(
-    folder: Path, name: str, file: Path | None = None, half_pixel: bool = False
+    folder: Path,
+    name: str,
+    file: Path | None = None,
+    half_pixel: bool = False,
+    image: Path | None = None,
+    camera_name: str | None = None,
 ) -> Camera:
     """The camera of a frame: its own, that of a file for all, or that of the folder. half_pixel: in
-    its file the first pixel's centre is at (0.5, 0.5), not (0, 0).
+    its file the first pixel's centre is at (0.5, 0.5), not (0, 0). image, camera_name: choose among
+    the cameras of a rig.
     """
     own = folder / "intrinsics" / f"{name}.txt"
     places = [own, *([file] if file else []), folder / "camera.json", folder / "intrinsics.txt"]
@@ -48,7 +71,7 @@ def camera_of(
     if others:
         kind = path.parent if path == own else path
         tell_once(f"{folder}: cameras from {kind}, not from {others[0].name}")
-    camera = read_camera(path)
+    camera = read_camera(path, image, camera_name)
     camera.K[:2, 2] -= 0.5 if half_pixel else 0
     return camera
 
@@ -59,8 +82,21 @@ def read_frame(
     """A photograph, its depth map as stored, and K (3, 3) for the photograph: see `read_view`."""
     stored = map_matrix(depth) if depth.suffix == ".npy" else read_depth(depth)
     photo, K = read_view(image, camera, stored.shape)
+    may_have_alpha = image.suffix.lower() not in (".jpg", ".jpeg") and has_cut_outs(image.parent)
+    alpha = read_alpha(image, oriented=False) if may_have_alpha else None
+    if alpha is not None and alpha.any() and alpha.shape == photo.shape[:2]:
+        tell_once(f"{image.parent}: images with alpha: depth is unknown where they are transparent")
+        stored = np.where(fit_depth(alpha, stored.shape) > 127, stored, stored.dtype.type(0))
     small = scale_camera(K, photo.shape[1::-1], stored.shape[::-1])
     return photo, undistort(stored, small, camera.distortion), K
+
+
+@lru_cache(maxsize=4096)
+def has_cut_outs(folder: Path) -> bool:
+    """Whether the first image of a folder has transparent parts."""
+    with suppress(OSError, ValueError):  # it is named when it is read
+        return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
+    return False
 
 
 def read_view(

@@ -146,6 +146,7 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
     number = config.number(int, 0)
     one = config.number(int, 1)
     add("--intrinsics", type=Path, help="camera file for all frames")
+    add("--camera", metavar="NAME", help="which camera of that file, if it describes several")
     words = "image size that the intrinsics are for; default: that of the images"
     add("--camera_size", type=one, nargs=2, metavar=("W", "H"), help=words)
     words = "depth units per metre; default: that of camera.json, or 1000 for whole numbers"

@@ -25,7 +25,7 @@ from common.files.frames import in_order
 from common.files.storage import list_folders
 from common.files.tables import Camera, normalised
 from common.sets.consistency import other_size, usual_unit
-from common.sets.folders import camera_of, list_pairs, read_frame
+from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame
 from common.sets.rgbd import is_metric
 
 from .. import agreement
@@ -54,8 +54,8 @@ def convert_folders(
     problems += faults
     if not names:
         raise ValueError(
-            f"{source}: neither color/NAME.jpg nor NAME.rgb.jpg in it or its folders; convert "
-            "COLMAP projects and phone captures with pi3/tools/data.py first"
+            f"{source}: neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg in it or its "
+            "folders; convert COLMAP projects and phone captures with pi3/tools/data.py first"
         )
     print(f"depth {unit}")
     return names
@@ -65,6 +65,8 @@ def find_frames(folder: Path) -> list[tuple[str, Path, Path]]:
     """(name, image, depth) of a folder's frames. Counts images without depth."""
     pairs = list_pairs(folder)
     frames = [(image.stem.removesuffix(".rgb"), image, depth) for image, depth in pairs if depth]
+    if not frames and part_of(folder, DEPTH) is None and not (folder / "color").is_dir():
+        return []  # images of another kind of project
     missing = [image.name for image, depth in pairs if not depth]
     if missing and not frames:
         names = "call them alike, or give both the same number"
@@ -86,6 +88,7 @@ def convert_folder(
     half_pixel: bool = False,
     border: int = 0,
     max_depth: float = math.inf,
+    camera: str | None = None,
 ) -> list[str]:
     """Write a folder's frames, with the options of the command line. Returns their names."""
     source = "/".join(folder.resolve().parts[-2:])
@@ -94,16 +97,16 @@ def convert_folder(
         before = json.loads(path.read_text()).get("source", source)
         if before != source:
             raise ValueError(f"{target} holds the frames of {before}: rename one of the folders")
-    camera = camera_of(folder, frames[0][0], intrinsics)
+    lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)
     depths = [depth for _, _, depth in frames]
-    scale = units_of(folder, depths, camera, depth_scale, max_depth)
+    scale = units_of(folder, depths, lens, depth_scale, max_depth)
     names, nearest, farthest = [], [], []
     for name, image, depth in tqdm(frames, folder.name, unit="frame"):
         try:
-            camera = camera_of(folder, name, intrinsics, half_pixel)
-            camera = camera._replace(size=camera_size or camera.size)
-            pixels, stored, K = read_frame(image, depth, camera)
-            check_centre(folder, K, pixels.shape, camera.size is not None)
+            lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
+            lens = lens._replace(size=camera_size or lens.size)
+            pixels, stored, K = read_frame(image, depth, lens)
+            check_centre(folder, K, pixels.shape, lens.size is not None)
         except (OSError, ValueError) as error:
             faults.append(str(error))
             continue
@@ -115,7 +118,7 @@ def convert_folder(
         if distance:
             metres = to_z(metres, K)
         names.append(f"{target.name}/{name}")
-        jpeg = jpeg_of(None if camera.distortion.any() else image, pixels)
+        jpeg = jpeg_of(None if lens.distortion.any() else image, pixels)
         write_instance(out / names[-1], jpeg, metres, K, source=source, metric=is_metric(folder))
         nearest.append(np.nanmin(metres, initial=np.inf))
         farthest.append(np.nanmax(metres, initial=0))

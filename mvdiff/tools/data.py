@@ -22,7 +22,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
 
-import cv2
 import numpy as np
 from PIL import Image
 from tqdm import tqdm
@@ -31,15 +30,16 @@ from common import config, data, dist, watch
 from common.files import index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
-from common.files.images import read_rgba
 from common.files.npy import write_arrays
 from common.files.photographs import MAP_NAME
 from common.images import write_image
+from common.sets.folders import COLOUR, part_of
 
 from ..augment import compose
 from ..cache import hash_content, open_cache, possible_colors
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
+from ..masks import FOLDERS, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
 from ..readers import RECORD, clear_veil, has_alpha, list_objects, list_pictures
 from ..train import parse
@@ -75,7 +75,9 @@ def check(dataset: MultiViewDataset, picture: str | Path, shown: int = 8) -> lis
 
 def convert(source: Path, out: Path, resolution: int, clockwise: bool) -> list[str]:
     """Write photographs of turntables, a folder each, as views. Returns a line for each bad one."""
-    folders = sorted(path for path in source.iterdir() if path.is_dir()) or [source]
+    inner = [path for path in sorted(source.iterdir()) if path.is_dir()]
+    parts = (*FOLDERS, *COLOUR)  # of one object
+    folders = [path for path in inner if path.name.lower() not in parts] or [source]
     bad = []
     for folder in tqdm(folders, "convert", unit="object"):
         with noting(bad):
@@ -87,23 +89,26 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
     """Cut an object out of 8 or more photographs, at equal steps of one turn from the front on, and
     frame it alike in all views. clockwise: the table turns so, seen from above.
     """
-    files = list_photographs(folder)
+    files = list_photographs(part_of(folder, COLOUR) or folder)
     if len(files) < 8:
         raise ValueError(f"{folder}: {len(files)} pictures, at least 8 of one turn are needed")
-    images, boxes = {}, []
+    images, boxes, doubts = {}, [], []
     for view, degrees in AZIMUTHS.items():
         turned = degrees if clockwise else 360 - degrees
         file = files[round(turned / 360 * len(files)) % len(files)]
-        image = Image.fromarray(read_rgba(file))
+        image = Image.fromarray(read_cut_out(file))
         levels = np.asarray(image.convert("L"))
         if not has_alpha(image) and ((levels > 15) & (levels < 240)).mean() < 0.02:
             raise ValueError(f"{file}: only black and white: a mask, not a photograph")
-        images[view] = cut_out(image)
+        images[view] = cut_out(image, doubts)
         box = images[view].getchannel("A").getbbox()
         if box is None:
             what = "no object in front of a plain background, nor in its alpha channel"
             raise ValueError(f"{file}: {what}")
         boxes.append(box)
+    for doubt in dict.fromkeys(doubts):
+        remedy = "look at the result, or put a mask NAME_mask.png beside each photograph"
+        tqdm.write(f"WARNING: {folder}: {doubt}: {remedy}")
 
     left, top = np.min(boxes, 0)[:2]
     right, bottom = np.max(boxes, 0)[2:]
@@ -131,19 +136,16 @@ def list_photographs(folder: Path) -> list[Path]:
     return [file for file in files if file not in maps]
 
 
-def cut_out(image: Image.Image) -> Image.Image:
-    """A picture as RGBA: its own alpha, or what differs from the plain colour of the border."""
+def cut_out(image: Image.Image, doubts: list[str] | None = None) -> Image.Image:
+    """A picture as RGBA: its own alpha, or what differs from the plain colour of the border.
+    doubts: gets what may be wrong with that.
+    """
     if has_alpha(image):
         return clear_veil(image)
     pixels = np.asarray(image.convert("RGB"))
-    lab = cv2.cvtColor(cv2.GaussianBlur(pixels, (5, 5), 0), cv2.COLOR_RGB2LAB).astype(np.float32)
-    border = np.concatenate([lab[0], lab[-1], lab[:, 0], lab[:, -1]])
-    distance = np.linalg.norm(lab - np.median(border, 0), axis=-1).clip(0, 255).astype(np.uint8)
-    _, mask = cv2.threshold(distance, 0, 255, cv2.THRESH_BINARY | cv2.THRESH_OTSU)
-    outlines, _ = cv2.findContours(mask, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
-    alpha = np.zeros_like(mask)
-    if outlines:
-        cv2.drawContours(alpha, [max(outlines, key=cv2.contourArea)], -1, 255, cv2.FILLED)
+    alpha, doubt = guess_mask(pixels)
+    if doubt and doubts is not None:
+        doubts.append(doubt)
     return Image.fromarray(np.dstack([pixels, alpha]))
 
 

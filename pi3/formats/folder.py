@@ -8,11 +8,13 @@ import numpy as np
 
 from common.files import storage
 from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
+from common.files.frames import list_frames
 from common.files.index import Listing
+from common.files.pairing import pair_with
 from common.files.photographs import has_aspect
 from common.files.storage import list_folders
 from common.files.tables import read_pose, with_pose
-from common.sets.folders import camera_of, list_pairs, read_frame
+from common.sets.folders import COLOUR, camera_of, list_pairs, part_of, read_frame
 from common.sets.rgbd import Frame
 
 from . import sampling
@@ -40,11 +42,19 @@ def from_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
     return np.linalg.inv(pose) if direction == "world_to_camera" else pose
 
 
+def is_sequence(folder: Path) -> bool:
+    """Whether a folder has color/, or poses beside images in a folder of another usual name."""
+    if storage.is_dir(folder / "color"):
+        return True
+    return storage.is_dir(folder / "pose") and part_of(folder, COLOUR) is not None
+
+
 class RGBDFolder(sampling.Reader):
     """Your own sequences. `root` is one or holds some. depth_scale: units a metre of depth in whole
     numbers; pose_scale: of the poses. These are `poses`, camera_to_world or world_to_camera, with
     these `axes`, see AXES. half_pixel: the first pixel's centre is (0.5, 0.5) in the intrinsics, as
-    in COLMAP, not (0, 0). Frames without depth or a finite pose are left out.
+    in COLMAP, not (0, 0). camera: its name, where the camera file describes several. Frames without
+    depth or a finite pose are left out.
     """
 
     sought = (
@@ -63,6 +73,7 @@ class RGBDFolder(sampling.Reader):
         half_pixel: bool = False,
         z_far: float | None = None,
         has_normals: bool = True,
+        camera: str | None = None,
     ):
         if poses not in DIRECTIONS:
             raise ValueError(f"poses is {poses!r}, it must be {' or '.join(DIRECTIONS)}")
@@ -75,21 +86,31 @@ class RGBDFolder(sampling.Reader):
         self.poses = poses
         self.axes = axes
         self.half_pixel = half_pixel
+        self.camera = camera
         self.z_far = z_far
         self.has_normals = has_normals
 
     def find(self) -> Listing:
         inner = [self.root / name for name in list_folders(self.root)]
-        folders = [folder for folder in inner if storage.is_dir(folder / "color")]
-        if storage.is_dir(self.root / "color"):
+        folders = [folder for folder in inner if is_sequence(folder)]
+        if is_sequence(self.root):
             folders = [self.root]
-        return self.look_into(folders, "color", "depth", "pose")
+        parts = {"color", "depth", "pose"}.union(*map(list_folders, folders[:8]))
+        return self.look_into(folders, *sorted(parts))
 
-    def frames_in(self, folder: Path) -> tuple[list[tuple[str, str]], list[str]]:
-        """(image, depth) of the frames with a finite pose, in the order of their numbers."""
+    def frames_in(self, folder: Path) -> tuple[list[tuple[str, str, str]], list[str]]:
+        """(image, depth, name of the pose) of the frames with a finite pose, in the order of their
+        numbers. The paths are relative to the folder.
+        """
         pairs = list_pairs(folder)
         alone = [image.name for image, depth in pairs if not depth]
-        names = {image.stem: (image.name, depth.name) for image, depth in pairs if depth}
+        poses = pair_with([image for image, _ in pairs], list_frames(folder / "pose", (".txt",)))
+        inside = lambda path: path.relative_to(folder).as_posix()
+        names = {}
+        for (image, depth), pose in zip(pairs, poses, strict=True):
+            name = (pose or image).stem
+            if depth:
+                names[name] = (inside(image), inside(depth), name)
         frames, faults = with_pose(folder, names)
         return frames, faults + [f"{folder}/depth: nothing for {name}" for name in alone]
 
@@ -98,14 +119,13 @@ class RGBDFolder(sampling.Reader):
 
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]
-        image_name, depth_name = self.usable(item)[number]
-        name = Path(image_name).stem
-        camera = camera_of(folder, name, half_pixel=self.half_pixel)
+        image_name, depth_name, name = self.usable(item)[number]
+        photo = folder / image_name
+        camera = camera_of(folder, photo.stem, None, self.half_pixel, photo, self.camera)
         if camera.depth_scale not in (None, self.depth_scale):
             remedy = f"set depth_scale to {camera.depth_scale:g}"
             raise ValueError(f"{folder}/camera.json has another unit of depth: {remedy}")
-        paths = (folder / "color" / image_name, folder / "depth" / depth_name)
-        image, depth, K = read_frame(*paths, camera)
+        image, depth, K = read_frame(photo, folder / depth_name, camera)
         if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
             depth = fit_depth(depth, image.shape)
         pose = to_opencv(read_pose(folder / "pose" / f"{name}.txt"), self.poses, self.axes)
@@ -114,6 +134,6 @@ class RGBDFolder(sampling.Reader):
 
     def is_stretched(self, item: int) -> bool:
         """Whether depth has another unit in each frame, by a few that can be read."""
-        folder = self.sequences[item] / "depth"
-        maps = some_stored([folder / depth for _, depth in self.usable(item)])
+        folder = self.sequences[item]
+        maps = some_stored([folder / depth for _, depth, _ in self.usable(item)])
         return bool(maps) and all(map(is_stretched, maps))

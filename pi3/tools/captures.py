@@ -19,6 +19,7 @@ from common.files.depth import fit_depth, in_metres, list_depths, read_depth, re
 from common.files.disk import blame
 from common.files.frames import in_order
 from common.files.images import read_png16
+from common.files.pairing import pair_with, seconds
 from common.files.photographs import list_photographs
 from common.files.storage import read_json
 from common.files.tables import Camera, pinhole, read_camera, read_table
@@ -121,14 +122,6 @@ def time_of(path: Path) -> float:
         return float(seconds(np.array(path.stem.split("_")[-1], float)))
 
 
-def seconds(times: np.ndarray) -> np.ndarray:
-    """Times since 1970 in seconds, also where they are nanoseconds, as in ROS, or milliseconds."""
-    for unit in (1e9, 1e6, 1e3):
-        if np.max(times) / unit > 1e8:
-            return times / unit
-    return times
-
-
 def nearest(times: np.ndarray, time: float) -> int:
     """The place of the time that is nearest."""
     return int(np.abs(times - time).argmin())
@@ -137,44 +130,45 @@ def nearest(times: np.ndarray, time: float) -> int:
 def in_time(source: Path, images: str, depths: str, rows: np.ndarray, limit: float) -> list[tuple]:
     """(image, depth, row) of the images with depth and a pose within `limit` seconds."""
     photos = sorted(list_photographs(source / images), key=time_of)
-    maps = {time_of(path): path for path in list_depths(source / depths).values()}
-    times = np.array(sorted(maps))
+    maps = pair_with(photos, list(list_depths(source / depths).values()), limit)
     frames = []
-    for path in photos if maps else []:
+    for path, depth in zip(photos, maps, strict=True):
         time = time_of(path)
         row = rows[nearest(rows[:, 0], time)]
-        map_time = times[nearest(times, time)]
-        if max(abs(row[0] - time), abs(map_time - time)) < limit:
-            frames.append((path, maps[map_time], row))
+        if depth and abs(row[0] - time) < limit:
+            frames.append((path, depth, row))
     count_missing(source, len(frames), len(photos), f"no depth or no pose within {limit} s")
     return frames
 
 
 # The columns of a trajectory, as TUM, EuRoC and ROS call them
 TRAJECTORY = (
-    "t|.*time.*|.*stamp.*",
-    *(f"(t|p|prsr|.*position)?{axis}" for axis in "xyz"),
-    *(f"(q|qrs|.*orientation){axis}" for axis in "xyzw"),
+    "timestamp | t|time | .*time.* | .*stamp.*",
+    *(f"t{axis} | {axis} | (p|prsr|.*pos|.*position|.*translation){axis}" for axis in "xyz"),
+    *(f"q{axis} | (qrs|.*quat|.*quaternion|.*orientation|.*rotation){axis}" for axis in "xyzw"),
 )
 
 
-def tum(source: Path, depth_scale: float = 5000.0) -> Capture:
-    """A sequence of TUM's RGB-D benchmark, or one in its format with intrinsics.txt."""
+def tum(source: Path, depth_scale: float = 5000.0, camera: str | None = None) -> Capture:
+    """A sequence of TUM's RGB-D benchmark, or one in its format with intrinsics.txt. camera:
+    its name, where that describes several.
+    """
     rows = read_table(source / "groundtruth.txt", 8, TRAJECTORY)  # time, tx ty tz, qx qy qz qw
     rows[:, 0] = seconds(rows[:, 0])
     frames = in_time(source, "rgb", "depth", rows, 0.02)
     published = re.search("freiburg([123])", source.resolve().name)
     if (source / "intrinsics.txt").is_file():
-        camera = read_camera(source / "intrinsics.txt")
+        first = frames[0][0] if frames else None
+        lens = read_camera(source / "intrinsics.txt", first, camera)
     elif published:
         numbers, distortion = FREIBURG[published[1]]
-        camera = Camera(pinhole(*numbers), np.array(distortion))
+        lens = Camera(pinhole(*numbers), np.array(distortion))
     else:
         raise ValueError(f"{source}: no intrinsics.txt, the camera's 3x3 matrix, in it")
 
     def shot(frame: tuple[Path, Path, np.ndarray]) -> Frame:
         path, depth, row = frame
-        photo, stored, K = read_frame(path, depth, camera)
+        photo, stored, K = read_frame(path, depth, lens)
         return Frame(photo, in_metres(stored, depth_scale), K, make_pose(row[1:4], row[4:]))
 
     return shot, {frame[0].stem: frame for frame in frames}

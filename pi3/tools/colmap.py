@@ -15,7 +15,7 @@ import numpy as np
 from common.files import storage
 from common.files.depth import in_metres
 from common.files.disk import safe_join
-from common.files.frames import in_order, order_of
+from common.files.frames import has_dotted_counters, in_order, order_of
 from common.files.tables import Camera, pinhole
 from common.sets.folders import read_view
 from common.sets.rgbd import Frame
@@ -146,7 +146,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         raise ValueError(f"{folder}: no such folder: name that of the photographs by --images")
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
     if not (depths > 0).any():
-        raise ValueError("the COLMAP model has no points")
+        raise ValueError(f"{source}: the COLMAP model in {project.model} has no points")
     unit = 3 / np.median(depths[depths > 0])
 
     def shot(image: Registered) -> Frame:
@@ -162,8 +162,9 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         pose[:3, 3] *= unit
         return Frame(photo, depth * np.float32(unit), K, pose)
 
+    fractions = not has_dotted_counters([image.name for image in model.images])
     # By their folder, then by the numbers in their names
-    place_of = lambda image: (str(Path(image.name).parent), order_of(image.name))
+    place_of = lambda image: (str(Path(image.name).parent), order_of(image.name, fractions))
     name_of = lambda image: str(Path(image.name).with_suffix("")).replace("/", "_")
     return shot, {name_of(image): image for image in sorted(model.images, key=place_of)}
 

@@ -32,6 +32,7 @@ from common.files import index, storage
 from common.files.depth import fit_depth, unit
 from common.files.faults import noting
 from common.files.frames import in_order
+from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
 from common.sets.rgbd import Frame, is_metric
@@ -41,7 +42,7 @@ from ..agreement import UNSURE, examine, remedy
 from ..dataset import Mixture, unpack
 from ..draw import overlap_picture
 from ..eval import add_folder_options, folder_options
-from ..formats.folder import RGBDFolder
+from ..formats.folder import RGBDFolder, is_sequence
 from ..nets.geometry import transform
 from ..readers import KINDS, Reader, open_reader
 from . import captures, colmap
@@ -181,7 +182,8 @@ def reader_of(folder: Path) -> Callable[..., Capture] | None:
     """The function that reads a capture; None: a folder is none."""
     if colmap.find_projects(folder):
         return colmap.colmap
-    return next((CAPTURES[part] for part in CAPTURES if (folder / part).exists()), None)
+    other = captures.plain_folder if is_sequence(folder) else None
+    return next((CAPTURES[part] for part in CAPTURES if (folder / part).exists()), other)
 
 
 def convert(
@@ -252,6 +254,10 @@ def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float
     metres where it goes beyond 65 m. Returns its share of the pixels, the least and the largest.
     """
     image, intrinsics = frame.image, frame.intrinsics
+    if not has_aspect(image, frame.depth.shape[::-1]):
+        sizes = "depth of {1}x{0} and an image of {3}x{2}".format(*frame.depth.shape, *image.shape)
+        remedy = "align the depth with the colour camera first"
+        raise ValueError(f"frame {name}: {sizes} differ in aspect ratio: {remedy}")
     longer = max(image.shape)
     if longer > side:
         size = tuple(round(length * side / longer) for length in image.shape[1::-1])

@@ -7,33 +7,28 @@ rectified images counts, P, and of several cameras the one whose images have the
 """
 
 import json
-import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from common.files import storage
-from common.files.tables import NAMES, UNIT, fields_of, is_number, matrix_of, normalised
-from common.files.tables import pinhole, read_numbers, scale_camera
+from common.files.calibration import Section, ambiguous, by_name, is_left
+from common.files.calibration import named_size, numbered, sections_in
+from common.files.cameras import normalised, pinhole, scale_camera
+from common.files.cells import is_number, matrix_of, read_numbers
+
+# Released versions had these here
+from common.files.calibration import ZED, key_of, sections_of  # noqa: F401
 
 # The matrices of the left and the right view: KITTI, OpenCV, Middlebury
 PAIRS = (("p2", "p3"), ("prect02", "prect03"), ("p0", "p1"), ("p1", "p2"), ("cam0", "cam1"))
-# The headings in a file of a ZED camera end in these: width, height
-ZED = {"2K": (2208, 1242), "FHD": (1920, 1080), "HD": (1280, 720), "VGA": (672, 376)}
 ZED |= {"FHD1200": (1920, 1200), "SVGA": (960, 600)}
 FORMS = (
     "expected the nine numbers of K and the baseline in metres, a calib.txt of Middlebury or "
     "KITTI, or a JSON file with fx and baseline"
 )
-
-
-class Section(NamedTuple):
-    """A part of a file that has each key once."""
-
-    name: str
-    fields: dict[str, list[float]]  # see `key_of`
 
 
 def read_camera(
@@ -43,6 +38,7 @@ def read_camera(
     made_for: tuple[int, int] | None = None,
     baseline: float | None = None,
     say: Callable[[str], None] = print,
+    camera: str | None = None,
 ) -> dict[str, float]:
     """{"fx", "fy", "cx", "cy", "doffs" (pixels), "baseline" (metres)} of a calibration file, for
     images of a size (width, height).
@@ -50,7 +46,7 @@ def read_camera(
     doffs: how far the principal point of the right view lies to the right of that of the left one.
     Without cx and cy that is in the middle. name: of a pair, for JSON files with an entry for each.
     made_for, baseline: in place of the size and the metres in the file. say: prints what is
-    unusual.
+    unusual. camera: the name of the left one, where a file has several for such images.
     """
     path = Path(path).expanduser()
     text = storage.read_text(path)
@@ -58,23 +54,26 @@ def read_camera(
         if text.lstrip()[:1] == "{":
             content = json.loads(text, object_hook=without_words)
             text = json.dumps(content.get(name, content), indent=0)
-        sections = sections_of(fields_of(text))
+        sections = sections_in(text)
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
-        cameras = choose(sections, made_for or size)
+        cameras = choose(sections, made_for or size, camera)
         K, doffs = camera_of(cameras[0])
         focal_lengths = {round(camera_of(each)[0][0, 0], 2) for each in cameras}
         metres = baseline or next(filter(None, map(baseline_of, [cameras[0], *sections])), 0.0)
+    if len(focal_lengths) > 1 and not is_left(cameras[0]):
+        raise ValueError(f"{path}: {ambiguous(cameras)}")
     if not metres:
         remedy = "write it behind K, in metres, or give --baseline"
         raise ValueError(f"{path}: K without a baseline: {remedy}")
+    if metres < 0 and any(section.fields.get("p", [0] * 4)[3:4] > [0] for section in sections):
+        rule = "of the right camera it must be -fx * baseline"
+        remedy = f"check that left and right are not exchanged, and give --baseline {-metres:g}"
+        raise ValueError(f"{path}: the sign of P[0, 3] is positive, but {rule}: {remedy}")
     if not min(K[0, 0], K[1, 1], metres) > 0:
         raise ValueError(f"{path}: fx, fy and the baseline must be positive")
 
     unusual = []
-    if len(focal_lengths) > 1 and not is_left(cameras[0]):
-        taken = f"the first is taken, {cameras[0].name}"
-        unusual.append(f"it has {len(cameras)} cameras for such images: {taken}")
     if not K[:2, 2].any():
         K[:2, 2] = np.nan
         unusual.append("cx and cy are 0, never set: the middle of the images is taken")
@@ -92,9 +91,9 @@ def read_camera(
         unusual.append(check_centre(path, K, size))
     for line in filter(None, unusual):
         say(f"WARNING: {path}: {line}")
-    camera = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
-    camera |= {"doffs": doffs, "baseline": metres}
-    return {name: float(value) for name, value in camera.items() if np.isfinite(value)}
+    found = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
+    found |= {"doffs": doffs, "baseline": metres}
+    return {name: float(value) for name, value in found.items() if np.isfinite(value)}
 
 
 # ------------------------------------------------------------------------------ files
@@ -106,34 +105,15 @@ def without_words(content: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in content.items() if held(value)}
 
 
-def sections_of(fields: Iterable[tuple[str, list[float]]]) -> list[Section]:
-    """The sections of a file: one begins with a title, or where a key comes again."""
-    sections = [Section("", {})]
-    for name, numbers in fields:
-        key = key_of(name)
-        is_title = not numbers or " " in key
-        if (is_title and sections[-1].fields) or key in sections[-1].fields:
-            sections.append(Section("", {}))
-        if is_title:
-            words = " ".join([sections[-1].name, name, *map("{:g}".format, numbers)])
-            sections[-1] = Section(words.strip(), {})
-        else:
-            sections[-1].fields[key] = numbers
-    return sections
-
-
-def key_of(name: str) -> str:
-    """A name in small letters and digits, without its unit and what is before a dot (Camera.fx)."""
-    words = [word for word in name.lower().rpartition(".")[2].split() if not UNIT.fullmatch(word)]
-    key = " ".join(re.sub(r"[\W_]", "", word) for word in words)
-    return NAMES.get(key, key or "k")
-
-
-def choose(sections: list[Section], size: tuple[int, int] | None) -> list[Section]:
+def choose(
+    sections: list[Section], size: tuple[int, int] | None, name: str | None = None
+) -> list[Section]:
     """The cameras for images of a size, the left one first. ValueError: all are for other sizes."""
-    found = [section for section in sections if has_camera(section)]
+    found = numbered([section for section in sections if has_camera(section)])
     if not found:
         raise ValueError("neither K nor fx")
+    if name:
+        found = by_name(found, name)
     fitting = [section for section in found if named_size(section) == size]
     sizes = dict.fromkeys(map(named_size, found))
     if len(sizes) > 1 and not fitting:
@@ -146,24 +126,6 @@ def choose(sections: list[Section], size: tuple[int, int] | None) -> list[Sectio
 def has_camera(section: Section) -> bool:
     keys = section.fields.keys()
     return not keys.isdisjoint({"fx", "p", "cam0", "k"}) or any(keys >= {*pair} for pair in PAIRS)
-
-
-def is_left(section: Section) -> bool:
-    """Whether a section's name says that its camera is the left one of a pair."""
-    return bool(re.search("left|infrared 1|infra1", section.name.lower()))
-
-
-def named_size(section: Section) -> tuple[int, int] | None:
-    """(width, height) of the calibrated images, if the file has it."""
-    fields = section.fields
-    if "width" in fields and "height" in fields:
-        return int(fields["width"][0]), int(fields["height"][0])
-    if len(fields.get("size", [])) == 2:
-        return int(fields["size"][0]), int(fields["size"][1])
-    written = re.search(r"(\d{3,})\s?x\s?(\d{3,})", section.name)
-    if written:
-        return int(written[1]), int(written[2])
-    return ZED.get(section.name.rpartition("_CAM_")[2])
 
 
 # ------------------------------------------------------------------------------ cameras

@@ -39,6 +39,7 @@ class Layout(NamedTuple):
     picture: a regular expression for one picture of each pair, mostly the left one. In the fields
     after it, which are those of `Pair`, {1} is its first group and {0} the picture itself; all have
     the same folders before them. Of pairs of one name the first layout of a format counts.
+    archives: images and disparities are downloads of their own, perhaps unpacked side by side.
     """
 
     format: str
@@ -52,6 +53,15 @@ class Layout(NamedTuple):
     shown: str = ""
     sparse: bool = False
     left: str = "{0}"
+    archives: bool = False
+
+
+def sceneflow(format: str, frames: str) -> Layout:
+    """SceneFlow with the images in a folder of this name."""
+    left = f"{frames}/(?!frames_)(.*)left/([^/]+)"
+    right = frames + "/{1}right/{2}"
+    truth = "disparity/{1}left/{2}"
+    return Layout(format, left, right, truth, "pfm", "disparity/{1}right/{2}", archives=True)
 
 
 # fmt: off
@@ -79,12 +89,12 @@ LAYOUTS = (
     Layout("kitti", r"colored_0/(\d+_10)", "colored_1/{1}", "disp_occ/{1}", "div:256",
            mask="disp_noc/{1}", sparse=True),
     # Two renderings of the same scenes; the clean one where there is no other, or alone.
-    Layout("sceneflow", "frames_finalpass/(.*)left/([^/]+)", "frames_finalpass/{1}right/{2}",
-           "disparity/{1}left/{2}", "pfm", "disparity/{1}right/{2}"),
-    Layout("sceneflow", "frames_cleanpass/(.*)left/([^/]+)", "frames_cleanpass/{1}right/{2}",
-           "disparity/{1}left/{2}", "pfm", "disparity/{1}right/{2}"),
-    Layout("sceneflow_clean", "frames_cleanpass/(.*)left/([^/]+)", "frames_cleanpass/{1}right/{2}",
-           "disparity/{1}left/{2}", "pfm", "disparity/{1}right/{2}"),
+    sceneflow("sceneflow", "frames_finalpass"),
+    sceneflow("sceneflow", "frames_cleanpass"),
+    sceneflow("sceneflow", "frames_finalpass_webp"),
+    sceneflow("sceneflow", "frames_cleanpass_webp"),
+    sceneflow("sceneflow_clean", "frames_cleanpass"),
+    sceneflow("sceneflow_clean", "frames_cleanpass_webp"),
     Layout("sintel", "final_left/(.*)", "final_right/{1}", "disparities/{1}", "sintel",
            hidden=("occlusions/{1}", "outofframe/{1}")),
     Layout("sintel", "clean_left/(.*)", "clean_right/{1}", "disparities/{1}", "sintel",
@@ -128,6 +138,10 @@ LAYOUTS = (
            "rectified_stereo_images_v1.1/{1}stereo_front_right_rect/stereo_front_right_rect_{2}",
            "disparity_maps_v1.1/{1}stereo_front_left_rect_disparity/disparity_{2}", "div:256",
            sparse=True),
+    # Your own pairs, in a folder for each part.
+    Layout("plain", r"(?<![^/])left/([^/]+)", "right/{1}", "disparity/{1}", "match"),
+    Layout("plain", r"(?<![^/])left/([^/]+)", "right/{1}", "disparities/{1}", "match"),
+    Layout("plain", r"(?<![^/])left/([^/]+)", "right/{1}", "disp/{1}", "match"),
 )
 # fmt: on
 FORMATS = ("auto", *dict.fromkeys(layout.format for layout in LAYOUTS))
@@ -138,9 +152,9 @@ def find_pairs(
 ) -> tuple[list[Pair], list[Pair]]:
     """(pairs with both images and the disparities of the left one, those that lack one of these).
 
-    paths: all files below a root, relative to it. format: one of FORMATS; auto: the first that
-    fits. codec: in place of the format's own. Test parts of benchmarks, without ground truth, are
-    no pairs.
+    paths: all files below a root, relative to it. format: one of FORMATS; auto: all that fit,
+    each file in the first of them. codec: in place of the format's own; ValueError where that would
+    hold for several. Test parts of benchmarks, without ground truth, are no pairs.
     """
     files = {}  # {path without suffix: suffix}
     images = {}  # the pictures among them: results of infer.py may lie beside a picture
@@ -150,16 +164,28 @@ def find_pairs(
             files.setdefault(stem, suffix)
         if suffix.lower() in IMAGES:
             images.setdefault(stem, suffix)
-    pairs, lacking = {}, {}
+    pairs, lacking, counts = {}, {}, {}
     for kind in FORMATS[1:] if format == "auto" else [format]:
+        of_kind = {}
         for layout in LAYOUTS:
             if layout.format == kind:
                 found = find_layout(files, images, layout, codec)
                 whole = {name: pair for name, pair in found.items() if all(pair[1:4])}
-                pairs = whole | pairs
+                of_kind = whole | of_kind
                 lacking |= found if whole else {}
-        if pairs:
-            break
+        for name, pair in of_kind.items():
+            name = f"{kind}/{name}" if name in pairs else name
+            pairs[name] = pair._replace(name=name)
+            for path in pair[1:4] + pair[5:7]:  # which no later format takes again
+                files.pop(os.path.splitext(path)[0], None)
+                images.pop(os.path.splitext(path)[0], None)
+        if of_kind:
+            counts[kind] = len(of_kind)
+    if len(counts) > 1:
+        several = "several layouts, " + ", ".join(f"{kind}: {n}" for kind, n in counts.items())
+        if codec:
+            raise ValueError(f"one `codec` for pairs of {several}: choose one with `format`")
+        print(f"pairs of {several}; all are read, `format` chooses one")
     # A name such as disp_left is that of a left image, too
     used = {path for pair in [*pairs.values(), *lacking.values()] for path in pair[2:7]}
     used |= {pair.left for pair in pairs.values()}
@@ -176,6 +202,10 @@ def find_layout(
     pairs = {}
     picture = re.compile(rf"{layout.picture}\Z")
     by_time = sorted(images) if layout.format == "argoverse" else []
+    archives = set()  # the folders that hold a folder of disparities
+    if layout.archives:
+        name = re.compile(rf"(?<![^/]){layout.disparity.split('/')[0]}/")
+        archives = {stem[: found.start()] for stem in files for found in name.finditer(stem)}
     for stem in images:
         match = picture.search(stem)
         if not match:
@@ -191,6 +221,9 @@ def find_layout(
         if by_time:
             right = taken_with(before + layout.right.format(*parts), by_time, images)
         maps = {kind: path(getattr(layout, kind)) for kind in MAPS}
+        if layout.archives and not maps["disparity"]:
+            beside = unpacked_beside(before, layout.disparity.format(*parts), files, archives)
+            maps = {kind: path(getattr(layout, kind), before=beside) for kind in MAPS}
         hidden = tuple(filter(None, map(path, layout.hidden)))
         file_codec = codec or layout.codec.format(*parts)
         if file_codec in PICTURE_CODECS and maps["disparity"].endswith(FLOATS):
@@ -199,6 +232,13 @@ def find_layout(
         pair = Pair(name, left, right, "", file_codec, hidden=hidden, sparse=layout.sparse)
         pairs[name] = pair._replace(**maps)
     return pairs
+
+
+def unpacked_beside(before: str, stem: str, files: dict[str, str], archives: set[str]) -> str:
+    """The only one of the folders beside `before` that has this file; else `before`."""
+    parent = lambda folder: folder.rstrip("/").rpartition("/")[0]
+    found = [it for it in archives if parent(it) == parent(before) and it + stem in files]
+    return found[0] if len(found) == 1 else before
 
 
 def taken_with(stem: str, stems: list[str], files: dict[str, str]) -> str:

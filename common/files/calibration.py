@@ -1,0 +1,170 @@
+"""Calibration files as sections of named numbers, and the choice among their cameras.
+
+YAML and JSON have a section for each mapping. In other text, as of KITTI, Middlebury, ZED and
+RealSense, one begins with a title, or where a key comes again.
+"""
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+import yaml
+
+from .cells import UNIT, fields_of, is_number, words_of
+
+# Other names of the same, in small letters and digits
+NAMES = {"ppx": "cx", "ppy": "cy", "flx": "fx", "fly": "fy", "w": "width", "h": "height"}
+NAMES |= {"imagewidth": "width", "imageheight": "height", "b": "baseline", "baselinem": "baseline"}
+NAMES |= {"projectionmatrix": "p", "intrinsics": "k", "cameramatrix": "k"}
+NAMES |= dict.fromkeys(("d", "coeffs", "distcoeffs", "distortioncoefficients"), "distortion")
+NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
+# The headings in a file of a ZED camera end in these: width, height
+ZED = {"2K": (2208, 1242), "FHD": (1920, 1080), "HD": (1280, 720), "VGA": (672, 376)}
+# What else a file says of a camera, in words: its name, and its kind of lens
+DESCRIBING = re.compile("name|topic|frameid|stream|sensor|type|model")
+
+
+class Section(NamedTuple):
+    """A part of a file that has each key once."""
+
+    name: str
+    fields: dict[str, list[float]]  # see `key_of`
+
+
+def sections_in(text: str) -> list[Section]:
+    """The sections of a file, in its order."""
+    with suppress(yaml.YAMLError, RecursionError):
+        text_of_yaml = text.replace("%YAML:1.0", "").replace("\t", " ")  # OpenCV's header is none
+        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+        sections = []
+        for node in yaml.compose_all(text_of_yaml, loader):  # which constructs no objects
+            sections += sections_below(node, "", set())
+        if any(section.fields for section in sections):
+            return sections
+    return sections_of(fields_of(text))
+
+
+def sections_of(fields: Iterable[tuple[str, list[float]]]) -> list[Section]:
+    """The sections of a flat list of names with numbers."""
+    sections = [Section("", {})]
+    for name, numbers in fields:
+        key = key_of(name)
+        is_title = not numbers or " " in key
+        if (is_title and sections[-1].fields) or key in sections[-1].fields:
+            sections.append(Section("", {}))
+        if is_title:
+            words = " ".join([sections[-1].name, name, *map("{:g}".format, numbers)])
+            sections[-1] = Section(words.strip(), {})
+        else:
+            sections[-1].fields[key] = numbers
+    return sections
+
+
+def sections_below(node: yaml.Node, name: str, seen: set[int]) -> list[Section]:
+    """The sections of a node of YAML, each before those inside it, and named by its path."""
+    if id(node) in seen or isinstance(node, yaml.ScalarNode):
+        return []
+    seen.add(id(node))
+    if isinstance(node, yaml.SequenceNode):
+        inner = []
+        for number, item in enumerate(node.value):
+            inner += sections_below(item, f"{name} {number}".strip(), seen)
+        return inner
+    own = [Section(name, {})]
+    inner = []
+    for key_node, value in node.value:
+        title = str(key_node.value)
+        key = key_of(title)
+        numbers = numbers_below(value)
+        if numbers:
+            if key in own[-1].fields:  # Camera1.fx, Camera2.fx
+                own.append(Section(f"{name} {title.rpartition('.')[0]}".strip(), {}))
+            own[-1].fields[key] = numbers
+        elif not isinstance(value, yaml.ScalarNode):
+            inner += sections_below(value, f"{name} {title}".strip(), seen)
+        elif DESCRIBING.search(key):
+            own[-1] = own[-1]._replace(name=f"{own[-1].name} {value.value}".strip())
+    return own + inner
+
+
+def numbers_below(node: yaml.Node, depth: int = 3) -> list[float]:
+    """The numbers of a scalar, of rows, or of a matrix with its `data`; none of anything else."""
+    if isinstance(node, yaml.ScalarNode):
+        if is_number(node.value):
+            return [float(node.value)]
+        if re.fullmatch(r"([-+]?\d+(,\d+)?(\s+|$))+", node.value):  # with decimal commas
+            return [float(word) for word in node.value.replace(",", ".").split()]
+        words = [word for line in words_of(node.value) for word in line]
+        if node.value == "null" or not words or not is_number(words[0]):
+            return []
+        return [float(word) for word in words if is_number(word)]
+    if depth == 0:
+        return []
+    if isinstance(node, yaml.MappingNode):
+        items = [value for key, value in node.value if key.value == "data"]
+    else:
+        items = node.value[:16]  # no matrix here has more
+    return [number for item in items for number in numbers_below(item, depth - 1)]
+
+
+def key_of(name: str) -> str:
+    """A name in small letters and digits, without its unit and what is before a dot (Camera.fx)."""
+    words = [word for word in name.lower().rpartition(".")[2].split() if not UNIT.fullmatch(word)]
+    key = " ".join(re.sub(r"[\W_]", "", word) for word in words)
+    return NAMES.get(key, key or "k")
+
+
+def named_size(section: Section) -> tuple[int, int] | None:
+    """(width, height) of the calibrated images, if the file has it."""
+    fields = section.fields
+    if fields.get("width", [0])[0] > 0 and fields.get("height", [0])[0] > 0:
+        return int(fields["width"][0]), int(fields["height"][0])
+    if len(fields.get("size", [])) == 2 and min(fields["size"]) > 0:
+        return int(fields["size"][0]), int(fields["size"][1])
+    written = re.search(r"(\d{3,})\s?x\s?(\d{3,})", section.name)
+    if written:
+        return int(written[1]), int(written[2])
+    return ZED.get(section.name.rpartition("_CAM_")[2])
+
+
+def is_left(section: Section) -> bool:
+    """Whether a section's name says that its camera is the left one of a pair."""
+    return bool(re.search("left|infrared 1|infra1", section.name.lower()))
+
+
+def by_name(cameras: list[Section], name: str) -> list[Section]:
+    """The cameras that are called so, or else whose names contain it. ValueError for none."""
+    same = [camera for camera in cameras if camera.name.lower() == name.lower()]
+    similar = [camera for camera in cameras if name.lower() in camera.name.lower()]
+    if not similar:
+        raise ValueError(f"no camera is called '{name}', but {listed(cameras)}")
+    return same or similar
+
+
+def by_size(cameras: list[Section], size: tuple[int, int]) -> list[Section]:
+    """The cameras for images of a size (width, height), else for its aspect ratio, else all."""
+    same, similar = [], []
+    for camera in cameras:
+        width, height = named_size(camera) or (0, 1)
+        if (width, height) == size:
+            same.append(camera)
+        if abs(width * size[1] / (height * size[0]) - 1) < 0.01:
+            similar.append(camera)
+    return same or similar or cameras
+
+
+def ambiguous(cameras: list[Section]) -> str:
+    """The message for cameras among which nothing decides."""
+    found = f"it has {len(cameras)} cameras for such images, {listed(cameras)}"
+    return f"{found}: choose one with the option `camera`, as in --camera NAME"
+
+
+def listed(cameras: list[Section]) -> str:
+    return ", ".join(f"'{camera.name}'" for camera in cameras[:8])
+
+
+def numbered(cameras: list[Section]) -> list[Section]:
+    """The cameras, with their number in the file as the name of those that have none."""
+    names = [camera.name or f"number {i + 1}" for i, camera in enumerate(cameras)]
+    return [camera._replace(name=name) for camera, name in zip(cameras, names, strict=True)]

@@ -1,0 +1,231 @@
+"""The pinhole camera of some images, from a calibration file that may describe a whole rig."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from . import storage
+from .calibration import NAMES, Section, ambiguous, by_name, by_size, is_left
+from .calibration import named_size, numbered, sections_in
+from .cells import matrix_of, read_numbers
+from .disk import blame, tell_once
+from .images import image_size
+
+COUNTS = (4, 8, 9, 12, 16)  # of numbers: fx fy cx cy, with distortion; K; P; K as 4 x 4
+COEFFICIENTS = ("k1", "k2", "p1", "p2", "k3", "k4", "k5", "k6")
+SCALARS = ("fx", "fy", "cx", "cy", *COEFFICIENTS, "width", "height", "depthscale")
+# The part of a key that tells the cameras of a rig apart: fx_color, fx_d, K_02
+WORDS = r"colou?r|rgb|depth(?!scale)|infrared|left|right|(?<=^[fc][xy])(d|ir)$|(?<=^[kp]\d)d$"
+OF_DEPTH = re.compile(r"depth|infra|\btof\b|\b(d|ir)\b")  # in the name of a camera
+OF_COLOUR = re.compile("colou?r|rgb")
+FISHEYE = re.compile(r"equidistant|fisheye|kannala|\b(omni|equi|ds|eucm)\b", re.IGNORECASE)
+
+
+def pinhole(fx: float, fy: float, cx: float, cy: float) -> np.ndarray:
+    """The matrix (3, 3) of a camera."""
+    return np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]], np.float64)
+# From the centre of the first pixel, where K is 0, to the corner of the image
+HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])
+
+
+def scale_camera(K: np.ndarray, old: Sequence[int], new: Sequence[int]) -> np.ndarray:
+    """K (3, 3) of images of a (width, height), for the same images in another."""
+    return np.diag([*np.divide(new, old), 1]) @ (K + HALF) - HALF
+
+
+def normalised(K: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """K (3, 3) in units of the width and height of images (H, W, ...)."""
+    return (K + HALF) / [[shape[1]], [shape[0]], [1]]
+
+
+class Camera(NamedTuple):
+    K: np.ndarray  # (3, 3) in pixels
+    distortion: np.ndarray  # (n,) coefficients of OpenCV: k1, k2, p1, p2, k3 ...
+    size: tuple[int, int] | None = None  # width, height of the images that it is for
+    depth_scale: float | None = None  # units of depth in a metre
+
+
+def read_camera(path: str | Path, image: Path | None = None, name: str | None = None) -> Camera:
+    """The camera in a text, YAML or JSON file: by names, as fx fy cx cy (k1 k2 ...), or as a
+    matrix. Of several, the one of this name, or the one that fits this image: see `choose`.
+    """
+    text = storage.read_text(path)
+    cameras = cameras_in(sections_in(text)) if re.search("[a-df-z]", text, re.IGNORECASE) else []
+    if not cameras:
+        cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
+    with blame(path):
+        if len(cameras) == 1:
+            return camera_of(cameras[0], path)
+        chosen = choose(cameras, image, name)
+        camera = camera_of(chosen, path)
+    if len({matrix_key(other) for other in cameras}) > 1:
+        tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")
+    return camera
+
+
+def read_intrinsics(path: str | Path) -> np.ndarray:
+    """K (3, 3) float64 of `read_camera`. ValueError where the pictures are distorted."""
+    camera = read_camera(path)
+    if camera.distortion.any():
+        raise ValueError(f"{path}: a camera with distortion: undistort the pictures first")
+    return camera.K
+
+
+def choose(cameras: list[Section], image: Path | None, name: str | None) -> Section:
+    """The camera that has taken an image, by what the file says of each: no depth sensor; made for
+    the image's size; called colour; the left one. ValueError where different ones remain.
+    """
+    if name:
+        cameras = by_name(cameras, name)
+    cameras = [each for each in cameras if not is_of_depth(each)] or cameras
+    if image is not None:
+        cameras = by_size(cameras, image_size(image))
+    cameras = [each for each in cameras if OF_COLOUR.search(each.name.lower())] or cameras
+    cameras = list(filter(is_left, cameras)) or cameras
+    # Where K and P of a camera are for one size, the images are taken to be raw, as they mostly are
+    names = {each.name for each in cameras}
+    cameras = [each for each in cameras if each.name not in {f"{it} rectified" for it in names}]
+    if len(set(map(matrix_key, cameras))) > 1:
+        raise ValueError(ambiguous(cameras))
+    return cameras[0]
+
+
+def is_of_depth(camera: Section) -> bool:
+    name = camera.name.lower().replace("_", " ")
+    return bool(OF_DEPTH.search(name)) and not OF_COLOUR.search(name)
+
+
+def matrix_key(camera: Section) -> tuple:
+    """What cameras have in common that give the same K and distortion."""
+    numbers = camera.fields.get("k", [])
+    if len(numbers) == 12:  # P, whose last column is the camera's place
+        numbers = np.reshape(numbers, (3, 4))[:, :3].ravel().tolist()
+    others = [camera.fields.get(key, []) for key in ("fx", "fy", "cx", "cy", "distortion")]
+    return tuple(number for part in [numbers, *others] for number in part if number)
+
+
+# ------------------------------------------------------------------------------ rigs
+
+
+def cameras_in(sections: list[Section]) -> list[Section]:
+    """A section for each camera, with the keys of SCALARS, "k", "distortion" and "size"."""
+    parts = [part for section in sections for part in split_by_camera(section)]
+    is_camera = lambda part: not {"fx", "k", "p"}.isdisjoint(part.fields)
+    if not any(map(is_camera, parts)):  # four numbers may have any name, but are weak evidence
+        for part in parts:
+            if "four" in part.fields:
+                part.fields["k"] = part.fields["four"]
+    found = list(filter(is_camera, parts))
+    others = [part for part in parts if not is_camera(part)]
+    cameras = []
+    for camera, (name, _) in zip(found, numbered(found), strict=True):
+        # What is said around a camera holds for it, the nearest first; but not of other cameras
+        around = [part for part in others if belongs_to(part, camera, len(found))]
+        around.sort(key=lambda part: -len(part.name))
+        fields = {}
+        for part in reversed([camera, *around]):
+            fields |= part.fields
+        if "k" in fields or "fx" in fields:
+            cameras.append(Section(name, fields))
+        if any(fields.get("p", [])):
+            shared = ("width", "height", "size", "depthscale")
+            rectified = {key: fields[key] for key in shared if key in fields}
+            rectified["k"] = fields["p"]
+            if "srect" in fields:
+                rectified["size"] = fields["srect"]
+            cameras.append(Section(f"{name} rectified", rectified))
+    return cameras
+
+
+def belongs_to(part: Section, camera: Section, cameras: int) -> bool:
+    """Whether a section without a camera describes this one, of so many."""
+    if re.search(r"\broi\b", part.name) or (is_of_depth(part) and not is_of_depth(camera)):
+        return False
+    parent = camera.name.rpartition(" ")[0]
+    is_around = f"{camera.name} ".startswith(f"{part.name} ".lstrip())
+    is_inside = part.name.startswith(f"{camera.name} ")
+    is_beside = bool(parent) and part.name.startswith(f"{parent} ")
+    return cameras == 1 or is_around or is_inside or is_beside
+
+
+def split_by_camera(section: Section) -> list[Section]:
+    """A section whose keys name their cameras, as fx_color and K_02 do, as one for each."""
+    parts: dict[str, dict[str, list[float]]] = {}
+    for key, numbers in section.fields.items():
+        key = "srect02" if key == "size" and "prect02" in section.fields else key  # see NAMES
+        tag = re.search(WORDS if len(numbers) == 1 else rf"{WORDS}|\d+$", key)
+        rest = key.replace(tag[0], "", 1) if tag else key
+        role = role_of(NAMES.get(rest, rest), numbers)
+        label = tag[0] if tag else ""
+        if role == "k" and role in parts.get(label, {}):  # another matrix, known by its key alone
+            label = key
+        if role:
+            parts.setdefault(label, {}).setdefault(role, numbers)
+    return [Section(f"{section.name} {label}".strip(), fields) for label, fields in parts.items()]
+
+
+def role_of(key: str, numbers: list[float]) -> str | None:
+    """What numbers are to a camera, by their key or by their form; None: nothing."""
+    if len(numbers) == 1:
+        key = {"mx": "cx", "my": "cy"}.get(key, key)  # ScanNet
+        key = re.sub(".*(width|height)$", r"\1", key) if "sensor" not in key else key
+        return key if key in SCALARS else None
+    if key.partition(" ")[0] in SCALARS[:4]:  # with a value beside it, such as its error
+        return key.partition(" ")[0]
+    if is_matrix(numbers):
+        return "p" if len(numbers) == 12 or re.search("new|optimal|rect", key) else "k"
+    if "dist" in key:
+        return "distortion"
+    if len(numbers) == 2:
+        return {"s": "size", "size": "size", "srect": "srect"}.get(key)
+    if len(numbers) in COUNTS and (key == "k" or "intrinsic" in key) and numbers[0]:
+        return "k"
+    return "four" if len(numbers) in (4, 8, 9) and min(numbers[:4]) >= 10 else None
+
+
+def is_matrix(numbers: Sequence[float]) -> bool:
+    """Whether 9, 12 or 16 numbers begin with K in pixels, by rows or by columns."""
+    if len(numbers) not in (9, 12, 16):
+        return False
+    K = np.reshape(numbers, (4 if len(numbers) == 16 else 3, -1))[:3, :3]
+    is_triangular = not np.tril(K, -1).any() or not np.triu(K, 1).any()
+    return is_triangular and K[2, 2] == 1 and min(abs(K[0, 0]), abs(K[1, 1])) >= 10
+
+
+def camera_of(section: Section, path: str | Path) -> Camera:
+    """The camera of one of `cameras_in`. ValueError where its numbers are none."""
+    fields = section.fields
+    distortion = [fields.get(name, [0])[0] for name in COEFFICIENTS]
+    numbers = np.array(fields.get("k", []))
+    if "fx" in fields:
+        fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields
+        K = pinhole(*(fields[name][0] for name in ("fx", "fy", "cx", "cy")))
+    # Nine may also be fx, fy, cx, cy and five coefficients, as TUM lists them
+    elif len(numbers) in (4, 8) or (len(numbers) == 9 and numbers[3] != 0):
+        K = pinhole(*numbers[:4])
+        distortion = numbers[4:] if numbers[4:].any() else distortion
+    elif len(numbers) in COUNTS:
+        has_centre = lambda K: K[:2, 2].any() and not K[2, :2].any()
+        K = matrix_of(numbers, has_centre, f"{path}: the numbers")[:3, :3].copy()
+    else:
+        raise ValueError(f"{len(numbers)} numbers, expected a camera matrix: 3 x 3, or fx fy cx cy")
+    K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # negative where y points up: the same camera
+    if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
+        raise ValueError(f"no camera matrix in pixels: {K.tolist()}")
+    if not K[:2, 2].any():
+        usual = "the middle of the picture is the usual value, (width - 1) / 2 and (height - 1) / 2"
+        raise ValueError(f"cx and cy are 0, the principal point was never set: {usual}")
+    if not any(distortion):
+        distortion = fields.get("distortion", [0])
+    if any(distortion):
+        if FISHEYE.search(section.name):
+            remedy = "undistort the images first, and give the camera of the result"
+            raise ValueError(f"the camera '{section.name}' has a fisheye lens: {remedy}")
+        count = next((count for count in (4, 5, 8, 12) if count >= len(distortion)), 14)
+        distortion = [*distortion, *[0] * count][:count]  # as many as OpenCV takes
+    scale = fields.get("depthscale", [0])[0]
+    size = named_size(Section(section.name, fields))
+    return Camera(K, np.array(distortion, float), size, float(scale) if scale > 0 else None)

@@ -1,0 +1,136 @@
+"""Text as cells, words and numbers, whatever its separator, decimal sign and quotes."""
+
+import csv
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+
+from . import storage
+from .disk import tell_once
+
+THOUSANDS = re.compile(r"[-+]?[1-9]\d?\d?(,\d{3})+(\.\d*)?")  # 1,320.5
+DOTTED = re.compile(r"[-+]?[1-9]\d?\d?(\.\d{3})+(,\d*)?")  # 1.320,5
+NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?|[-+]?(nan|inf)", re.IGNORECASE)
+COMMENT = re.compile(r"(^|\s)#(?!N/A|[A-Z/0]+[!?]).*")  # not the errors of spreadsheets
+UNIT = re.compile(r"\W*(px|pixels?|[cmk]?m|[mun]?s|deg|rad|frames?)?\W*", re.IGNORECASE)
+
+Rows = dict[int, list[str]]  # cells by the number of the line
+
+
+def fields_of(text: str) -> list[tuple[str, list[float]]]:
+    """The names in a text, each with the numbers after or below it: `fx: 585.5`, `fx 585,5`,
+    `K = [585.5, 0, ...`, or a header above one row. Numbers without a name come first, under "".
+    """
+    lines = words_of(text)
+    kinds = [set(map(is_number, words)) for words in lines]
+    if kinds == [{False}, {True}] and len(lines[0]) == len(lines[1]):  # a header and a row
+        lines = list(zip(*lines, strict=True))
+    fields: list[tuple[str, list[float]]] = [("", [])]
+    for words in lines:
+        before = "0"
+        for word in words:
+            if is_number(word):
+                fields[-1][1].append(float(word))
+            elif is_number(before):
+                fields.append((word, []))
+            else:  # a name of several words
+                fields[-1] = (f"{fields[-1][0]} {word}", [])
+            before = word
+    return fields
+
+
+def read_numbers(path: str | Path, counts: Sequence[int]) -> np.ndarray:
+    """All numbers of a file; those of lines without words, where only they have such a count."""
+    text = storage.read_text(path)
+    with suppress(ValueError):  # most files have nothing else: a third of the time
+        return np.array(text.split(), float)
+    lines = words_of(text)
+    every = [float(word) for words in lines for word in words if is_number(word)]
+    plain = [float(word) for words in lines for word in words if all(map(is_number, words))]
+    return np.array(plain if len(every) not in counts and len(plain) in counts else every)
+
+
+def words_of(text: str) -> list[list[str]]:
+    """The words of each line of text, YAML or JSON, without the signs between them."""
+    text = re.sub(r'!!\S+|"?\b(rows|cols|dt)"? *: *\w+|"?\bdata"? *:', " ", text)
+    text = re.sub(r"[\[\](){};=:]|,+(?=[\s\"a-z])|^\s*- ", " ", text, flags=re.M | re.I)
+    text = text.replace("null", "nan")
+    return [" ".join(cells).split() for cells in split(text, " ,").values()]
+
+
+def is_number(cell: str) -> bool:
+    try:
+        float(cell)
+    except ValueError:
+        return False
+    return True
+
+
+def split(text: str, separators: str) -> Rows:
+    """The cells of a text, by the separator that gives the most numbers, with decimal points."""
+    lines = text.replace("−", "-").split("\n")  # as typeset
+    sample = list(filter(str.strip, lines))[:50]
+    separator = max(separators, key=lambda separator: count_numbers(cells_of(sample, separator)))
+    rows = cells_of(lines, separator)
+    numbers = numbers_in(rows)
+    if '"' in text and not numbers:  # each line was pasted into one cell
+        return split(text.replace('"', " "), separators)
+    if separator != "," and has_dots_for_thousands(rows):
+        for cells in rows.values():
+            cells[:] = [cell.replace(".", "") if DOTTED.fullmatch(cell) else cell for cell in cells]
+        numbers = numbers_in(rows)
+    commas = [number for number in numbers if "," in number]
+    in_thousands = separator == "," and all(map(THOUSANDS.fullmatch, commas))
+    is_decimal = not in_thousands and not any("." in number for number in numbers)
+    for cells in rows.values():
+        for place, cell in enumerate(cells):
+            if is_decimal and NUMBER.fullmatch(cell):
+                cells[place] = cell.replace(",", ".")
+            elif THOUSANDS.fullmatch(cell):
+                cells[place] = cell.replace(",", "")
+    return rows
+
+
+def count_numbers(rows: Rows) -> int:
+    """How many cells are numbers; none where the cells are padded, and so some are separators."""
+    if any(cell in (",", ";") for cells in rows.values() for cell in cells[1:-1]):
+        return 0
+    cells = [cell for cells in rows.values() for cell in cells]
+    return sum(bool(NUMBER.fullmatch(cell) or DOTTED.fullmatch(cell)) for cell in cells)
+
+
+def has_dots_for_thousands(rows: Rows) -> bool:
+    """Whether some cell has a comma that can only be a decimal one, and all dots fit thousands."""
+    cells = [cell for cells in rows.values() for cell in cells]
+    numbers = [cell for cell in cells if NUMBER.fullmatch(cell) or DOTTED.fullmatch(cell)]
+    commas = [number for number in numbers if re.search(r",\d", number)]
+    dots = [number for number in numbers if "." in number]
+    return not all(map(THOUSANDS.fullmatch, commas)) and all(map(DOTTED.fullmatch, dots))
+
+
+def cells_of(lines: list[str], separator: str) -> Rows:
+    """The cells of the lines that hold any."""
+    lines = [COMMENT.sub("", line) for line in lines]
+    lines = [line if line.strip(",; \t") else "" for line in lines]  # empty rows of a spreadsheet
+    if separator == " ":
+        lines = [" ".join(line.split()) for line in lines]
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    rows = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
+    return {line: cells for line, cells in rows if any(cells)}
+
+
+def numbers_in(rows: Rows) -> list[str]:
+    return [cell for cells in rows.values() for cell in cells if NUMBER.fullmatch(cell)]
+
+
+def matrix_of(numbers: np.ndarray, fits: Callable, name: str) -> np.ndarray:
+    """The matrix of 9, 12 or 16 numbers, row by row, or column by column where only that fits."""
+    rows = 4 if len(numbers) == 16 else 3
+    matrix, turned = numbers.reshape(rows, -1), numbers.reshape(-1, rows).T
+    if fits(matrix) or not fits(turned):
+        return matrix
+    tell_once(f"{name} are written column by column")
+    return turned

@@ -1,0 +1,113 @@
+"""Where the object is in a photograph: by its alpha, by a mask file, or against the background."""
+
+from pathlib import Path
+
+import cv2
+import numpy as np
+
+from common.files import storage
+from common.files.disk import tell_once
+from common.files.frames import list_frames
+from common.files.images import read_rgba
+from common.files.pairing import pair_with
+from common.files.photographs import MAP_NAME, has_aspect, name_of
+
+WORDS = ("mask", "matte", "alpha")  # in the name of a mask
+FOLDERS = ("mask", "masks", "alpha", "mattes")  # of masks, in that of the images or beside it
+WIDTH = 320  # pixels, at which shadows are looked for
+SOFT = 12  # grey levels from pixel to pixel there: shadows change by less, edges by more
+
+
+def read_cut_out(path: str | Path) -> np.ndarray:
+    """An image as (H, W, 4) uint8 RGBA: with its own alpha, or else that of its mask, if any."""
+    rgba = read_rgba(path)
+    file = find_mask(Path(path)) if rgba[..., 3].min() == 255 else None
+    if file:
+        tell_once(f"{Path(path).parent}: objects are cut out by the masks in {file.parent}")
+        rgba[..., 3] = read_mask(file, rgba.shape[:2])
+    return rgba
+
+
+def find_mask(image: Path) -> Path | None:
+    """The mask of an image: 00_mask.png, 00.jpg.png or a black-and-white 00.png beside 00.jpg, or
+    the file of its name or number in masks/.
+    """
+    files = list_frames(image.parent)
+    for file in files:
+        if file.name != image.name and name_of(file) == name_of(image):
+            words = MAP_NAME.findall(file.stem.lower())
+            if set(words) & set(WORDS) or (not words and is_mask(read_rgba(file))):
+                return file
+    for place in (image.parent, image.absolute().parent.parent):
+        for name in storage.list_folders(place):
+            if name.lower() in FOLDERS and (place / name).absolute() != image.absolute().parent:
+                return pair_with([image], list_frames(place / name), limit=0)[0]
+    return None
+
+
+def is_mask(pixels: np.ndarray) -> bool:
+    """Whether nearly all of an image (H, W, 4) is black, or else of one grey or white."""
+    levels = pixels[..., :3].max(-1) / max(1, pixels[..., :3].max())
+    return levels.min() < 0.1 and ((levels > 0.1) & (levels < 0.9)).mean() < 0.05
+
+
+def read_mask(path: Path, shape: tuple[int, ...]) -> np.ndarray:
+    """A mask file as the alpha (H, W) uint8 of an image of this shape."""
+    rgba = read_rgba(path)
+    if not has_aspect(rgba, shape[::-1]):
+        sizes = f"{rgba.shape[1]}x{rgba.shape[0]}, but its image is {shape[1]}x{shape[0]}"
+        raise ValueError(f"{path}: the mask is {sizes}: give both one aspect ratio")
+    levels = rgba[..., 3] if rgba[..., 3].min() < 255 else rgba[..., :3].max(-1)
+    mask = levels > levels.max() / 2  # also of 0 and 1, and without the ringing of JPEG
+    if border_of(mask).mean() > 0.9 and not mask.all():
+        tell_once(f"{path.parent}: the masks are white at the border: black is the object")
+        mask = ~mask
+    return cv2.resize(np.uint8(mask) * 255, shape[::-1], interpolation=cv2.INTER_LINEAR)
+
+
+def border_of(image: np.ndarray) -> np.ndarray:
+    return np.concatenate([image[0], image[-1], image[:, 0], image[:, -1]])
+
+
+def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
+    """The alpha (H, W) uint8 of the largest thing in an image (H, W, 3) that differs from the
+    colour of the border; and what may be wrong with it, or "".
+    """
+    lab = cv2.cvtColor(cv2.GaussianBlur(pixels, (5, 5), 0), cv2.COLOR_RGB2LAB).astype(np.float32)
+    background = np.median(border_of(lab), 0)
+    distance = np.linalg.norm(lab - background, axis=-1).clip(0, 255).astype(np.uint8)
+    _, differs = cv2.threshold(distance, 0, 1, cv2.THRESH_BINARY | cv2.THRESH_OTSU)
+    mask = largest_part(differs)
+    if border_of(differs).mean() > 0.05:
+        return 255 * mask, "the background is not plain, so parts of it may count as the object"
+    has_other_hue = np.linalg.norm(lab[..., 1:] - background[1:], axis=-1) > 8
+    shadow = (mask > 0) & smooth_from_border(lab[..., 0], has_other_hue)
+    shadow &= lab[..., 0] < background[0]
+    if shadow.sum() <= 0.05 * mask.sum():
+        return 255 * mask, ""
+    rest = np.uint8((mask > 0) & ~shadow)
+    if not rest.any() or has_other_hue[rest > 0].mean() < 0.5:  # a grey object looks the same
+        return 255 * mask, "a shadow on the background may count as the object"
+    rest = cv2.morphologyEx(rest, cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
+    return 255 * largest_part(rest), "a shadow on the background was cut off"
+
+
+def largest_part(mask: np.ndarray) -> np.ndarray:
+    """The largest connected part of a mask (H, W) uint8 of 0 and 1, without holes."""
+    outlines, _ = cv2.findContours(mask, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
+    part = np.zeros_like(mask)
+    if outlines:
+        cv2.drawContours(part, [max(outlines, key=cv2.contourArea)], -1, 1, cv2.FILLED)
+    return part
+
+
+def smooth_from_border(lightness: np.ndarray, barrier: np.ndarray) -> np.ndarray:
+    """The pixels (H, W) that the border reaches without crossing an edge or a barrier."""
+    height, width = lightness.shape
+    size = (WIDTH, max(1, round(WIDTH * height / width))) if width > WIDTH else (width, height)
+    small = cv2.resize(lightness, size, interpolation=cv2.INTER_AREA)
+    steps = np.hypot(*np.gradient(small))
+    blocked = cv2.resize(np.uint8(barrier), size, interpolation=cv2.INTER_NEAREST) > 0
+    _, parts = cv2.connectedComponents(np.uint8((steps < SOFT) & ~blocked), connectivity=4)
+    reached = np.isin(parts, border_of(parts)) & (parts > 0)
+    return cv2.resize(np.uint8(reached), (width, height), interpolation=cv2.INTER_NEAREST) > 0
