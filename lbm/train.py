@@ -43,6 +43,7 @@ from .weights import DEFAULTS, initial_weights, read_network, read_training_file
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
+    dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
@@ -126,6 +127,8 @@ def main() -> None:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
+        elif validation.is_due(step):
+            checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             log.image(step, "train/tracks", draw_batch(micro_batches[-1], out))
         if state.guard.stopping:

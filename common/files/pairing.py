@@ -52,7 +52,8 @@ def by_time(
     if not images or not others or not all(stamps):
         return [None] * len(images)
     numbers = np.array([float(stamp[1]) for stamp in stamps])
-    times, other_times = np.split(seconds(numbers), [len(images)])
+    times = seconds(numbers[: len(images)])
+    other_times = seconds(numbers[len(images) :])
     if limit is None:
         spacing = np.median(np.diff(np.sort(times))) if len(times) > 1 else np.inf
         limit = min(SAME_MOMENT, spacing / 2)
