@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torchvision
-from runs import ROOT, call, readme_commands, run_small
+from runs import ROOT, call, readme_commands, run, run_small
 from stereo_trees import put
 
 from common import config
@@ -478,3 +478,37 @@ def test_lpips_names_the_file_that_it_cannot_download(monkeypatch):
     monkeypatch.setattr(torchvision.models, "vgg16", offline)
     with pytest.raises(ValueError, match=r"no network.*vgg16-397923af\.pth into"):
         load_lpips(torch.device("cpu"))
+
+
+# ------------------------------------------------------------------------------ on a GPU
+
+WITH_RANDOM_VGG = """
+import runpy, sys, types, torch, torchvision
+from torchvision.models.vgg import cfgs, make_layers
+
+torch.manual_seed(0)
+torchvision.models.vgg16 = lambda **_: types.SimpleNamespace(features=make_layers(cfgs["D"]))
+sys.argv.pop(0)
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(
+    "system",
+    ["mvdiff", *(pytest.param(name, marks=pytest.mark.slow) for name in ("lbm", "stereo", "moge"))],
+)
+def test_on_the_pretended_gpu(system, pairs, ten_sets, gso, tmp_path):
+    write_tapvid(tmp_path / "tapvid_davis.pkl")
+    (tmp_path / "start.py").write_text(WITH_RANDOM_VGG)
+    name, data, *words = {
+        "lbm": ("davis", tmp_path),
+        "stereo": ("eth3d", pairs / "eth3d", "--iters", 2),
+        "moge": ("ibims-1", ten_sets, *SMALL),
+        "mvdiff": ("gso", gso, "--resolution", 32, "--steps", 1, "--guidance", 1),
+    }[system]
+    out = tmp_path / "scores.json"
+    words += ["--benchmark", name, "--data", data, "--checkpoint", "small", "--out", out]
+    screen = run(tmp_path / "start.py", f"{system}/eval.py", *words, gpu="h100")
+    scores, *_ = json.loads(out.read_text())["benchmark"]["scores"].values()
+    assert scores and np.isfinite(list(scores.values())).all() and "on a CPU" not in screen
+    assert system != "mvdiff" or scores["lpips"] > 0

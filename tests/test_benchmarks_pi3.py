@@ -272,6 +272,15 @@ def test_a_real_network_on_two_ranks(download, tmp_path):
     assert [(row["sequence"], row["refined"]) for row in rows] == [("a", "False"), ("c", "False")]
 
 
+@pytest.mark.slow
+def test_on_the_pretended_gpu(download, tmp_path):
+    words = ["--benchmark", "sintel", "--data", download("sintel"), "--checkpoint", "small", *SMALL]
+    screen = run("pi3/eval.py", *words, "--out", tmp_path / "scores.json", gpu="h100")
+    scores = json.loads((tmp_path / "scores.json").read_text())["benchmark"]["scores"]["this run"]
+    assert len(scores) == 5 and np.isfinite(list(scores.values())).all()
+    assert "on a CPU" not in screen
+
+
 def test_results_say_that_they_were_refined(download, tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation, "refine", lambda images, out: out)
     words = ["--benchmark", "dtu", "--data", download("dtu"), "--checkpoint", "small", "--refine"]

@@ -1,6 +1,5 @@
 """Every command with which the manual runs lbm, in small form."""
 
-import pickle
 import shutil
 
 import cv2
@@ -28,12 +27,9 @@ def place(tmp_path_factory):
     clips = lbm_runs.clips(tmp_path_factory)
     here = tmp_path_factory.mktemp("readme")
     shutil.copytree(clips / "movi_f", here / "kubric_lbm")
-    for folder in ("tapvid_davis", "tapvid_kinetics"):
-        (here / folder).mkdir()
+    (here / "tapvid_davis").mkdir()
     shutil.copy(clips / "tapvid_davis.pkl", here)
     shutil.copy(clips / "tapvid_davis.pkl", here / "tapvid_davis")
-    elements = list(pickle.loads((clips / "tapvid_davis.pkl").read_bytes()).values())
-    (here / "tapvid_kinetics" / "0000_of_0010.pkl").write_bytes(pickle.dumps(elements[:1]))
     frames = here / "my_clips" / "one" / "frames"
     frames.mkdir(parents=True)
     writer = cv2.VideoWriter(str(here / "clip.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (96, 64))
@@ -61,7 +57,6 @@ def test_every_command_runs(place):
         "data/kubric_lbm": place / "kubric_lbm",
         "data/tapvid_davis/": f"{place}/",
         "data/tapvid_davis": place / "tapvid_davis",
-        "data/tapvid_kinetics": place / "tapvid_kinetics",
         "data/tiny/lbm/movi_f": place / "kubric_lbm",
         "data/tiny/lbm": place,
         "workspace/lbm_tiny": place / "workspace" / "lbm_tiny",
