@@ -1,9 +1,14 @@
-"""The whole training of LBM on one page. Start here, then read model.py and loss.py.
-train.py makes the same steps, from pretrained weights, with augmentation, validation and more.
+"""Train LBM in one file. Start here, then read model.py and loss.py.
 
-python lbm/plain.py DATA OUT --steps 1000             --tiny: a small network, for a laptop
-torchrun --nproc_per_node 4 lbm/plain.py DATA OUT     several GPUs; the same command resumes
-python lbm/infer.py VIDEO --checkpoint OUT/model.pt
+torchrun --nproc_per_node 4 lbm/plain.py DATA OUT     the published recipe, from scratch
+python lbm/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
+python lbm/plain.py DATA OUT --init ZhengGuangze/LBM/lbm.pt --lr 5e-5 --steps 2000     fine-tune
+python lbm/infer.py VIDEO --checkpoint OUT
+
+The same command resumes, with the recipe that the run began with. This file needs only model.py,
+loss.py and nets/. Only train.py has: the full augmentation (moving crops, occluders), queries in
+later frames, epochs (clips are drawn with replacement here), packed and remote data, checks of the
+data, replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
@@ -11,9 +16,14 @@ import io
 import math
 import os
 import pickle
+import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[1])
@@ -23,125 +33,506 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import cv2
 import numpy as np
 import torch
+import torch.distributed as dist
+from PIL import Image
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
 from .loss import total_loss
-from .model import LBM
+from .model import LBM, resize_time_embedding
+from .nets.deform_attn import describe_kernel
+from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
 
-# batch: clips a GPU; rate: of learning; frames and points: of a clip; model: arguments of LBM
-PUBLISHED = {"batch": 4, "rate": 5e-4, "frames": 24, "points": 256}
-PUBLISHED["model"] = {"input_size": (384, 512)}
-TINY = {"batch": 1, "rate": 1e-3, "frames": 8, "points": 24}
-TINY["model"] = {"input_size": (96, 128), "embed_dim": 64, "num_layers": 2, "memory_size": 6}
-LOSS = {"classification": 3.0, "visibility": 1.0, "regression": 1.0, "uncertainty": 1.0}
-LOSS["candidates"] = 1.0
+Recipe = dict[str, Any]
+Batch = dict[str, Tensor]
+
+PUBLISHED: Recipe = {
+    "tiny": False,
+    "model": {"input_size": (384, 512)},  # arguments of LBM
+    "init": None,  # weights to start from: the recipe has none
+    "size": (384, 512),  # height and width of a crop, pixels
+    "frames": 24,  # per clip
+    "points": 256,  # tracks per clip
+    "augment": True,  # zoom, crop, flip, colours
+    "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
+    "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
+    "accumulation": 1,  # batches per step
+    "lr": 5e-4,  # peak of a cosine
+    "warmup": 0.01,  # fraction of the steps
+    "weight_decay": 1e-5,
+    "grad_clip": 1.0,  # global norm
+    "seed": 0,
+    "workers": 8,  # loader processes per GPU
+    "log_every": 20,  # steps
+    "save_every": 500,  # steps
+}
+TINY: Recipe = PUBLISHED | {
+    "tiny": True,
+    "model": {"input_size": (96, 128), "embed_dim": 64, "num_layers": 2, "memory_size": 6},
+    "size": (96, 128),
+    "frames": 8,
+    "points": 24,
+    "batch_size": 1,
+    "lr": 1e-3,
+    "workers": 1,
+}
+EARLIER: Recipe = {"init": None}  # for checkpoints of earlier versions, which store no recipe
+LOSS = {
+    "classification": 3.0,  # the right cell
+    "visibility": 1.0,
+    "regression": 1.0,  # the offset within the cell
+    "uncertainty": 1.0,  # whether the position is more than 8 pixels off
+    "candidates": 1.0,  # the same for every candidate cell
+}
+IMAGES = (".png", ".jpg", ".jpeg", ".webp")
+MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+
+
+# ------------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
-    """Clips of videos with tracked points: NAME/frames/000.png ... and NAME/NAME.npy, a dict of
-    "coords" (P, T, 2), pixels (x, y), and "visibility" (P, T), True where the point is HIDDEN.
+    """Videos with tracked points, in Kubric's layout.
+
+    NAME/frames/000.png ...
+    NAME/NAME.npy    a dict: "coords" (P, T, 2), pixels (x, y); "visibility" (P, T), True where the
+                     point is HIDDEN; optionally "known" (P, T), False where it is not annotated
     """
 
-    def __init__(self, root: Path, size: tuple[int, int], frames: int, points: int):
+    def __init__(
+        self, root: Path, size: tuple[int, int], frames: int, points: int, augment: bool = False
+    ):
+        for inner in ("movi_f", "kubric"):  # as synth and tools/data.py convert write them
+            if (root / inner).is_dir() and not any(root.glob("*/frames")):
+                root = root / inner
         self.folders = sorted(path.parent for path in root.glob("*/frames"))
-        self.size, self.frames, self.points = size, frames, points
+        if not self.folders:
+            raise ValueError(f"{root}: no NAME/frames/ in it: lbm/README.md shows the layout")
+        for folder in self.folders:
+            if not (folder / f"{folder.name}.npy").is_file():
+                remedy = "lbm/tools/data.py convert writes it from tracks.npz"
+                raise ValueError(f"{folder}: no {folder.name}.npy in it: {remedy}")
+        self.size = size
+        self.frames = frames
+        self.points = points
+        self.augment = augment
 
-    def __getitem__(self, place: int) -> dict[str, np.ndarray]:
-        """The sample at a place in the run, which alone decides it: so a run can resume."""
-        rng = np.random.default_rng(place)
-        folder = self.folders[rng.integers(len(self.folders))]
-        content = (folder / f"{folder.name}.npy").read_bytes()
-        truth = ArrayUnpickler(io.BytesIO(content.partition(b"\n")[2])).load().item()
-        start = rng.integers(max(1, truth["coords"].shape[1] - self.frames + 1))
-        clip = slice(start, start + self.frames)
-        tracks = truth["coords"][:, clip].swapaxes(0, 1).astype(np.float32)  # (T, P, 2)
-        visible = ~truth["visibility"][:, clip].T.astype(bool)  # (T, P)
+    def __str__(self) -> str:
+        return f"{len(self)} videos"
 
-        files = sorted(folder.glob("frames/*"))[clip]
-        frames = [cv2.imread(str(file))[..., ::-1] for file in files]  # BGR to RGB
-        video = np.stack([cv2.resize(frame, self.size[::-1]) for frame in frames])
-        tracks *= np.divide(self.size, frames[0].shape[:2])[::-1]
+    def __len__(self) -> int:
+        return len(self.folders)
 
-        seen = np.flatnonzero(visible.any(0))
-        chosen = rng.choice(seen, self.points, replace=len(seen) < self.points)
-        tracks, visible = tracks[:, chosen], visible[:, chosen]
-        first = visible.argmax(0)  # a query is (frame, x, y), where the point is seen first
-        queries = np.column_stack([first, tracks[first, range(self.points)]]).astype(np.float32)
-        return {"video": video, "tracks": tracks, "visible": visible, "queries": queries}
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+        return self.load(index, np.random.default_rng())
+
+    def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
+        """A random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible" and
+        "known" (T, N), "queries" (N, 3) as (frame, x, y), "valid" (N,): the point is ever visible.
+        """
+        folder = self.folders[index]
+        tracks, visible, known = read_tracks(folder / f"{folder.name}.npy")
+        files = list_images(folder / "frames")
+        if len(files) != len(tracks):
+            raise ValueError(f"{len(files)} frames, but tracks for {len(tracks)}: make them match")
+
+        # A video that is too short repeats its last frame, without a loss
+        start = rng.integers(max(1, len(files) - self.frames + 1))
+        wanted = start + np.arange(self.frames)
+        times = np.minimum(wanted, len(files) - 1)
+        known = known[times] & (wanted == times)[:, None]
+        video = np.stack([read_image(files[time]) for time in times])
+        video, tracks = self.crop(video, tracks[times], rng)
+        inside = ((tracks >= 0) & (tracks < self.size[::-1])).all(-1)
+        visible = visible[times] & inside
+
+        # A point is queried in the first frame that shows it
+        seen = (visible & known).any(0)
+        candidates = np.flatnonzero(seen) if seen.any() else np.arange(len(seen))
+        chosen = rng.choice(candidates, self.points, replace=len(candidates) < self.points)
+        first = (visible & known).argmax(0)[chosen]
+        queries = np.column_stack([first, tracks[first, chosen]])
+        return {
+            "video": video,
+            "tracks": tracks[:, chosen].astype(np.float32),
+            "visible": visible[:, chosen],
+            "known": known[:, chosen],
+            "queries": queries.astype(np.float32),
+            "valid": seen[chosen],
+        }
+
+    def crop(
+        self, video: np.ndarray, tracks: np.ndarray, rng: np.random.Generator
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Resize a clip to cover `size` and cut that out. Pixel centres are at halves."""
+        height, width = self.size
+        old_size = np.array([video.shape[2], video.shape[1]])  # (x, y), as the tracks
+        zoom = rng.uniform(1, 1.3) if self.augment else 1
+        scale = zoom * max(width / old_size[0], height / old_size[1])
+        new_size = (scale * old_size).round().astype(int)
+        margin = new_size - (width, height)
+        x, y = rng.integers(margin + 1) if self.augment else margin // 2
+        frames = [cv2.resize(f, new_size.tolist(), interpolation=cv2.INTER_AREA) for f in video]
+        video = np.stack(frames)[:, y : y + height, x : x + width]
+        tracks = tracks * new_size / old_size - (x, y)
+        if self.augment:
+            video = jitter_colors(video, rng)
+        if self.augment and rng.random() < 0.5:
+            video = video[:, :, ::-1]
+            tracks[..., 0] = width - tracks[..., 0]
+        return np.ascontiguousarray(video), tracks
+
+
+def read_tracks(path: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Tracks (T, P, 2) in pixels, visible (T, P) and known (T, P) of a video."""
+    pickled = path.read_bytes().partition(b"\n")[2]  # after the header of the .npy file
+    try:
+        content = ArrayUnpickler(io.BytesIO(pickled)).load().item()
+        tracks = np.asarray(content["coords"], np.float32).swapaxes(0, 1)
+        hidden = np.asarray(content["visibility"], bool).T
+        known = np.asarray(content.get("known", np.ones_like(hidden.T)), bool).T
+    except Exception as error:  # damaged files raise anything
+        raise ValueError(f"{path.name} is no dict of coords and visibility: replace it") from error
+    if tracks.shape != (*hidden.shape, 2) or known.shape != hidden.shape:
+        raise ValueError(f"{path.name}: coords must be (P, T, 2), visibility and known (P, T)")
+    finite = np.isfinite(tracks).all(-1)  # not so behind the camera
+    return np.where(finite[..., None], tracks, 0), finite & ~hidden, known
 
 
 class ArrayUnpickler(pickle.Unpickler):
-    """Reads arrays and plain values alone: a file with others could run any code."""
+    """Reads only arrays and plain values: with other classes a file could run any code."""
 
     def find_class(self, module: str, name: str) -> object:
-        if not module.startswith("numpy") or name not in ("_reconstruct", "ndarray", "dtype"):
+        allowed = ("_reconstruct", "ndarray", "dtype", "scalar")
+        if module.partition(".")[0] != "numpy" or name not in allowed:
             raise pickle.UnpicklingError(f"{module}.{name} is no array")
         return super().find_class(module, name)
 
 
-def compute_loss(net: nn.Module, batch: dict[str, Tensor]) -> Tensor:
-    """The network computes in 16 bits on a GPU, the loss always in 32."""
+def list_images(folder: Path) -> list[Path]:
+    """The images of a folder by the numbers in their names: 2 before 10, time stamps too."""
+    files = [file for file in sorted(folder.glob("[!.]*")) if file.suffix.lower() in IMAGES]
+    return sorted(files, key=lambda file: [float(n) for n in re.findall(r"\d+\.?\d*", file.stem)])
+
+
+def read_image(path: Path) -> np.ndarray:
+    """(H, W, 3) uint8 RGB."""
+    with Image.open(path) as image:
+        if image.mode.startswith(("I", "F")):
+            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+        return np.array(image.convert("RGB"))
+
+
+def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Change the brightness and gamma of uint8 images, all alike."""
+    brightness, gamma = rng.uniform(0.8, 1.25, 2)
+    table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
+    return table.clip(0, 255).round().astype(np.uint8)[images]
+
+
+def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
+    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    batch = []
+    for item in rng.integers(len(samples), size=recipe["batch_size"]):
+        try:
+            batch.append(samples.load(item, rng))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"{samples.folders[item]}: {error}") from error
+    return default_collate(batch)
+
+
+# ------------------------------------------------------------------------------ network and loss
+
+
+def build_model(recipe: Recipe) -> LBM:
+    """The recipe's network, with random weights."""
+    return LBM(**recipe["model"])
+
+
+def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
+    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    if not recipe["init"]:
+        return build_model(recipe), recipe
+    weights, config = read_weights(find_file(recipe["init"]))
+    if config:
+        arguments = known_arguments(LBM, config)
+        recipe = recipe | {"model": arguments | {"msda": "auto"}}  # its kernel may be missing here
+    model = build_model(recipe)
+    for name in weights:
+        if name.endswith("time_emb"):  # it may be for a memory of another length
+            weights[name] = resize_time_embedding(weights[name], model.memory_size)
+    load_weights(model, weights, recipe["init"])
+    return model, recipe
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+def compute_loss(net: nn.Module, batch: Batch) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32."""
     video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
-    with torch.autocast(video.device.type, torch.bfloat16, enabled=video.is_cuda):
+    with torch.autocast(video.device.type, amp_dtype(video.device), enabled=video.is_cuda):
         out = net(video, batch["queries"], batch["tracks"])
     return total_loss(out, batch, LOSS)["loss"]
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Train LBM, in the plainest way.")
-    parser.add_argument("data", type=Path, help="folder with NAME/frames/")
-    parser.add_argument("out", type=Path, help="folder for model.pt and TensorBoard's curves")
-    parser.add_argument("--steps", type=int, default=100_000)
+# ------------------------------------------------------------------------------ optimization
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    groups = [{"params": list(model.parameters()), "lr_scale": 1.0}]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ...: a linear warm-up, then a cosine to 0."""
+    warmup_steps = int(recipe["warmup"] * recipe["steps"])
+    if step < warmup_steps:
+        lr_factor = (step + 1) / warmup_steps
+    else:
+        progress = (step - warmup_steps) / (recipe["steps"] - warmup_steps)
+        lr_factor = (1 + math.cos(math.pi * progress)) / 2
+    for group in optimizer.param_groups:
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    statistics = [buffer for name, buffer in net.named_buffers() if ".running_" in name]
+    old_statistics = torch.cat(statistics)
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+
+    # A skipped step must not stay in the batch norms either
+    kept = torch.where(skipped, old_statistics, torch.cat(statistics))
+    torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
+    return loss, skipped
+
+
+# ------------------------------------------------------------------------------ the run
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path, help="folder with NAME/frames/ and NAME/NAME.npy")
+    parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
+    parser.add_argument("--init", help="LBM weights to fine-tune: file, OUT or owner/model/file")
+    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--batch_size", type=int, help="clips per GPU")
+    parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
+    parser.add_argument("--lr", type=float, help="peak learning rate")
+    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
     args = parser.parse_args()
+    for name, least in {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}.items():
+        value = getattr(args, name)
+        if value is not None and not least <= value < math.inf:
+            parser.error(f"--{name} is {value}: give a number of at least {least}")
+    return args
+
+
+def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
+    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
     recipe = TINY if args.tiny else PUBLISHED
+    options = {key: value for key, value in vars(args).items() if key in recipe}
+    options = {key: value for key, value in options.items() if value is not None}
+    if not saved:
+        return recipe | options
+    if "optimizer" not in saved or "step" not in saved:
+        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+    stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
+    for key in ("tiny", "init"):
+        if key in stored and options.get(key, stored[key]) != stored[key]:
+            fault = f"holds a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+    return recipe | stored | {"steps": recipe["steps"]} | options
 
-    # torchrun starts a process for each GPU
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
-    if ranks > 1:
-        torch.distributed.init_process_group()
 
-    if not any(args.data.glob("*/frames")):
-        parser.error(f"{args.data}: no NAME/frames/ in it")
-    samples = Samples(args.data, recipe["model"]["input_size"], recipe["frames"], recipe["points"])
+def start_process() -> tuple[int, int, torch.device]:
+    """Rank, world size and device of this process. torchrun starts one for each GPU."""
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+        for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+            if int(os.environ.get(tasks, 1)) > 1:
+                raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
+    rank = int(os.environ.get("RANK", 0))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if gpus:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
+        torch.cuda.set_device(device)
+        torch.backends.cudnn.benchmark = True  # all batches have one size
+    if world_size > 1:
+        has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+        dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    return rank, world_size, device
 
-    torch.manual_seed(0)  # the same first weights in all processes
-    model = LBM(**recipe["model"]).to(device)
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=1e-5)
-    done, path = 0, args.out / "model.pt"
-    if path.exists():  # the run goes on
-        saved = torch.load(path, map_location=device, weights_only=True)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        done = saved["step"]
-    net = DistributedDataParallel(model) if ranks > 1 else model
 
-    size = recipe["batch"] * ranks
-    places = range(done * size, args.steps * size)[rank::ranks]
-    loader = DataLoader(samples, recipe["batch"], sampler=places, num_workers=1 if args.tiny else 8)
-    writer = SummaryWriter(args.out) if rank == 0 else None
-    for step, batch in enumerate(loader, done + 1):
-        torch.manual_seed(step * ranks + rank)  # of dropout: the same after a resume
-        batch = {name: value.to(device) for name, value in batch.items()}
-        loss = compute_loss(net, batch)
-        optimizer.zero_grad()
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        progress = step / args.steps  # 1 % of warm-up, then a cosine
-        share = min(100 * progress, 0.5 + 0.5 * math.cos(math.pi * progress))
-        optimizer.param_groups[0]["lr"] = recipe["rate"] * share
-        optimizer.step()
+@contextmanager
+def one_line_errors() -> Iterator[None]:
+    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
+        print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
+        sys.exit(2)
 
-        if writer and (step % 20 == 0 or step == args.steps):
-            print(f"step {step}  loss {loss:.4g}", flush=True)
-            writer.add_scalar("loss", loss, step)
-        if writer and (step % 500 == 0 or step == args.steps):
-            saved = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            torch.save(saved | {"config": recipe["model"]}, f"{path}.tmp")
-            os.replace(f"{path}.tmp", path)  # never half a file
+
+def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    state = saved["optimizer"]
+    if "recipe" not in saved:  # earlier versions numbered all parameters in one group
+        indices = {parameter: index for index, parameter in enumerate(model.parameters())}
+        state["param_groups"] = [
+            group | {"params": [indices[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ]
+    optimizer.load_state_dict(state)
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    with one_line_errors():
+        rank, world_size, device = start_process()
+    log = partial(print, flush=True) if rank == 0 else lambda line: None
+    processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
+    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+
+    # Recipe, data and network, of a new run or of the one in OUT
+    path = args.out / "model.pt"
+    with one_line_errors():
+        saved = read_file(path) if path.exists() else {}  # on the CPU
+        recipe = choose_recipe(args, saved)
+        samples = Samples(
+            args.data, recipe["size"], recipe["frames"], recipe["points"], recipe["augment"]
+        )
+        log(f"data: {samples}")
+        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+        if saved:
+            model = build_model(recipe)
+            load_weights(model, saved["model"], path)
+        else:
+            log(f"starting from {recipe['init'] or 'random weights'}")
+            model, recipe = initial_model(recipe)
+        writer = SummaryWriter(args.out) if rank == 0 else None
+    model.to(device).train()
+    total = sum(parameter.numel() for parameter in model.parameters())
+    trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    log(f"recipe: {recipe}")
+    log(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+    log(describe_kernel(recipe["model"].get("msda", "auto"), device))
+
+    # Optimizer, and what else a checkpoint holds
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    start = saved.get("step", 0)
+    if saved:
+        log(f"resuming {path} after step {start}")
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+
+    # The loader's workers turn batch numbers into batches
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+    losses, skips = [], []  # since the last line of the log
+    skips_in_a_row = 0
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(accumulation)]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe)
+        losses.append(loss)
+        skips.append(skipped)
+        skips_in_a_row = (skips_in_a_row + 1) * skipped
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            mean_loss = torch.stack(losses).nanmean().item()
+            skip_count = int(torch.stack(skips).sum())
+            lr = optimizer.param_groups[0]["lr"]
+            note = f"  {skip_count} skipped: not finite" if skip_count else ""
+            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+            if writer:
+                writer.add_scalar("loss", mean_loss, step)
+                writer.add_scalar("lr", lr, step)
+            if skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+            losses.clear()
+            skips.clear()
+
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict(),
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    if writer:
+        writer.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
+
+
+if __name__ == "__main__":
+    model, optimizer = main()  # to look at after `python -i`

@@ -1,17 +1,27 @@
-"""The whole training of MoGe on one page. Start here, then read model.py and loss.py.
-train.py makes the same steps, from pretrained weights, with augmentation, validation and more.
+"""Train MoGe in one file. Start here, then read model.py and loss.py.
 
-python moge/plain.py DATA OUT --steps 1000             --tiny: a small network, for a laptop
-torchrun --nproc_per_node 8 moge/plain.py DATA OUT     several GPUs; the same command resumes
-python moge/infer.py PHOTO --checkpoint OUT/model.pt
+torchrun --nproc_per_node 8 moge/plain.py DATA OUT     the recipe of MoGe-1; downloads 1.2 GB
+python moge/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
+python moge/plain.py DATA OUT --init Ruicheng/moge-2-vits-normal --depth_unit 1 --lr 1e-5  fine-tune
+python moge/infer.py IMAGE --checkpoint OUT
+
+The same command resumes, with the recipe that the run began with. This file needs only model.py,
+loss.py and nets/. Only train.py has: the full augmentation (perspective crops, JPEG, blur), float32
+on a GPU as published, MoGe-2 from scratch, weighted mixtures of data sets, packed and remote data,
+checks of the data, replacing unreadable samples, validation, numbered checkpoints and LoRA.
 """
 
 import argparse
 import json
+import math
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[1])
@@ -21,130 +31,592 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import cv2
 import numpy as np
 import torch
+import torch.distributed as dist
 from PIL import Image
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
-from .loss import affine_invariant_global_loss as global_loss
-from .loss import affine_invariant_local_loss as local_loss
-from .loss import mask_l2_loss, normal_loss, planes
-from .model import MoGeV1
+from .loss import affine_invariant_global_loss, affine_invariant_local_loss, edge_loss, planes
+from .loss import mask_bce_loss, mask_l2_loss, metric_scale_loss, normal_loss, normal_map_loss
+from .model import MoGe, kind_and_arguments
+from .nets.geometry import depth_to_points, points_to_normal
+from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
+from .nets.published import dinov2_name, from_transformers
 
-# batch: images a GPU; size: their height and width; tokens: patches in them; side, balls: of losses
-PUBLISHED = {"batch": 8, "rate": 1e-4, "size": (480, 640), "tokens": 1200, "side": 32}
-PUBLISHED["balls"] = (4, 16, 16), (16, 8, 256), (64, 4, 4096)  # level, side, number
-PUBLISHED["model"] = {"encoder": "dinov2_vitl14", "dim_upsample": (256, 128, 64)}
-PUBLISHED["model"] |= {"dim_times_res_block_hidden": 2, "num_res_blocks": 2, "remap_output": "exp"}
-TINY = {"batch": 8, "rate": 6e-4, "size": (84, 112), "tokens": 48, "side": 16, "balls": [(4, 8, 8)]}
-TINY["model"] = {"encoder": "dinov2_vits14", "intermediate_layers": 2, "remap_output": "exp"}
-TINY["model"] |= {"dim_proj": 96, "dim_upsample": (64, 32, 32), "num_tokens_range": (48, 48)}
-TINY["model"]["encoder_options"] = {"embed_dim": 192, "depth": 6, "num_heads": 3, "img_size": 112}
+Recipe = dict[str, Any]
+Batch = dict[str, Tensor]
+
+PUBLISHED: Recipe = {
+    "tiny": False,
+    "model": {  # arguments of MoGeV1
+        "encoder": "dinov2_vitl14",
+        "dim_upsample": (256, 128, 64),
+        "dim_times_res_block_hidden": 2,
+        "num_res_blocks": 2,
+        "remap_output": "exp",
+    },
+    "init": "facebook/dinov2-large",  # weights of the encoder
+    "area": (250_000, 1_000_000),  # pixels per image, drawn for each batch
+    "aspect": (0.5, 2.0),  # width / height, likewise
+    "augment": True,  # zoom, flip, colours
+    "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise
+    "low_resolution_steps": 50_000,  # until then, the fewest tokens
+    "label_type": "synthetic",  # how exact the depth is, see PATCH_LEVELS
+    "depth_unit": None,  # metres per unit of depth, for MoGe-2's scale; None: not metric
+    "align_resolution": 32,  # samples per side, from which the global loss finds scale and shift
+    "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
+    "steps": 1_000_000,
+    "batch_size": 2,  # images per GPU
+    "accumulation": 2,  # batches per step: 32 images on 8 GPUs
+    "lr": 1e-4,  # of the head
+    "encoder_lr_scale": 0.1,  # factor on it for the encoder
+    "schedule": "halving",  # halving | linear, see set_lr
+    "encoder_wait": 1000,  # steps at a learning rate of 0, then as many of warm-up
+    "halve_every": 25_000,  # steps, after those
+    "weight_decay": 0.01,
+    "grad_clip": 1.0,  # global norm
+    "ema_decay": 0.999,  # per step, of the averaged weights
+    "checkpointing": True,  # recompute activations in the backward pass
+    "seed": 0,
+    "workers": 8,  # loader processes per GPU
+    "log_every": 20,  # steps
+    "save_every": 500,  # steps
+}
+TINY: Recipe = PUBLISHED | {
+    "tiny": True,
+    "model": {
+        "encoder": "dinov2_vits14",
+        "encoder_options": {"embed_dim": 192, "depth": 6, "num_heads": 3, "img_size": 112},
+        "intermediate_layers": 2,
+        "dim_proj": 96,
+        "dim_upsample": (64, 32, 32),
+        "remap_output": "exp",
+        "num_tokens_range": (48, 48),
+    },
+    "init": None,
+    "area": (84 * 112, 84 * 112),
+    "aspect": (4 / 3, 4 / 3),
+    "num_tokens": (48, 48),
+    "align_resolution": 16,
+    "patches": [(4, 8, 8)],
+    "batch_size": 8,
+    "accumulation": 1,
+    "lr": 6e-4,
+    "schedule": "linear",
+    "checkpointing": False,
+    "workers": 1,
+}
+# What changes when --init is a MoGe-2
+VERSION_2: Recipe = {
+    "align_resolution": 48,
+    "patches": [(4, 24, 16), (16, 12, 256), (64, 6, 4096)],
+}
+# For checkpoints of earlier versions, which store no recipe
+EARLIER: Recipe = {
+    "init": None,
+    "low_resolution_steps": math.inf,
+    "encoder_lr_scale": 1.0,
+    "batch_size": 8,
+    "accumulation": 1,
+    "schedule": "linear",
+}
+# The rougher the depth, the fewer levels of "patches" have a local loss
+PATCH_LEVELS = {"synthetic": 3, "sfm": 2, "lidar": 1}
+MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+
+
+# ------------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
-    """Images with depth. .index.txt names a folder a line, with image.jpg, meta.json and depth.png,
-    whose 16 bits mean near^(1 - t) far^t with t = (code - 1) / 65533.
+    """Images with depth. .train.txt, or else .index.txt, names one instance folder a line.
+
+    INSTANCE/image.jpg
+    INSTANCE/depth.png    16 bits, logarithmic: see `read_depth`
+    INSTANCE/meta.json    {"intrinsics": 3 x 3}, in widths and heights of the image
     """
 
-    def __init__(self, root: Path, size: tuple[int, int]):
-        index = sorted(root.glob(".[it]*.txt"))[-1]  # .train.txt, if there is one
-        self.folders = [root / name for name in index.read_text().splitlines()]
+    def __init__(self, root: Path, size: tuple[int, int] = (480, 640), augment: bool = False):
+        names = read_index(root / ".train.txt")
+        self.source = root / ".train.txt"
+        if not names:
+            held_out = {*read_index(root / ".val.txt"), *read_index(root / ".test.txt")}
+            names = [name for name in read_index(root / ".index.txt") if name not in held_out]
+            self.source = f"{root / '.index.txt'} that are not in .val.txt or .test.txt"
+        if not names:
+            remedy = "moge/tools/data.py index writes one"
+            raise ValueError(f"{root}: no .index.txt with training images in it: {remedy}")
+        self.folders = [root / name for name in names]
         self.size = size
+        self.augment = augment
 
-    def __getitem__(self, place: int) -> dict[str, np.ndarray]:
-        """The sample at a place in the run, which alone decides it: so a run can resume."""
-        rng = np.random.default_rng(place)
-        folder = self.folders[rng.integers(len(self.folders))]
-        image = cv2.imread(str(folder / "image.jpg"))[..., ::-1]  # BGR to RGB
-        with Image.open(folder / "depth.png") as file:
-            code = np.asarray(file, np.float32)
-            near, far = float(file.text["near"]), float(file.text["far"])
-        depth = near * (far / near) ** ((code - 1) / 65533)
-        depth[code == 0], depth[code == 65535] = np.nan, np.inf  # unknown, sky
-        K = np.array(json.loads((folder / "meta.json").read_text())["intrinsics"], np.float32)
+    def __str__(self) -> str:
+        return f"{len(self)} images of {self.source}"
 
-        # Cover the batch's size, and cut out the middle. K is in widths and heights of the image
-        height, width = self.size
-        scale = max(height / image.shape[0], width / image.shape[1])
-        tall, wide = round(scale * image.shape[0]), round(scale * image.shape[1])
-        y, x = (tall - height) // 2, (wide - width) // 2
-        crop = slice(y, y + height), slice(x, x + width)
-        image = cv2.resize(image, (wide, tall), interpolation=cv2.INTER_AREA)[crop]
-        depth = cv2.resize(depth, (wide, tall), interpolation=cv2.INTER_NEAREST)[crop]
-        K[:2] *= [[wide / width], [tall / height]]
-        K[:2, 2] -= (x / width, y / height)
-        return {"image": image, "depth": depth, "intrinsics": K}
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+        return self.load(index, np.random.default_rng(), self.size)
+
+    def load(
+        self, index: int, rng: np.random.Generator, size: tuple[int, int]
+    ) -> dict[str, np.ndarray]:
+        """A view of this height and width: "image" (H, W, 3) uint8, "depth" (H, W), NaN where
+        unknown and infinite for sky, and "intrinsics" (3, 3).
+        """
+        folder = self.folders[index]
+        image = read_image(folder / "image.jpg")
+        depth = read_depth(folder / "depth.png")
+        K = read_intrinsics(folder / "meta.json")
+        old_size = np.array([image.shape[1], image.shape[0]])  # (x, y), as in K
+        depth = cv2.resize(depth, old_size.tolist(), interpolation=cv2.INTER_NEAREST_EXACT)
+
+        # Crop around the principal point: the network assumes that it is the image's centre
+        new_size = size[::-1]
+        centre = K[:2, 2] * old_size
+        room = 2 * np.minimum(centre, old_size - centre)
+        fraction = rng.uniform(0.6, 1) if self.augment else 1
+        extent = fraction * min(room / new_size) * np.array(new_size)
+        start = (centre - extent / 2).round().astype(int)
+        stop = (centre + extent / 2).round().astype(int)
+        crop = np.s_[start[1] : stop[1], start[0] : stop[0]]
+        image = cv2.resize(image[crop], new_size, interpolation=cv2.INTER_AREA)
+        depth = cv2.resize(depth[crop], new_size, interpolation=cv2.INTER_NEAREST_EXACT)
+        K[:2] *= old_size[:, None]  # in pixels
+        K[:2, 2] -= start
+        K[:2] /= (stop - start)[:, None]
+
+        if self.augment:
+            image = jitter_colors(image, rng)
+        if self.augment and rng.random() < 0.5:
+            image = cv2.flip(image, 1)
+            depth = cv2.flip(depth, 1)
+            K[0, 2] = 1 - K[0, 2]
+        return {"image": image, "depth": depth, "intrinsics": K.astype(np.float32)}
 
 
-def compute_loss(net: nn.Module, batch: dict[str, Tensor], recipe: dict) -> Tensor:
-    """The network computes in 16 bits on a GPU, the loss always in 32."""
+def read_index(path: Path) -> list[Path]:
+    """The instance folders that a text file names; none if there is no such file."""
+    lines = path.read_text(encoding="utf-8-sig").splitlines() if path.is_file() else []
+    return [Path(line.strip()) for line in lines if line.strip()]
+
+
+def read_depth(path: Path) -> np.ndarray:
+    """(H, W) float32. Codes 1 to 65534 go from `near` to `far`, two text chunks of the PNG file."""
+    with Image.open(path) as file:
+        code = np.asarray(file, np.float32)
+        text: dict[Any, Any] = file.info
+    if code.ndim != 2 or "near" not in text or "far" not in text:
+        raise ValueError(f"{path.name} lacks near and far: moge/tools/data.py convert writes them")
+    near = float(text["near"])
+    far = float(text["far"])
+    depth = float(text.get("unit", 1)) * near * (far / near) ** ((code - 1) / 65533)
+    depth[code == 0] = np.nan  # unknown
+    depth[code == 65535] = np.inf  # sky
+    return depth
+
+
+def read_intrinsics(path: Path) -> np.ndarray:
+    """(3, 3) in widths and heights of the image."""
+    meta = json.loads(path.read_text(encoding="utf-8-sig"))
+    K = np.abs(np.array(meta.get("intrinsics", []), float))  # fy is negative where y is up
+    if K.shape != (3, 3) or not (0 < K[0, 2] < 1 and 0 < K[1, 2] < 1):
+        remedy = "write [[fx, 0, cx], [0, fy, cy], [0, 0, 1]] in widths and heights of the image"
+        raise ValueError(f"{path.name} has no normalised intrinsics: {remedy}")
+    return K
+
+
+def read_image(path: Path) -> np.ndarray:
+    """(H, W, 3) uint8 RGB."""
+    with Image.open(path) as image:
+        if image.mode.startswith(("I", "F")):
+            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+        return np.array(image.convert("RGB"))
+
+
+def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Change the brightness and gamma of uint8 images, all alike."""
+    brightness, gamma = rng.uniform(0.8, 1.25, 2)
+    table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
+    return table.clip(0, 255).round().astype(np.uint8)[images]
+
+
+def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
+    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    shared = np.random.default_rng([recipe["seed"], index])  # one size on all ranks: none waits
+    area = shared.uniform(*recipe["area"])
+    aspect = shared.uniform(*recipe["aspect"])
+    size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
+    batch = []
+    for item in rng.integers(len(samples), size=recipe["batch_size"]):
+        try:
+            batch.append(samples.load(item, rng, size))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"{samples.folders[item]}: {error}") from error
+    return default_collate(batch)
+
+
+# ------------------------------------------------------------------------------ network and loss
+
+
+def build_model(recipe: Recipe) -> MoGe:
+    """The recipe's network, MoGeV1 or MoGeV2, with random weights."""
+    network, arguments = kind_and_arguments(recipe["model"])
+    return network(**arguments | {"checkpointing": recipe["checkpointing"]})
+
+
+def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
+    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    if not recipe["init"]:
+        return build_model(recipe), recipe | {"encoder_lr_scale": 1.0}
+    weights, config = read_weights(find_file(recipe["init"]))
+
+    if config or "image_mean" in weights:  # a whole MoGe
+        network, arguments = kind_and_arguments(config or recipe["model"])
+        recipe = recipe | {"model": known_arguments(network, arguments)}
+        model = build_model(recipe)
+        load_weights(model, weights, recipe["init"])
+        recipe = recipe | {"num_tokens": model.num_tokens_range}
+        if model.version == "v2" and not recipe["tiny"]:
+            recipe = recipe | VERSION_2
+        return model, recipe
+
+    # A DINOv2: the head is random
+    weights = from_transformers(weights)
+    if encoder := dinov2_name(weights):
+        recipe = recipe | {"model": recipe["model"] | {"encoder": encoder, "encoder_options": None}}
+    model = build_model(recipe)
+    load_weights(model.get_submodule("backbone"), weights, recipe["init"], optional=["mask_token"])
+    return model, recipe
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32."""
     image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
-    with torch.autocast(image.device.type, torch.bfloat16, enabled=image.is_cuda):
-        out = net(image, recipe["tokens"])
+    num_tokens, most = recipe["num_tokens"]
+    if step > recipe["low_resolution_steps"]:
+        shared = np.random.default_rng([recipe["seed"], step, 0, 1])  # the same on all ranks
+        num_tokens = int(shared.integers(num_tokens, most + 1))
+    with torch.autocast(image.device.type, amp_dtype(image.device), enabled=image.is_cuda):
+        out = net(image, num_tokens)
+
     sky = batch["depth"].isinf()
-    out, truth = planes(out, batch | {"depth_mask_fin": ~sky, "depth_mask_inf": sky})
-    whole = global_loss(out, truth, align_resolution=recipe["side"])
-    out["scale"] = whole["scale"]  # which that of a part must resemble
-    terms = [whole, normal_loss(out, truth), mask_l2_loss(out, truth)]
-    for level, side, count in recipe["balls"]:
-        terms.append(local_loss(out, truth, level=level, align_resolution=side, num_patches=count))
-    return torch.stack([term["loss"] for term in terms]).sum(0).mean()
+    depth = batch["depth"] * (recipe["depth_unit"] or 1)
+    masks = {"depth_mask_fin": ~sky, "depth_mask_inf": sky}
+    out, truth = planes(out, batch | {"depth": depth} | masks)
+
+    # Points are compared after the best scale and shift, of the whole image and of patches
+    whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
+    loss = whole["loss"]
+    out["scale"] = whole["scale"]  # which that of a patch must resemble
+    for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
+        options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
+        loss = loss + affine_invariant_local_loss(out, truth, **options)["loss"]
+
+    if "mask_logit" in out:
+        return (loss + version_2_loss(out, truth, recipe)).mean()
+    if recipe["label_type"] == "synthetic":
+        loss = loss + normal_loss(out, truth)["loss"]
+    return (loss + mask_l2_loss(out, truth)["loss"]).mean()
+
+
+def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
+    """(B,): MoGe-2's terms for the mask, the surfaces and the metric scale."""
+    loss = 0.1 * mask_bce_loss(out, truth)["loss"]
+    is_smooth = recipe["label_type"] != "lidar"
+    if is_smooth:
+        loss = loss + edge_loss(out, truth)["loss"]
+    # A head whose term does not apply gets a gradient of zero: DDP waits for all of them
+    if "normal" in out:
+        normals = []
+        for points in depth_to_points(truth["depth"], truth["intrinsics"]):
+            normal, known = points_to_normal(points, points[..., 2].isfinite(), max_angle=88)
+            normals.append(torch.where(known[..., None] & is_smooth, normal, torch.nan))
+        loss = loss + 0.1 * normal_map_loss(out, {"normal": torch.stack(normals)})["loss"]
+    if "metric_scale" in out:
+        is_metric = recipe["depth_unit"] is not None
+        loss = loss + 0.1 * metric_scale_loss(out, {"is_metric": is_metric})["loss"]
+    return loss
+
+
+# ------------------------------------------------------------------------------ optimization
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    head = [p for name, p in model.named_parameters() if "backbone." not in name]
+    encoder = [p for name, p in model.named_parameters() if "backbone." in name]
+    groups = [
+        {"name": "head", "params": head, "lr_scale": 1.0},
+        {"name": "encoder", "params": encoder, "lr_scale": recipe["encoder_lr_scale"]},
+    ]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ... halving: the encoder waits for the random head to settle and warms up,
+    then both rates halve at intervals. linear: 1 % of warm-up, then a straight line to 0.
+    """
+    wait = recipe["encoder_wait"]
+    for group in optimizer.param_groups:
+        if recipe["schedule"] == "linear":
+            lr_factor = min(100 * (step + 1) / recipe["steps"], 1 - step / recipe["steps"])
+        elif step >= 2 * wait:
+            lr_factor = 0.5 ** ((step - 2 * wait) // recipe["halve_every"])
+        elif group["name"] == "encoder":
+            lr_factor = max(0, step / wait - 1)
+        else:
+            lr_factor = 1
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+    step: int,
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch, recipe, step)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+    return loss, skipped
+
+
+@torch.no_grad()
+def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
+    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    decay = min(decay, (1 + step) / (10 + step))
+    torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
+
+
+# ------------------------------------------------------------------------------ the run
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path, help="folder with .index.txt")
+    parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
+    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
+    parser.add_argument("--init", help="a DINOv2, or a MoGe to fine-tune: file, OUT or owner/model")
+    parser.add_argument("--label_type", choices=PATCH_LEVELS, help="how exact the depth is")
+    parser.add_argument("--depth_unit", type=float, help="metres per unit of depth, for MoGe-2")
+    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--batch_size", type=int, help="images per GPU")
+    parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
+    parser.add_argument("--lr", type=float, help="peak learning rate")
+    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    args = parser.parse_args()
+    for name, least in {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}.items():
+        value = getattr(args, name)
+        if value is not None and not least <= value < math.inf:
+            parser.error(f"--{name} is {value}: give a number of at least {least}")
+    return args
+
+
+def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
+    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    recipe = TINY if args.tiny else PUBLISHED
+    options = {key: value for key, value in vars(args).items() if key in recipe}
+    options = {key: value for key, value in options.items() if value is not None}
+    if not saved:
+        return recipe | options
+    if "optimizer" not in saved or "step" not in saved:
+        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+    stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
+    for key in ("tiny", "init"):
+        if key in stored and options.get(key, stored[key]) != stored[key]:
+            fault = f"holds a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+    return recipe | stored | {"steps": recipe["steps"]} | options
+
+
+def start_process() -> tuple[int, int, torch.device]:
+    """Rank, world size and device of this process. torchrun starts one for each GPU."""
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+        for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+            if int(os.environ.get(tasks, 1)) > 1:
+                raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
+    rank = int(os.environ.get("RANK", 0))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if gpus:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
+        torch.cuda.set_device(device)
+    if world_size > 1:
+        has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+        dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    return rank, world_size, device
+
+
+@contextmanager
+def one_line_errors() -> Iterator[None]:
+    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
+        print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
+        sys.exit(2)
+
+
+def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    state = saved["optimizer"]
+    if "recipe" not in saved:  # earlier versions numbered all parameters in one group
+        indices = {parameter: index for index, parameter in enumerate(model.parameters())}
+        state["param_groups"] = [
+            group | {"params": [indices[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ]
+    optimizer.load_state_dict(state)
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    with one_line_errors():
+        rank, world_size, device = start_process()
+    log = partial(print, flush=True) if rank == 0 else lambda line: None
+    processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
+    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+
+    # Recipe, data and network, of a new run or of the one in OUT
+    path = args.out / "model.pt"
+    with one_line_errors():
+        saved = read_file(path) if path.exists() else {}  # on the CPU
+        recipe = choose_recipe(args, saved)
+        samples = Samples(args.data, augment=recipe["augment"])
+        log(f"data: {samples}")
+        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+        if saved:
+            model = build_model(recipe)
+            load_weights(model, saved["model"], path)
+        else:
+            log(f"starting from {recipe['init'] or 'random weights'}")
+            model, recipe = initial_model(recipe)
+        writer = SummaryWriter(args.out) if rank == 0 else None
+    model.to(device).train()
+    total = sum(parameter.numel() for parameter in model.parameters())
+    trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    log(f"recipe: {recipe}")
+    log(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+    if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
+        log("WARNING: without --depth_unit the metric scale is not supervised, and will drift")
+
+    # Optimizer, and what else a checkpoint holds
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
+    ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
+    start = saved.get("step", 0)
+    if saved:
+        log(f"resuming {path} after step {start}")
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+
+    # The loader's workers turn batch numbers into batches
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+    losses, skips = [], []  # since the last line of the log
+    skips_in_a_row = 0
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(accumulation)]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1)
+        update_ema(ema, trained, step - 1, recipe["ema_decay"])
+        losses.append(loss)
+        skips.append(skipped)
+        skips_in_a_row = (skips_in_a_row + 1) * skipped
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            mean_loss = torch.stack(losses).nanmean().item()
+            skip_count = int(torch.stack(skips).sum())
+            lr = optimizer.param_groups[0]["lr"]
+            note = f"  {skip_count} skipped: not finite" if skip_count else ""
+            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+            if writer:
+                writer.add_scalar("loss", mean_loss, step)
+                writer.add_scalar("lr", lr, step)
+            if skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+            losses.clear()
+            skips.clear()
+
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "trained": {name: parameter.detach() for name, parameter in trained.items()},
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    if writer:
+        writer.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Train MoGe, in the plainest way.")
-    parser.add_argument("data", type=Path, help="folder with .index.txt")
-    parser.add_argument("out", type=Path, help="folder for model.pt and TensorBoard's curves")
-    parser.add_argument("--steps", type=int, default=1_000_000)
-    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    args = parser.parse_args()
-    recipe = TINY if args.tiny else PUBLISHED
-
-    # torchrun starts a process for each GPU
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
-    if ranks > 1:
-        torch.distributed.init_process_group()
-
-    if not any(args.data.glob(".index.txt")):
-        parser.error(f"{args.data}: no .index.txt in it")
-    samples = Samples(args.data, recipe["size"])
-
-    torch.manual_seed(0)  # the same first weights in all processes
-    model = MoGeV1(**recipe["model"], checkpointing=not args.tiny).to(device)
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.01)
-    done, path = 0, args.out / "model.pt"
-    if path.exists():  # the run goes on
-        saved = torch.load(path, map_location=device, weights_only=True)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        done = saved["step"]
-    net = DistributedDataParallel(model) if ranks > 1 else model
-
-    size = recipe["batch"] * ranks
-    places = range(done * size, args.steps * size)[rank::ranks]
-    loader = DataLoader(samples, recipe["batch"], sampler=places, num_workers=1 if args.tiny else 8)
-    writer = SummaryWriter(args.out) if rank == 0 else None
-    for step, batch in enumerate(loader, done + 1):
-        torch.manual_seed(step * ranks + rank)  # of the balls: the same after a resume
-        batch = {name: value.to(device) for name, value in batch.items()}
-        loss = compute_loss(net, batch, recipe)
-        optimizer.zero_grad()
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        progress = step / args.steps  # 1 % of warm-up, then down to 0
-        share = min(100 * progress, 1 - progress)
-        optimizer.param_groups[0]["lr"] = recipe["rate"] * share
-        optimizer.step()
-
-        if writer and (step % 20 == 0 or step == args.steps):
-            print(f"step {step}  loss {loss:.4g}", flush=True)
-            writer.add_scalar("loss", loss, step)
-        if writer and (step % 500 == 0 or step == args.steps):
-            saved = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            torch.save(saved | {"config": recipe["model"]}, f"{path}.tmp")
-            os.replace(f"{path}.tmp", path)  # never half a file
+    model, optimizer = main()  # to look at after `python -i`

@@ -1,32 +1,44 @@
-"""The whole training of Wonder3D on one page. Start here, then read model.py and loss.py.
-train.py makes the same steps, from pretrained weights, with augmentation, validation and more.
+"""Train Wonder3D in one file. Start here, then read model.py and loss.py.
 
-python mvdiff/plain.py DATA OUT --steps 1000             --tiny: a small network, for a laptop
-torchrun --nproc_per_node 8 mvdiff/plain.py DATA OUT     several GPUs; the same command resumes
-python mvdiff/infer.py PICTURE --checkpoint OUT
+torchrun --nproc_per_node 8 mvdiff/plain.py DATA OUT      stage 1; downloads Stable Diffusion
+torchrun --nproc_per_node 8 mvdiff/plain.py DATA OUT2 --stage 2 --init OUT
+python mvdiff/plain.py DATA OUT --tiny --steps 300        a small network, for a laptop
+python mvdiff/plain.py DATA OUT --init flamehaze1115/wonder3d-v1.0 --lr 1e-5 --steps 2000  fine-tune
+python mvdiff/infer.py IMAGE --checkpoint OUT
+
+The same command resumes, with the recipe that the run began with. This file needs only model.py,
+loss.py and nets/, and tiny/ for --tiny. Only train.py has: cached latents, other views and kinds of
+noise, colours without normals, lists of objects, packed and remote data, checks of the data,
+replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
+import fnmatch
 import json
 import math
 import os
-import shutil
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.plain", __file__)
 
-import cv2
 import numpy as np
 import torch
-from safetensors.torch import load_file
+import torch.distributed as dist
+import torch.nn.functional as F
+from PIL import Image
+from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
 from .loss import total_loss
@@ -34,117 +46,563 @@ from .model import Frozen, UNet
 from .nets.camera import DOMAINS, VIEWS, camera_angles, camera_vectors, normal_rotations
 from .nets.clip import CLIPVision, normalise
 from .nets.diffusion import Diffusion
+from .nets.pretrained import find_file, load_weights, read_file, read_weights
+from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
 
-# batch: objects a GPU; size: of the pictures; model: arguments of UNet
-PUBLISHED = {"batch": 32, "rate": 1e-4, "size": 256}
-PUBLISHED["model"] = {"in_channels": 24, "out_channels": 12, "cross_attention_dim": 32}
-PUBLISHED["model"]["cd_attention_mid"] = True  # normals and colours see each other
-TINY = {"batch": 2, "rate": 1e-3, "size": 64}
-TINY["model"] = PUBLISHED["model"] | {"block_out_channels": (64, 128, 128), "sample_size": 8}
+Recipe = dict[str, Any]
+Batch = dict[str, Tensor]
+
+# Stage 1: the whole UNet learns six views, of the colours or of the normals of each object
+PUBLISHED: Recipe = {
+    "tiny": False,
+    "stage": 1,
+    "model": {"cd_attention_mid": False},  # arguments of UNet; the others come with the weights
+    "init": "lambdalabs/sd-image-variations-diffusers",  # UNet; frozen: autoencoder and CLIP
+    "trained": "",  # only parameters with this in their name
+    "prediction_type": None,  # epsilon | v_prediction; None: as the weights have it
+    "size": 256,  # side of the images, pixels
+    "augment": True,  # a white, grey or black background
+    "drop_rate": 0.05,  # each: the input's CLIP embedding, its latent, or both are dropped
+    "snr_gamma": 5.0,  # of the min-SNR weights
+    "guidance": 3.0,  # for infer.py: its default with these weights
+    "object_size": 0.54,  # for infer.py: an object's longer side / a rendering's, on average
+    "steps": 30_000,
+    "batch_size": 32,  # objects per GPU
+    "accumulation": 2,  # batches per step: 512 objects on 8 GPUs
+    "lr": 1e-4,
+    "camera_lr_scale": 10.0,  # factor on it for the camera embedding
+    "schedule": "constant",  # constant | cosine
+    "warmup_steps": 100,
+    "weight_decay": 0.01,
+    "grad_clip": 1.0,  # global norm
+    "ema_decay": 0.9999,  # per step, of the averaged weights
+    "checkpointing": True,  # recompute activations in the backward pass
+    "seed": 0,
+    "workers": 4,  # loader processes per GPU
+    "log_every": 20,  # steps
+    "save_every": 500,  # steps
+}
+# Stage 2: only new cross-domain attention trains, which lets colours and normals see each other
+STAGE_2: Recipe = {
+    "stage": 2,
+    "trained": "_joint_mid.",
+    "steps": 20_000,
+    "lr": 5e-5,
+}
+# Both stages in one, from scratch, on the small autoencoder and random image encoder of tiny/
+TINY: Recipe = PUBLISHED | {
+    "tiny": True,
+    "model": {
+        "in_channels": 24,
+        "out_channels": 12,
+        "block_out_channels": (64, 128, 128),
+        "cross_attention_dim": 32,
+        "cd_attention_mid": True,
+        "sample_size": 8,
+    },
+    "init": None,
+    "prediction_type": "v_prediction",  # learns in fewer steps than epsilon
+    "size": 64,
+    "augment": False,
+    "guidance": 1.0,
+    "batch_size": 2,
+    "accumulation": 1,
+    "lr": 1e-3,
+    "camera_lr_scale": 1.0,
+    "schedule": "cosine",
+    "warmup_steps": 10,
+    "checkpointing": False,
+    "workers": 1,
+}
+TINY_PARTS = Path(__file__).parent / "tiny"
+# For checkpoints of earlier versions, which store no recipe. They keep the frozen parts of tiny/
+EARLIER: Recipe = {
+    "stage": 1,
+    "init": None,
+    "prediction_type": "v_prediction",
+    "guidance": 1.0,
+    "accumulation": 1,
+    "camera_lr_scale": 1.0,
+    "schedule": "cosine",
+}
+MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+
+
+# ------------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
-    """Objects seen from six sides, with alpha: PART/NAME/rgb_000_front.png and others, and
-    normals_000_front.png and others, in the axes of each camera.
+    """Objects rendered from six views, in PART/NAME/ or NAME/, as square .png, .webp or .jpg files.
+
+    rgb_000_VIEW.png        RGBA, unless there is a mask
+    normals_000_VIEW.png    (n + 1) / 2 * 255, in the axes of the view's own camera
+    mask_000_VIEW.png       optional, 0 outside the object
     """
 
-    def __init__(self, root: Path, size: int):
-        self.folders = sorted(path.parent for path in root.glob("*/*/rgb_000_front.png"))
+    def __init__(self, root: Path, size: int, augment: bool = False):
+        fronts = [*root.glob("*/*/rgb_000_front.*"), *root.glob("*/rgb_000_front.*")]
+        self.suffixes = {path.parent: path.suffix for path in sorted(fronts)}
+        self.folders = list(self.suffixes)
+        if not self.folders:
+            remedy = "mvdiff/README.md shows the layout"
+            raise ValueError(f"{root}: no PART/NAME/rgb_000_front.png in it: {remedy}")
         self.size = size
+        self.augment = augment
 
-    def __getitem__(self, place: int) -> dict[str, np.ndarray]:
-        """The sample at a place in the run, which alone decides it: so a run can resume."""
-        folder = self.folders[np.random.default_rng(place).integers(len(self.folders))]
-        pictures = np.empty((2, 6, self.size, self.size, 4), np.float32)
-        for i, kind in enumerate(("normals", "rgb")):
-            for j, view in enumerate(VIEWS):
-                pixels = cv2.imread(str(folder / f"{kind}_000_{view}.png"), cv2.IMREAD_UNCHANGED)
-                pixels = pixels[..., [2, 1, 0, 3]]  # BGRA to RGBA
-                pictures[i, j] = cv2.resize(pixels, (self.size, self.size)) / 255
-        values, alpha = 2 * pictures[..., :3] - 1, pictures[..., 3:]
-        values[0] = np.einsum("vij,vhwj->vhwi", normal_rotations("front"), values[0])
-        pictures = (alpha * values + 1 - alpha).transpose(0, 1, 4, 2, 3)  # on white
-        return {"pictures": pictures, "camera": camera_vectors(camera_angles("front"), DOMAINS)}
+    def __str__(self) -> str:
+        return f"{len(self)} objects"
+
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+        return self.load(index, np.random.default_rng(), DOMAINS)
+
+    def load(
+        self, index: int, rng: np.random.Generator, domains: tuple[str, ...]
+    ) -> dict[str, np.ndarray]:
+        """An object in D domains, "normal" or "color": "pictures" (D, 6, 3, S, S) and the input
+        image "condition" (3, S, S), both in [-1, 1], and "camera" (D, 6, 10).
+        """
+        folder = self.folders[index]
+        background = float(rng.choice([1, 0, -1])) if self.augment else 1.0
+        read = partial(self.read, folder, background=background)
+        return {
+            "pictures": np.array([[read(domain, view) for view in VIEWS] for domain in domains]),
+            "condition": read("color", "front"),
+            "camera": camera_vectors(camera_angles("front"), domains),
+        }
+
+    def read(self, folder: Path, domain: str, view: str, background: float) -> np.ndarray:
+        """A view (3, S, S) in [-1, 1], on a background. Normals are in the front camera's axes."""
+        ending = f"000_{view}{self.suffixes[folder]}"
+        path = folder / f"{'rgb' if domain == 'color' else 'normals'}_{ending}"
+        if not path.is_file():
+            raise ValueError(f"no {path.name}: render six views of both kinds, or use train.py")
+        pixels = read_square(path, "RGBA", self.size)
+        if (folder / f"mask_{ending}").is_file():
+            pixels[..., 3] = read_square(folder / f"mask_{ending}", "L", self.size) > 0
+        elif pixels[..., 3].min() == 1:
+            raise ValueError(f"{path.name} has no alpha: write RGBA, or add mask_{ending}")
+        values = 2 * pixels[..., :3] - 1
+        alpha = pixels[..., 3:]
+        if domain == "normal":
+            values = values @ normal_rotations("front", (view,))[0].T
+        return (alpha * values + (1 - alpha) * background).transpose(2, 0, 1)
 
 
-def compute_loss(net: nn.Module, batch: dict[str, Tensor], frozen: Frozen) -> Tensor:
-    """The network computes in 16 bits on a GPU, the loss always in 32."""
-    front = batch["pictures"][:, 1, 0]  # the input picture
-    small = nn.functional.interpolate(front / 2 + 0.5, (32, 32), mode="bicubic")
-    known = frozen.encode(batch["pictures"], front, normalise(small))
-    latents = known["mean"] + known["std"] * torch.randn_like(known["mean"])
-    diffusion, noise = frozen.diffusion, torch.randn_like(latents)
-    t = torch.randint(diffusion.steps, (len(latents), 1, 1), device=latents.device)
-    inputs = diffusion.add_noise(latents, noise, t), t, known["condition_mean"][:, None, None]
-    with torch.autocast(latents.device.type, torch.bfloat16, enabled=latents.is_cuda):
-        out = net(*inputs, known["embedding"][:, None, None, None], batch["camera"])
+def read_square(path: Path, mode: str, size: int) -> np.ndarray:
+    """An image in a mode of Pillow, resized: float32 in [0, 1]."""
+    with Image.open(path) as image:
+        if image.width != image.height or image.mode.startswith(("I", "F")):
+            raise ValueError(f"{path.name} is not a square 8-bit image: train.py reads others")
+        resized = image.convert(mode).resize((size, size), Image.Resampling.BICUBIC)
+    return np.asarray(resized, np.float32) / 255
+
+
+def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
+    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    is_joint = recipe["model"]["cd_attention_mid"] or recipe["model"].get("cd_attention_last")
+    batch = []
+    for item in rng.integers(len(samples), size=recipe["batch_size"]):
+        domains = DOMAINS if is_joint else (DOMAINS[rng.integers(2)],)
+        try:
+            batch.append(samples.load(item, rng, domains))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"{samples.folders[item]}: {error}") from error
+    return default_collate(batch)
+
+
+# ------------------------------------------------------------------------------ network and loss
+
+
+def build_model(recipe: Recipe) -> UNet:
+    """The recipe's network, with random weights."""
+    model = UNet(**recipe["model"] | {"checkpointing": recipe["checkpointing"]})
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(recipe["trained"] in name)
+    return model
+
+
+def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
+    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    if not recipe["init"]:
+        if not recipe["tiny"]:
+            raise ValueError("the autoencoder and CLIP need weights: name them with --init")
+        return build_model(recipe), recipe
+    weights = read_part(recipe["init"], "unet")
+    config = read_config(recipe["init"], "unet")
+    arguments = arguments_of(UNet, config, "unet")
+    if arguments.get("num_views", len(VIEWS)) != len(VIEWS):
+        raise ValueError(f"{recipe['init']} is not for six views: train.py trains it")
+    if recipe["stage"] == 2:
+        if not fnmatch.filter(weights, "class_embedding.*"):
+            raise ValueError(f"{recipe['init']} has not had stage 1: run without --stage first")
+        arguments["cd_attention_mid"] = True
+
+    # The input image's latent is concatenated with the noisy one. Its channels start at zero
+    if "conv_in.weight" not in weights:
+        raise ValueError(f"{recipe['init']}: unet/ holds no UNet: name other weights")
+    vae = arguments_of(AutoencoderKL, read_config(recipe["init"], "vae"), "vae")
+    stride = 2 ** (len(vae["block_out_channels"]) - 1)
+    arguments["in_channels"] = 2 * arguments.get("out_channels", 4)
+    arguments["sample_size"] = recipe["size"] // stride
+    new_channels = arguments["in_channels"] - weights["conv_in.weight"].shape[1]
+    weights["conv_in.weight"] = F.pad(weights["conv_in.weight"], (0, 0, 0, 0, 0, new_channels))
+
+    recipe = recipe | {"model": arguments, "prediction_type": config.get("prediction_type")}
+    model = build_model(recipe)
+    new_parts = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
+    load_weights(model, weights, recipe["init"], optional=new_parts)
+    return model, recipe
+
+
+def load_frozen(source: str | Path, recipe: Recipe) -> tuple[Frozen, dict[str, dict]]:
+    """The autoencoder, the image encoder and the noise schedule, and the config of each."""
+    configs = {part: read_config(source, part) for part in ("vae", "image_encoder", "scheduler")}
+    if recipe["prediction_type"]:
+        configs["scheduler"]["prediction_type"] = recipe["prediction_type"]
+    diffusion = Diffusion(**arguments_of(Diffusion, configs["scheduler"], "scheduler"))
+    vae = AutoencoderKL(**arguments_of(AutoencoderKL, configs["vae"], "vae"))
+    load_weights(vae, read_part(source, "vae"), source)
+    clip = CLIPVision(**arguments_of(CLIPVision, configs["image_encoder"], "image_encoder"))
+    load_weights(clip, read_part(source, "image_encoder"), source, optional=["*.position_ids"])
+    return Frozen(vae, clip, diffusion), configs
+
+
+def read_config(source: str | Path, part: str) -> dict[str, Any]:
+    """The config of a part, in a folder of diffusers' layout or on Hugging Face."""
+    return json.loads(find_part(source, part, [config_name(part)]).read_bytes())
+
+
+def read_part(source: str | Path, part: str) -> dict[str, Tensor]:
+    weights, _ = read_weights(find_part(source, part, ["model.bin", *WEIGHT_FILES]))
+    return rename(weights)
+
+
+def find_part(source: str | Path, part: str, files: list[str]) -> Path:
+    if Path(source).is_file():
+        raise ValueError(f"{source} is a file: name a folder with unet/, vae/ and image_encoder/")
+    return find_file(source, [f"{part}/{file}" for file in files])
+
+
+def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: Recipe) -> None:
+    """Write all but the UNet's weights, in the layout that --checkpoint and --init take."""
+    sampling = {key: recipe[key] for key in ("guidance", "object_size")}
+    sampling["prediction_type"] = frozen.diffusion.prediction_type
+    for part, config in (configs | {"unet": recipe["model"] | sampling}).items():
+        (out / part).mkdir(parents=True, exist_ok=True)
+        (out / part / config_name(part)).write_text(json.dumps(config, indent=2), encoding="utf-8")
+    save_file(frozen.vae.state_dict(), out / "vae/diffusion_pytorch_model.safetensors")
+    save_file(frozen.image_encoder.state_dict(), out / "image_encoder/model.safetensors")
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+def compute_loss(
+    net: nn.Module, batch: Batch, frozen: Frozen, recipe: Recipe = PUBLISHED
+) -> Tensor:
+    """The networks run in 16 bits on a GPU, the noise and the loss always in float32."""
+    device = batch["pictures"].device
+    clip_size = frozen.image_encoder.image_size
+    small = F.interpolate(batch["condition"] / 2 + 0.5, (clip_size, clip_size), mode="bicubic")
+    encoded = frozen.encode(batch["pictures"], batch["condition"], normalise(small))
+    latents = encoded["mean"] + encoded["std"] * torch.randn_like(encoded["mean"])
+
+    # The six views of a domain share a time step
+    diffusion = frozen.diffusion
+    objects, domains = latents.shape[:2]
+    noise = torch.randn_like(latents)
+    t = torch.randint(diffusion.steps, (objects, domains, 1), device=device)
+    noisy = diffusion.add_noise(latents, noise, t)
+
+    # For classifier-free guidance, drop the embedding (case 0), both (1) or the latent (2)
+    case = torch.rand(objects, device=device) / recipe["drop_rate"]
+    keep_embedding = case >= 2
+    keep_latent = (case < 1) | (case >= 3)
+    embedding = encoded["embedding"] * keep_embedding[:, None]
+    latent = encoded["condition_mean"] * keep_latent[:, None, None, None]
+
+    with torch.autocast(device.type, amp_dtype(device), enabled=device.type == "cuda"):
+        out = net(noisy, t, latent[:, None, None], embedding[:, None, None, None], batch["camera"])
     truth = {"target": diffusion.target(latents, noise, t), "snr": diffusion.snr(t)}
-    return total_loss(out, truth, diffusion.prediction_type, snr_gamma=5.0)["loss"]
+    return total_loss(out, truth, diffusion.prediction_type, recipe["snr_gamma"])["loss"]
+
+
+# ------------------------------------------------------------------------------ optimization
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    camera = [p for name, p in model.named_parameters() if name.startswith("class_embedding.")]
+    others = [p for name, p in model.named_parameters() if not name.startswith("class_embedding.")]
+    groups = [
+        {"params": others, "lr_scale": 1.0},
+        {"params": camera, "lr_scale": recipe["camera_lr_scale"]},
+    ]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ...: a linear warm-up, then a constant or a cosine to 0."""
+    lr_factor = min(1, (step + 1) / recipe["warmup_steps"])
+    if recipe["schedule"] == "cosine":
+        lr_factor *= (1 + math.cos(math.pi * step / recipe["steps"])) / 2
+    for group in optimizer.param_groups:
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    frozen: Frozen,
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch, frozen, recipe)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+    return loss, skipped
+
+
+@torch.no_grad()
+def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
+    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    decay = min(decay, (1 + step) / (10 + step))
+    torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
+
+
+# ------------------------------------------------------------------------------ the run
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path, help="folder with PART/NAME/rgb_000_front.png")
+    parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
+    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
+    weights = "Stable Diffusion, or a Wonder3D to fine-tune: folder, OUT or owner/model"
+    parser.add_argument("--init", help=weights)
+    parser.add_argument("--stage", type=int, choices=(1, 2), default=1, help="of the recipe")
+    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--batch_size", type=int, help="objects per GPU")
+    parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
+    parser.add_argument("--lr", type=float, help="peak learning rate")
+    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    args = parser.parse_args()
+    for name, least in {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}.items():
+        value = getattr(args, name)
+        if value is not None and not least <= value < math.inf:
+            parser.error(f"--{name} is {value}: give a number of at least {least}")
+    if args.stage == 2 and not args.init:
+        parser.error("--stage 2 starts from stage 1: name its folder with --init")
+    return args
+
+
+def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
+    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    recipe = TINY if args.tiny else PUBLISHED
+    if args.stage == 2:
+        recipe = recipe | STAGE_2
+    options = {key: value for key, value in vars(args).items() if key in recipe}
+    options = {key: value for key, value in options.items() if value is not None}
+    if not saved:
+        return recipe | options
+    if "optimizer" not in saved or "step" not in saved:
+        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+    stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
+    for key in ("tiny", "init", "stage"):
+        if key in stored and options.get(key, stored[key]) != stored[key]:
+            fault = f"holds a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+    return recipe | stored | {"steps": recipe["steps"]} | options
+
+
+def start_process() -> tuple[int, int, torch.device]:
+    """Rank, world size and device of this process. torchrun starts one for each GPU."""
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+        for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+            if int(os.environ.get(tasks, 1)) > 1:
+                raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
+    rank = int(os.environ.get("RANK", 0))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if gpus:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
+        torch.cuda.set_device(device)
+        torch.backends.cudnn.benchmark = True  # all batches have one size
+    if world_size > 1:
+        has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+        dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    return rank, world_size, device
+
+
+@contextmanager
+def one_line_errors() -> Iterator[None]:
+    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
+        print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
+        sys.exit(2)
+
+
+def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    state = saved["optimizer"]
+    if "recipe" not in saved:  # earlier versions numbered all parameters in one group
+        indices = {parameter: index for index, parameter in enumerate(model.parameters())}
+        state["param_groups"] = [
+            group | {"params": [indices[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ]
+    optimizer.load_state_dict(state)
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    with one_line_errors():
+        rank, world_size, device = start_process()
+    log = partial(print, flush=True) if rank == 0 else lambda line: None
+    processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
+    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+
+    # Recipe, data and network, of a new run or of the one in OUT
+    path = args.out / "unet" / "model.bin"
+    with one_line_errors():
+        saved = read_file(path) if path.exists() else {}  # on the CPU
+        recipe = choose_recipe(args, saved)
+        samples = Samples(args.data, recipe["size"], recipe["augment"])
+        log(f"data: {samples}")
+        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+        if saved:
+            model = build_model(recipe)
+            load_weights(model, saved["model"], path)
+        else:
+            log(f"starting from {recipe['init'] or 'random weights'}")
+            model, recipe = initial_model(recipe)
+        source = args.out if "recipe" in saved else recipe["init"] or TINY_PARTS
+        frozen, configs = load_frozen(source, recipe)
+        if rank == 0 and source != args.out:
+            write_pipeline(args.out, frozen, configs, recipe)
+        writer = SummaryWriter(args.out) if rank == 0 else None
+    model.to(device).train()
+    frozen.to(device).cast(amp_dtype(device))
+    total = sum(parameter.numel() for parameter in model.parameters())
+    trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    log(f"recipe: {recipe}")
+    log(f"objects per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+
+    # Optimizer, and what else a checkpoint holds
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
+    ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
+    start = saved.get("step", 0)
+    if saved:
+        log(f"resuming {path} after step {start}")
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+
+    # The loader's workers turn batch numbers into batches
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+    losses, skips = [], []  # since the last line of the log
+    skips_in_a_row = 0
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(accumulation)]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, frozen, batches, optimizer, scaler, recipe)
+        update_ema(ema, trained, step - 1, recipe["ema_decay"])
+        losses.append(loss)
+        skips.append(skipped)
+        skips_in_a_row = (skips_in_a_row + 1) * skipped
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            mean_loss = torch.stack(losses).nanmean().item()
+            skip_count = int(torch.stack(skips).sum())
+            lr = optimizer.param_groups[0]["lr"]
+            note = f"  {skip_count} skipped: not finite" if skip_count else ""
+            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+            if writer:
+                writer.add_scalar("loss", mean_loss, step)
+                writer.add_scalar("lr", lr, step)
+            if skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+            losses.clear()
+            skips.clear()
+
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "trained": {name: parameter.detach() for name, parameter in trained.items()},
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    if writer:
+        writer.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Train Wonder3D, in the plainest way.")
-    parser.add_argument("data", type=Path, help="folder with PART/NAME/rgb_000_front.png")
-    parser.add_argument("out", type=Path, help="folder for model.pt and TensorBoard's curves")
-    parser.add_argument("--steps", type=int, default=30_000)
-    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    args = parser.parse_args()
-    recipe = TINY if args.tiny else PUBLISHED
-
-    # torchrun starts a process for each GPU
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
-    if ranks > 1:
-        torch.distributed.init_process_group()
-
-    if not any(args.data.glob("*/*/rgb_000_front.png")):
-        parser.error(f"{args.data}: no PART/NAME/rgb_000_front.png in it")
-    samples = Samples(args.data, recipe["size"])
-
-    torch.manual_seed(0)  # the same first weights in all processes
-    parts = Path(__file__).parent / "tiny"  # see config.json there for these numbers
-    vae = AutoencoderKL(3, 3, 12, (8, 16, 32, 32), 1, 2, 1.14885)
-    encoder = CLIPVision(32, 64, 2, 4, 32, 8, 32)
-    vae.load_state_dict(load_file(parts / "vae/diffusion_pytorch_model.safetensors"))
-    encoder.load_state_dict(load_file(parts / "image_encoder/model.safetensors"))
-    frozen = Frozen(vae, encoder, Diffusion(prediction_type="v_prediction")).to(device)
-    model = UNet(**recipe["model"], checkpointing=not args.tiny).to(device)
-    if rank == 0:  # with them, OUT is a folder of weights
-        about = {"prediction_type": "v_prediction", "guidance": 1}
-        shutil.copytree(parts, args.out, dirs_exist_ok=True)
-        (args.out / "unet/config.json").write_text(json.dumps(recipe["model"] | about))
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.01)
-    done, path = 0, args.out / "unet/model.bin"
-    if path.exists():  # the run goes on
-        saved = torch.load(path, map_location=device, weights_only=True)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        done = saved["step"]
-    net = DistributedDataParallel(model) if ranks > 1 else model
-
-    size = recipe["batch"] * ranks
-    places = range(done * size, args.steps * size)[rank::ranks]
-    loader = DataLoader(samples, recipe["batch"], sampler=places, num_workers=1 if args.tiny else 8)
-    writer = SummaryWriter(args.out) if rank == 0 else None
-    for step, batch in enumerate(loader, done + 1):
-        torch.manual_seed(step * ranks + rank)  # of the noise: the same after a resume
-        batch = {name: value.to(device) for name, value in batch.items()}
-        loss = compute_loss(net, batch, frozen)
-        optimizer.zero_grad()
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        progress = step / args.steps  # 1 % of warm-up, then a cosine
-        share = min(100 * progress, 0.5 + 0.5 * math.cos(math.pi * progress))
-        optimizer.param_groups[0]["lr"] = recipe["rate"] * share
-        optimizer.step()
-
-        if writer and (step % 20 == 0 or step == args.steps):
-            print(f"step {step}  loss {loss:.4g}", flush=True)
-            writer.add_scalar("loss", loss, step)
-        if writer and (step % 500 == 0 or step == args.steps):
-            saved = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            torch.save(saved | {"config": recipe["model"]}, f"{path}.tmp")
-            os.replace(f"{path}.tmp", path)  # never half a file
+    model, optimizer = main()  # to look at after `python -i`

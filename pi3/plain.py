@@ -1,17 +1,28 @@
-"""The whole training of Pi3 on one page. Start here, then read model.py and loss.py.
-train.py makes the same steps, from pretrained weights, with augmentation, validation and more.
+"""Train Pi3 in one file. Start here, then read model.py and loss.py.
 
-python pi3/plain.py DATA OUT --steps 1000             --tiny: a small network, for a laptop
-torchrun --nproc_per_node 8 pi3/plain.py DATA OUT     several GPUs; the same command resumes
-python pi3/infer.py PHOTOS --checkpoint OUT/model.pt
+torchrun --nproc_per_node 8 pi3/plain.py DATA OUT     stage 1 of the recipe; downloads VGGT, 5 GB
+python pi3/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
+python pi3/plain.py DATA OUT --init yyfz233/Pi3 --lr 1e-5 --steps 2000     fine-tune
+python pi3/infer.py IMAGES --checkpoint OUT
+
+The same command resumes, with the recipe that the run began with. This file needs only model.py,
+loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, the
+full augmentation (JPEG, blur), weighted mixtures of data sets in more layouts, checks of the data,
+replacing unreadable samples, validation, numbered checkpoints, LoRA, FSDP and torch.compile.
 """
 
 import argparse
 import math
 import os
+import re
 import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[1])
@@ -21,130 +32,600 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import cv2
 import numpy as np
 import torch
+import torch.distributed as dist
+from PIL import Image
+from scipy.spatial.transform import Rotation
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
 from .loss import total_loss
-from .model import Pi3
+from .model import Pi3, freeze
 from .nets.geometry import unproject
+from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
+from .nets.published import from_vggt
 
-# batch: scenes a GPU; views: of a scene; size: their height and width; model: arguments of Pi3
-PUBLISHED = {"batch": 8, "rate": 5e-5, "views": 8, "size": (224, 224), "model": {}}
-TINY = {"batch": 2, "rate": 1e-3, "views": 4, "size": (84, 112)}
-TINY["model"] = {"enc_dim": 96, "enc_depth": 2, "enc_heads": 3, "pos_img_size": 84}
-TINY["model"] |= {"dec_dim": 96, "dec_depth": 6, "dec_heads": 3, "point_out": 96, "camera_dim": 96}
-TINY["model"] |= {"head_dim": 96, "head_depth": 1, "head_heads": 3}
-LOSS = {"points": 1.0, "normals": 1.0, "translation": 10.0, "rotation": 0.1}
+Recipe = dict[str, Any]
+Batch = dict[str, Tensor]
+
+PUBLISHED: Recipe = {
+    "tiny": False,
+    "model": {},  # arguments of Pi3, whose defaults are the published ones
+    "init": "facebook/VGGT-1B",  # weights of the encoder and the decoder
+    "freeze_encoder": True,
+    "size": (224, 224),  # height and width of a view, pixels
+    "views": (2, 24),  # per sample, drawn for each batch
+    "augment": True,  # zoom, colours
+    "steps": 64_000,  # 80 epochs of 800
+    "batch_size": 64,  # IMAGES per GPU: as many samples as fit
+    "accumulation": 1,  # batches per step
+    "lr": 5e-5,  # peak of a cosine
+    "warmup": 0.0,  # fraction of the steps
+    "beta1": (0.85, 0.95),  # of AdamW, at the start and at the end
+    "weight_decay": 0.05,  # not on biases and other vectors
+    "grad_clip": 1.0,  # global norm
+    "clip_loss": 10.0,  # a batch with a larger loss gives no gradient
+    "checkpointing": True,  # recompute activations in the backward pass
+    "seed": 0,
+    "workers": 8,  # loader processes per GPU
+    "log_every": 20,  # steps
+    "save_every": 500,  # steps
+}
+TINY: Recipe = PUBLISHED | {
+    "tiny": True,
+    "model": {
+        "enc_dim": 96,
+        "enc_depth": 2,
+        "enc_heads": 3,
+        "pos_img_size": 84,
+        "dec_dim": 96,
+        "dec_depth": 6,
+        "dec_heads": 3,
+        "head_dim": 96,
+        "head_depth": 1,
+        "head_heads": 3,
+        "point_out": 96,
+        "camera_dim": 96,
+    },
+    "init": None,
+    "freeze_encoder": False,
+    "size": (84, 112),
+    "views": (2, 4),
+    "batch_size": 8,
+    "lr": 1e-3,
+    "warmup": 0.01,
+    "checkpointing": False,
+    "workers": 1,
+}
+# For checkpoints of earlier versions, which store no recipe
+EARLIER: Recipe = {
+    "init": None,
+    "freeze_encoder": False,
+    "warmup": 0.01,
+}
+LOSS = {
+    "points": 1.0,
+    "normals": 1.0,
+    "translation": 10.0,  # of relative poses
+    "rotation": 0.1,
+    "global_points": 1.0,  # only for a network with that head
+}
+IMAGES = (".png", ".jpg", ".jpeg", ".webp")
+MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+
+
+# ------------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
-    """Views of scenes. NAME/color/X.jpg; depth/X.png in millimetres or .npy in metres, 0: unknown;
-    pose/X.txt, camera to world in OpenCV's axes; intrinsics.txt or intrinsics/X.txt, in pixels.
+    """Sequences of images with depth and cameras, in TartanAir's layout or in this one:
+
+    NAME/color/X.jpg       X: numbers or times, which give the order
+    NAME/depth/X.png       millimetres; or metres as .npy or .tif
+    NAME/pose/X.txt        4x4 or 3x4, camera to world, OpenCV's axes
+    NAME/intrinsics.txt    or intrinsics/X.txt: 3x3 or fx fy cx cy, in pixels of the image
+
+    Pixel centres are at whole numbers. Frames without depth or a finite pose are left out.
     """
 
-    def __init__(self, root: Path, size: tuple[int, int], views: int):
-        self.folders = sorted(path.parent for path in root.glob("*/color"))
-        self.size, self.views = size, views
+    def __init__(self, root: Path, size: tuple[int, int], views: int = 8, augment: bool = False):
+        self.folders: list[Path] = []
+        self.files: list[list[Path]] = []  # the usable images of each
+        self.left_out: list[Path] = []
+        patterns = ("color", "*/color", "*/*/*/P*/image_left")
+        for images in sorted(path for pattern in patterns for path in root.glob(pattern)):
+            files = list_images(images)
+            usable = [file for file in files if images.name != "color" or is_usable(file)]
+            if len(usable) < 2:
+                usable = []
+            else:
+                self.folders.append(images.parent)
+                self.files.append(usable)
+            self.left_out += sorted(set(files) - set(usable))
+        if not self.folders:
+            fault = "no NAME/color/ with two frames that have depth and a finite pose"
+            raise ValueError(f"{root}: {fault}: pi3/tools/data.py convert writes this layout")
+        self.size = size
+        self.views = views
+        self.augment = augment
 
-    def __getitem__(self, place: int) -> dict[str, Tensor]:
-        """The sample at a place in the run, which alone decides it: so a run can resume."""
-        rng = np.random.default_rng(place)
-        folder = self.folders[rng.integers(len(self.folders))]
-        files = sorted((folder / "color").iterdir())
-        start = rng.integers(max(1, len(files) - 4 * self.views))  # views that see the same
-        near = files[start : start + 4 * self.views]
-        chosen = rng.choice(np.array(near), self.views, replace=len(near) < self.views)
-        return default_collate([self.read(folder, file) for file in chosen])
+    def __str__(self) -> str:
+        text = f"{len(self)} sequences"
+        if self.left_out:
+            text += f"; {len(self.left_out)} unusable frames left out, such as {self.left_out[0]}"
+        return text
 
-    def read(self, folder: Path, file: Path) -> dict[str, np.ndarray]:
-        image = cv2.imread(str(file))[..., ::-1]  # BGR to RGB
-        stored = folder / "depth" / f"{file.stem}.png"
-        if stored.exists():
-            depth = np.asarray(cv2.imread(str(stored), cv2.IMREAD_UNCHANGED), np.float32) / 1000
-        else:
-            depth = np.load(stored.with_suffix(".npy"))
-        own = folder / "intrinsics" / f"{file.stem}.txt"
-        K = np.loadtxt(own if own.exists() else folder / "intrinsics.txt", np.float32)
-        pose = np.loadtxt(folder / "pose" / f"{file.stem}.txt", np.float32)
-        # Cover the batch's size, and cut out the middle. Pixel centres are at whole numbers
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        return self.load(index, np.random.default_rng(), self.views)
+
+    def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
+        """Random views from a stretch of a sequence, so that they overlap: see `read`, stacked."""
+        files = self.files[index]
+        window = min(len(files), 10 * views)
+        start = rng.integers(len(files) - window + 1)
+        frames = []
+        for offset in rng.choice(window, views, replace=window < views):
+            zoom = rng.uniform(1, 1.15) if self.augment else 1
+            frame = self.read(self.folders[index], files[start + offset], zoom)
+            if self.augment:
+                frame["images"] = jitter_colors(frame["images"], rng)
+            frames.append(frame)
+        return default_collate(frames)
+
+    def read(self, folder: Path, file: Path, zoom: float = 1) -> dict[str, np.ndarray]:
+        """The middle of a frame: "images" (H, W, 3) uint8, "depth" (H, W) in metres, 0 where
+        unknown, "intrinsics" (3, 3) and "poses" (4, 4), camera to world.
+        """
+        image = read_image(file)
+        read_labels = read_own if file.parent.name == "color" else read_tartanair
+        depth, K, pose = read_labels(folder, file)
+        old_size = np.array([image.shape[1], image.shape[0]])  # (x, y), as in K
+        if not math.isclose(*(old_size / depth.shape[::-1]), rel_tol=0.02):
+            raise ValueError(f"{file.name} and its depth differ in aspect ratio: register them")
+        if not (K[:2, 2] > 1).all() or not (K[:2, 2] < old_size).all():
+            raise ValueError(f"the principal point is outside {file.name}: give it in its pixels")
+
+        # Resize both to cover `size`, and cut that out. The depth may be smaller than the image
         height, width = self.size
-        scale = max(height / depth.shape[0], width / depth.shape[1])
-        tall, wide = round(scale * depth.shape[0]), round(scale * depth.shape[1])
-        y, x = (tall - height) // 2, (wide - width) // 2
-        crop = slice(y, y + height), slice(x, x + width)
-        image = cv2.resize(image, (wide, tall), interpolation=cv2.INTER_AREA)[crop]
-        depth = cv2.resize(depth, (wide, tall), interpolation=cv2.INTER_NEAREST)[crop]
-        K[:2] *= scale
-        K[:2, 2] += scale / 2 - 0.5 - np.array([x, y])
-        return {"images": image, "depth": depth, "intrinsics": K, "poses": pose}
+        scale = zoom * max(width / old_size[0], height / old_size[1])
+        new_size = (scale * old_size).round().astype(int)
+        x, y = (new_size - (width, height)) // 2
+        crop = np.s_[y : y + height, x : x + width]
+        image = cv2.resize(image, new_size.tolist(), interpolation=cv2.INTER_AREA)[crop]
+        depth = cv2.resize(depth, new_size.tolist(), interpolation=cv2.INTER_NEAREST_EXACT)[crop]
+        K[:2, 2] += 0.5  # from the image's corner
+        K[:2] *= (new_size / old_size)[:, None]
+        K[:2, 2] -= (x + 0.5, y + 0.5)
+        return {
+            "images": image,
+            "depth": depth,
+            "intrinsics": K.astype(np.float32),
+            "poses": pose.astype(np.float32),
+        }
 
 
-def compute_loss(net: nn.Module, batch: dict[str, Tensor]) -> Tensor:
-    """The network computes in 16 bits on a GPU, the loss always in 32."""
+def is_usable(image: Path) -> bool:
+    """Whether color/X.jpg has depth and a finite pose: ScanNet has -inf where tracking failed."""
+    folder = image.parents[1]
+    pose = folder / "pose" / f"{image.stem}.txt"
+    if not find_depth(folder, image).is_file() or not pose.is_file():
+        return False
+    return bool(np.isfinite(read_numbers(pose)).all())
+
+
+def find_depth(folder: Path, image: Path) -> Path:
+    suffixes = (".png", ".npy", ".tif", ".tiff", ".exr")
+    paths = [folder / "depth" / f"{image.stem}{suffix}" for suffix in suffixes]
+    return next(filter(Path.is_file, paths), paths[0])
+
+
+def read_own(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Depth, intrinsics and pose of color/X.jpg."""
+    if (folder / "camera.json").is_file():
+        raise ValueError("camera.json is not read here: run pi3/tools/data.py convert")
+    path = folder / "intrinsics" / f"{image.stem}.txt"
+    if not path.is_file():
+        path = folder / "intrinsics.txt"
+    K = read_numbers(path)
+    if K.size == 4:
+        fx, fy, cx, cy = K
+        K = np.array([fx, 0, cx, 0, fy, cy, 0, 0, 1])
+    if K.size != 9 or K[6:].tolist() != [0, 0, 1]:
+        raise ValueError(f"{path.name} is not 3x3 or fx fy cx cy: run pi3/tools/data.py convert")
+
+    pose = read_numbers(folder / "pose" / f"{image.stem}.txt")
+    if pose.size == 12:
+        pose = np.append(pose, [0, 0, 0, 1])
+    if pose.size != 16 or not np.allclose(pose[12:], [0, 0, 0, 1], atol=1e-4):
+        raise ValueError(f"pose/{image.stem}.txt is not 4x4 or 3x4: run pi3/tools/data.py convert")
+    return read_depth(find_depth(folder, image)), K.reshape(3, 3), pose.reshape(4, 4)
+
+
+def read_tartanair(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Depth, intrinsics and pose of image_left/000000_left.png."""
+    depth = read_depth(folder / "depth_left" / f"{image.stem}_depth.npy")
+    depth[depth >= 80] = 0  # the sky, and what is too far away, as in train.py
+    scale = depth.shape[1] / 640
+    K = np.array([[320, 0, 320.5], [0, 320, 240.5], [0, 0, 1]])
+    K[:2] *= scale
+    K[:2, 2] -= 0.5
+
+    # A line a frame: position and quaternion, in the axes forward, right, down
+    index = int(image.stem.removesuffix("_left"))
+    row = np.loadtxt(folder / "pose_left.txt", skiprows=index, max_rows=1, encoding="utf-8-sig")
+    if row.shape != (7,):
+        raise ValueError(f"pose_left.txt has no pose for {image.name}: download it again")
+    pose = np.eye(4)
+    pose[:3, 3] = row[[1, 2, 0]]
+    pose[:3, :3] = Rotation.from_quat(row[[4, 5, 3, 6]]).as_matrix()
+    return depth, K, pose
+
+
+def read_depth(path: Path) -> np.ndarray:
+    """(H, W) float32 in metres. 0, NaN and the largest number mean unknown, and become 0."""
+    if path.suffix == ".exr":
+        raise ValueError(f"{path.name}: EXR is not read here: run pi3/tools/data.py convert")
+    stored = np.load(path).squeeze() if path.suffix == ".npy" else np.array(Image.open(path))
+    if stored.ndim != 2 or stored.dtype.itemsize == 1:
+        raise ValueError(f"{path.name} is no depth map: write one channel of 16 bits or of floats")
+    depth = stored.astype(np.float32)
+    if stored.dtype.kind == "f":  # Blender writes 1e10 for nothing; 65504 is the largest float16
+        return np.where((depth > 0) & (depth < 65504), depth, 0)
+    return np.where((stored > 0) & (stored < np.iinfo(stored.dtype).max), depth / 1000, 0)
+
+
+def read_numbers(path: Path) -> np.ndarray:
+    """The numbers of a text file, flat."""
+    try:
+        return np.loadtxt(path, encoding="utf-8-sig").ravel()
+    except ValueError:
+        raise ValueError(f"{path}: not numbers and spaces: run pi3/tools/data.py convert") from None
+
+
+def list_images(folder: Path) -> list[Path]:
+    """The images of a folder by the numbers in their names: 2 before 10, time stamps too."""
+    files = [file for file in sorted(folder.glob("[!.]*")) if file.suffix.lower() in IMAGES]
+    return sorted(files, key=lambda file: [float(n) for n in re.findall(r"\d+\.?\d*", file.stem)])
+
+
+def read_image(path: Path) -> np.ndarray:
+    """(H, W, 3) uint8 RGB."""
+    with Image.open(path) as image:
+        if image.mode.startswith(("I", "F")):
+            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+        return np.array(image.convert("RGB"))
+
+
+def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Change the brightness and gamma of uint8 images, all alike."""
+    brightness, gamma = rng.uniform(0.8, 1.25, 2)
+    table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
+    return table.clip(0, 255).round().astype(np.uint8)[images]
+
+
+def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
+    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    shared = np.random.default_rng([recipe["seed"], index])  # one size on all ranks: none waits
+    fewest, most = recipe["views"]
+    views = int(shared.integers(fewest, min(most, recipe["batch_size"]) + 1))
+    batch = []
+    for item in rng.integers(len(samples), size=recipe["batch_size"] // views):
+        try:
+            batch.append(samples.load(item, rng, views))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"{samples.folders[item]}: {error}") from error
+    return default_collate(batch)
+
+
+# ------------------------------------------------------------------------------ network and loss
+
+
+def build_model(recipe: Recipe) -> Pi3:
+    """The recipe's network, with random weights."""
+    arguments = known_arguments(Pi3, recipe["model"])
+    model = Pi3(**arguments | {"checkpointing": recipe["checkpointing"]})
+    freeze(model, encoder=recipe["freeze_encoder"])
+    return model
+
+
+def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
+    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    if not recipe["init"]:
+        if recipe["freeze_encoder"]:
+            raise ValueError("the frozen encoder would be random: name weights with --init")
+        return build_model(recipe), recipe
+    weights, config = read_weights(find_file(recipe["init"]))
+    if "metric_token" in weights:
+        raise ValueError(f"{recipe['init']} is a Pi3X: train.py fine-tunes it")
+
+    if any(name.startswith("aggregator.") for name in weights):  # VGGT: the heads are random
+        model = build_model(recipe)
+        new = [name for name in model.state_dict() if not name.startswith(("encoder.", "decoder."))]
+        load_weights(model, from_vggt(weights, model), recipe["init"], optional=new)
+        return model, recipe
+
+    # A whole Pi3. Its confidence head is dropped: stage 3 trains that last, on the finished network
+    if config:
+        recipe = recipe | {"model": known_arguments(Pi3, config) | {"train_conf": False}}
+    model = build_model(recipe)
+    load_weights(model, weights, recipe["init"], optional=["conf_*"])
+    if "conf_head.proj.weight" in weights:
+        warnings.warn("the confidence head is dropped: train.py trains a new one", stacklevel=1)
+    return model, recipe
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+def compute_loss(net: nn.Module, batch: Batch) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32."""
     images = batch["images"].permute(0, 1, 4, 2, 3).float() / 255  # to (B, N, 3, H, W)
-    with torch.autocast(images.device.type, torch.bfloat16, enabled=images.is_cuda):
+    with torch.autocast(images.device.type, amp_dtype(images.device), enabled=images.is_cuda):
         out = net(images)
-    truth = {"mask": batch["depth"] > 0, "poses": batch["poses"]}
-    truth["local_points"] = unproject(batch["depth"], batch["intrinsics"])
-    truth["has_normals"] = truth["mask"].any((1, 2, 3))
+    mask = batch["depth"] > 0
+    truth = {
+        "local_points": unproject(batch["depth"], batch["intrinsics"]),
+        "poses": batch["poses"],
+        "mask": mask,
+        "has_normals": mask.flatten(1).any(1),
+    }
     return total_loss(out, truth, LOSS)["loss"]
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Train Pi3, in the plainest way.")
-    parser.add_argument("data", type=Path, help="folder with NAME/color/")
-    parser.add_argument("out", type=Path, help="folder for model.pt and TensorBoard's curves")
-    parser.add_argument("--steps", type=int, default=64_000)
+# ------------------------------------------------------------------------------ optimization
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    matrices = [p for p in model.parameters() if p.ndim > 1]
+    vectors = [p for p in model.parameters() if p.ndim <= 1]
+    groups = [
+        {"params": matrices, "lr_scale": 1.0, "weight_decay": recipe["weight_decay"]},
+        {"params": vectors, "lr_scale": 1.0, "weight_decay": 0.0},
+    ]
+    return torch.optim.AdamW(groups, recipe["lr"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ...: a cosine to 0, while AdamW's first beta rises."""
+    cosine = (1 + math.cos(math.pi * step / recipe["steps"])) / 2
+    warmup_steps = max(1, recipe["warmup"] * recipe["steps"])
+    lr_factor = min(cosine, (step + 1) / warmup_steps)
+    first, last = recipe["beta1"]
+    for group in optimizer.param_groups:
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+        group["betas"] = (last + (first - last) * cosine, 0.999)
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch)
+            accepted = loss.detach() <= recipe["clip_loss"]
+            scaler.scale(accepted * loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+    return loss, skipped
+
+
+# ------------------------------------------------------------------------------ the run
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path, help="folder with NAME/color/, or TartanAir")
+    parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
+    parser.add_argument("--init", help="VGGT, or a Pi3 to fine-tune: file, OUT or owner/model")
+    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--batch_size", type=int, help="images per GPU")
+    parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
+    parser.add_argument("--lr", type=float, help="peak learning rate")
+    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
     args = parser.parse_args()
+    for name, least in {"steps": 0, "batch_size": 2, "accumulation": 1, "lr": 0, "seed": 0}.items():
+        value = getattr(args, name)
+        if value is not None and not least <= value < math.inf:
+            parser.error(f"--{name} is {value}: give a number of at least {least}")
+    return args
+
+
+def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
+    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
     recipe = TINY if args.tiny else PUBLISHED
+    options = {key: value for key, value in vars(args).items() if key in recipe}
+    options = {key: value for key, value in options.items() if value is not None}
+    if not saved:
+        return recipe | options
+    if "optimizer" not in saved or "step" not in saved:
+        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+    stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
+    for key in ("tiny", "init"):
+        if key in stored and options.get(key, stored[key]) != stored[key]:
+            fault = f"holds a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+    return recipe | stored | {"steps": recipe["steps"]} | options
 
-    # torchrun starts a process for each GPU
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
-    if ranks > 1:
-        torch.distributed.init_process_group()
 
-    if not any(args.data.glob("*/color")):
-        parser.error(f"{args.data}: no NAME/color/, which synth writes with --fov 50 70")
-    samples = Samples(args.data, recipe["size"], recipe["views"])
+def start_process() -> tuple[int, int, torch.device]:
+    """Rank, world size and device of this process. torchrun starts one for each GPU."""
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+        for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+            if int(os.environ.get(tasks, 1)) > 1:
+                raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
+    rank = int(os.environ.get("RANK", 0))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if gpus:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
+        torch.cuda.set_device(device)
+    if world_size > 1:
+        has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+        dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    return rank, world_size, device
 
-    torch.manual_seed(0)  # the same first weights in all processes
-    model = Pi3(**recipe["model"], checkpointing=not args.tiny).to(device)
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.05)
-    done, path = 0, args.out / "model.pt"
-    if path.exists():  # the run goes on
-        saved = torch.load(path, map_location=device, weights_only=True)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        done = saved["step"]
-    net = DistributedDataParallel(model) if ranks > 1 else model
 
-    size = recipe["batch"] * ranks
-    places = range(done * size, args.steps * size)[rank::ranks]
-    loader = DataLoader(samples, recipe["batch"], sampler=places, num_workers=1 if args.tiny else 8)
-    writer = SummaryWriter(args.out) if rank == 0 else None
-    for step, batch in enumerate(loader, done + 1):
-        torch.manual_seed(step * ranks + rank)  # of dropout: the same after a resume
-        batch = {name: value.to(device) for name, value in batch.items()}
-        loss = compute_loss(net, batch)
-        optimizer.zero_grad()
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        progress = step / args.steps  # 1 % of warm-up, then a cosine
-        share = min(100 * progress, 0.5 + 0.5 * math.cos(math.pi * progress))
-        optimizer.param_groups[0]["lr"] = recipe["rate"] * share
-        optimizer.step()
+@contextmanager
+def one_line_errors() -> Iterator[None]:
+    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
+        print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
+        sys.exit(2)
 
-        if writer and (step % 20 == 0 or step == args.steps):
-            print(f"step {step}  loss {loss:.4g}", flush=True)
-            writer.add_scalar("loss", loss, step)
-        if writer and (step % 500 == 0 or step == args.steps):
-            saved = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            config = recipe["model"] | {"resolution": samples.size[::-1]}
-            torch.save(saved | {"config": config}, f"{path}.tmp")
-            os.replace(f"{path}.tmp", path)  # never half a file
+
+def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    state = saved["optimizer"]
+    if "recipe" not in saved:  # earlier versions numbered all parameters in one group
+        indices = {parameter: index for index, parameter in enumerate(model.parameters())}
+        state["param_groups"] = [
+            group | {"params": [indices[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ]
+    optimizer.load_state_dict(state)
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    with one_line_errors():
+        rank, world_size, device = start_process()
+    log = partial(print, flush=True) if rank == 0 else lambda line: None
+    processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
+    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+
+    # Recipe, data and network, of a new run or of the one in OUT
+    path = args.out / "model.pt"
+    with one_line_errors():
+        saved = read_file(path) if path.exists() else {}  # on the CPU
+        recipe = choose_recipe(args, saved)
+        samples = Samples(args.data, recipe["size"], augment=recipe["augment"])
+        log(f"data: {samples}")
+        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+        if saved:
+            model = build_model(recipe)
+            load_weights(model, saved["model"], path)
+        else:
+            log(f"starting from {recipe['init'] or 'random weights'}")
+            model, recipe = initial_model(recipe)
+        writer = SummaryWriter(args.out) if rank == 0 else None
+    model.to(device).train()
+    total = sum(parameter.numel() for parameter in model.parameters())
+    trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    log(f"recipe: {recipe}")
+    log(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+
+    # Optimizer, and what else a checkpoint holds
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    start = saved.get("step", 0)
+    if saved:
+        log(f"resuming {path} after step {start}")
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+
+    # The loader's workers turn batch numbers into batches
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+    losses, skips = [], []  # since the last line of the log
+    skips_in_a_row = 0
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(accumulation)]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe)
+        losses.append(loss)
+        skips.append(skipped)
+        skips_in_a_row = (skips_in_a_row + 1) * skipped
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            mean_loss = torch.stack(losses).nanmean().item()
+            skip_count = int(torch.stack(skips).sum())
+            lr = optimizer.param_groups[0]["lr"]
+            note = f"  {skip_count} skipped: not finite" if skip_count else ""
+            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+            if writer:
+                writer.add_scalar("loss", mean_loss, step)
+                writer.add_scalar("lr", lr, step)
+            if skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+            losses.clear()
+            skips.clear()
+
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict(),
+                "config": recipe["model"] | {"resolution": recipe["size"][::-1]},
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    if writer:
+        writer.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
+
+
+if __name__ == "__main__":
+    model, optimizer = main()  # to look at after `python -i`

@@ -1,16 +1,27 @@
-"""The whole training of FoundationStereo on one page. Start here, then read model.py and loss.py.
-train.py makes the same steps, from pretrained weights, with augmentation, validation and more.
+"""Train FoundationStereo in one file. Start here, then read model.py and loss.py.
 
-python stereo/plain.py DATA OUT --steps 1000             --tiny: a small network, for a laptop
-torchrun --nproc_per_node 8 stereo/plain.py DATA OUT     several GPUs; the same command resumes
-python stereo/infer.py LEFT RIGHT --checkpoint OUT/model.pt
+torchrun --nproc_per_node 8 stereo/plain.py DATA OUT     the published recipe; downloads 1.4 GB
+python stereo/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
+python stereo/plain.py DATA OUT --init 23-51-11/model_best_bp2.pth --steps 50000     fine-tune
+python stereo/infer.py LEFT RIGHT --checkpoint OUT
+
+The same command resumes, with the recipe that the run began with. This file needs only model.py,
+loss.py and nets/. Only train.py has: the full augmentation (stretching, eraser, misalignment),
+weighted mixtures of data sets in twenty layouts, packed and remote data, checks of the data,
+replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
+import math
 import os
 import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[1])
@@ -20,115 +31,529 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import cv2
 import numpy as np
 import torch
+import torch.distributed as dist
+import yaml
+from PIL import Image
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
 from .loss import foundation_stereo_loss
 from .model import FoundationStereo
+from .nets.depth_anything import VARIANTS
+from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
 
-# batch: pairs a GPU; size: height and width of the crops; iters: steps of the refinement
-PUBLISHED = {"batch": 4, "rate": 1e-4, "size": (320, 736), "iters": 22}
-PUBLISHED["model"] = {"vit_size": None, "max_disp": 416}  # "vitl" needs trained weights
-TINY = {"batch": 4, "rate": 1e-3, "size": (64, 96), "iters": 2}
-TINY["model"] = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
-TINY["model"] |= {"volume_dim": 8, "cnn_dims": (24, 32, 40, 48), "cnn_depths": (2, 2, 2, 1)}
+Recipe = dict[str, Any]
+Batch = dict[str, Tensor]
+
+PUBLISHED: Recipe = {
+    "tiny": False,
+    "model": {"vit_size": "vitl", "max_disp": 416},  # arguments of FoundationStereo
+    "init": "depth-anything/Depth-Anything-V2-Large/depth_anything_v2_vitl.pth",  # stays frozen
+    "cnn_checkpoint": "timm/edgenext_small.usi_in1k",  # ImageNet weights of the feature pyramid
+    "freeze_bn": False,  # batch norms keep their statistics; set when fine-tuning
+    "size": (320, 736),  # height and width of a crop, pixels
+    "augment": True,  # zoom, crop, colours
+    "iters": 22,  # refinement iterations
+    "init_weight": 1.0,  # of the loss on the disparity that they start from
+    "steps": 200_000,
+    "batch_size": 4,  # pairs per GPU
+    "accumulation": 4,  # batches per step: 128 pairs on 8 GPUs
+    "lr": 1e-4,  # constant, then a tenth of it
+    "warmup_steps": 1000,
+    "lr_drop": 0.8,  # fraction of the steps after which it drops
+    "weight_decay": 0.0,
+    "grad_clip": 1.0,  # global norm
+    "ema_decay": 0.999,  # per step, of the averaged weights
+    "checkpointing": True,  # recompute activations in the backward pass
+    "seed": 0,
+    "workers": 8,  # loader processes per GPU
+    "log_every": 20,  # steps
+    "save_every": 500,  # steps
+}
+TINY: Recipe = PUBLISHED | {
+    "tiny": True,
+    "model": {
+        "vit_size": None,  # no monocular branch
+        "max_disp": 32,
+        "hidden_dims": (32, 32, 32),
+        "n_gru_layers": 2,
+        "volume_dim": 8,
+        "cnn_dims": (24, 32, 40, 48),
+        "cnn_depths": (2, 2, 2, 1),
+    },
+    "init": None,
+    "cnn_checkpoint": None,
+    "size": (64, 96),
+    "iters": 2,
+    "init_weight": 10.0,  # from scratch, the cost volume has to learn first
+    "accumulation": 1,
+    "lr": 1e-3,
+    "warmup_steps": 20,
+    "checkpointing": False,
+    "workers": 1,
+}
+# For checkpoints of earlier versions, which store no recipe
+EARLIER: Recipe = {
+    "init": None,
+    "cnn_checkpoint": None,
+    "init_weight": 1.0,
+    "accumulation": 1,
+}
+IMAGES = (".png", ".jpg", ".jpeg", ".webp")
+MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+
+
+# ------------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
-    """Rectified pairs, in one folder or in many below it: left/rgb/X.jpg, right/rgb/X.jpg and
-    left/disparity/X.png, (65025 R + 255 G + B) / 1000 pixels, 0 where it is unknown.
+    """Rectified pairs in FSD's layout, in one folder or in a tree of them.
+
+    left/rgb/X.jpg, right/rgb/X.jpg    or .png, .webp
+    left/disparity/X.png               RGB: (65025 R + 255 G + B) / 1000 pixels, 0 where unknown
     """
 
-    def __init__(self, root: Path, size: tuple[int, int], max_disparity: int):
-        self.files = sorted(root.rglob("left/rgb/*"))
-        self.size, self.max_disparity = size, max_disparity
+    def __init__(
+        self,
+        root: Path,
+        size: tuple[int, int],
+        max_disparity: float = math.inf,
+        augment: bool = False,
+    ):
+        if (root / "train").is_dir() and (root / "val").is_dir():  # as synth writes them
+            root = root / "train"
+        files = sorted(root.rglob("left/rgb/[!.]*"))
+        self.files = [file for file in files if file.suffix.lower() in IMAGES]
+        if not self.files:
+            remedy = "stereo/tools/data.py convert writes it from other layouts"
+            raise ValueError(f"{root}: no left/rgb/ with images in it: {remedy}")
+        self.root = root
+        self.size = size
+        self.max_disparity = max_disparity
+        self.augment = augment
 
-    def __getitem__(self, place: int) -> dict[str, np.ndarray]:
-        """The sample at a place in the run, which alone decides it: so a run can resume."""
-        rng = np.random.default_rng(place)
-        file = self.files[rng.integers(len(self.files))]
+    def __str__(self) -> str:
+        return f"{len(self)} pairs of {self.root}"
+
+    def __len__(self) -> int:
+        return len(self.files)
+
+    def __getitem__(self, index: int) -> dict[str, np.ndarray]:
+        return self.load(index, np.random.default_rng())
+
+    def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
+        """A random crop: "left_image" and "right_image" (H, W, 3) uint8, "disparity" (H, W) in
+        pixels, and "disparity_mask" (H, W), where it is known.
+        """
+        file = self.files[index]
         scene = file.parents[2]
-        left = cv2.imread(str(file))[..., ::-1]  # BGR to RGB
-        right = cv2.imread(str(scene / "right/rgb" / file.name))[..., ::-1]
-        code = cv2.imread(str(scene / "left/disparity" / f"{file.stem}.png"))[..., ::-1]
-        disparity = code @ np.array([65025, 255, 1], np.float32) / 1000
+        left = read_image(file)
+        right = read_image(scene / "right/rgb" / file.name)
+        disparity = read_disparity(scene / "left/disparity" / f"{file.stem}.png")
+        if not left.shape[:2] == right.shape[:2] == disparity.shape:
+            raise ValueError("the images and the disparity differ in size: make them match")
 
+        # Resize to at least the crop's size. Disparities scale with the width
         height, width = self.size
-        y = rng.integers(max(1, left.shape[0] - height + 1))
-        x = rng.integers(max(1, left.shape[1] - width + 1))
-        crop = slice(y, y + height), slice(x, x + width)
+        old_height, old_width = disparity.shape
+        zoom = 2 ** rng.uniform(-0.2, 0.4) if self.augment else 1
+        scale = max(zoom, height / old_height, width / old_width)
+        new_size = (round(scale * old_width), round(scale * old_height))
+        left = cv2.resize(left, new_size)
+        right = cv2.resize(right, new_size)
+        disparity = cv2.resize(disparity, new_size, interpolation=cv2.INTER_NEAREST_EXACT)
+        disparity = disparity * (new_size[0] / old_width)
+
+        x = rng.integers(new_size[0] - width + 1)
+        y = rng.integers(new_size[1] - height + 1)
+        crop = np.s_[y : y + height, x : x + width]
+        pair = np.stack([left[crop], right[crop]])
         disparity = disparity[crop]
+        if self.augment:
+            pair = jitter_colors(pair, rng)
         return {
-            "left_image": left[crop].copy(),
-            "right_image": right[crop].copy(),
+            "left_image": pair[0],
+            "right_image": pair[1],
             "disparity": disparity,
             "disparity_mask": (disparity > 0) & (disparity < self.max_disparity),
         }
 
 
-def compute_loss(net: nn.Module, batch: dict[str, Tensor], recipe: dict) -> Tensor:
-    """The network computes in 16 bits on a GPU, the loss always in 32."""
+def read_disparity(path: Path) -> np.ndarray:
+    """(H, W) float32 in pixels, 0 where unknown."""
+    with Image.open(path) as image:
+        if image.mode not in ("RGB", "RGBA"):
+            raise ValueError(f"{path.name} is not RGB-coded: run stereo/tools/data.py convert")
+        digits = np.asarray(image, np.float32)[..., :3]
+    return digits @ np.array([65025, 255, 1], np.float32) / 1000
+
+
+def read_image(path: Path) -> np.ndarray:
+    """(H, W, 3) uint8 RGB."""
+    with Image.open(path) as image:
+        if image.mode.startswith(("I", "F")):
+            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+        return np.array(image.convert("RGB"))
+
+
+def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Change the brightness and gamma of uint8 images, all alike."""
+    brightness, gamma = rng.uniform(0.8, 1.25, 2)
+    table = 255 * brightness * np.linspace(0, 1, 256) ** gamma
+    return table.clip(0, 255).round().astype(np.uint8)[images]
+
+
+def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
+    """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
+    rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    batch = []
+    for item in rng.integers(len(samples), size=recipe["batch_size"]):
+        try:
+            batch.append(samples.load(item, rng))
+        except (OSError, ValueError) as error:
+            raise ValueError(f"{samples.files[item]}: {error}") from error
+    return default_collate(batch)
+
+
+# ------------------------------------------------------------------------------ network and loss
+
+
+def build_model(recipe: Recipe) -> FoundationStereo:
+    """The recipe's network, with random weights. It freezes its monocular branch itself."""
+    options = {"checkpointing": recipe["checkpointing"], "bn_frozen": recipe["freeze_bn"]}
+    return FoundationStereo(**recipe["model"] | options)
+
+
+def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
+    """The network of a new run, and the recipe with the sizes that its weights bring along."""
+    weights = {}
+    if recipe["init"]:
+        path = find_file(recipe["init"])
+        weights, config = read_weights(path)
+        if any(name.startswith("update_block.") for name in weights):  # a whole FoundationStereo
+            if not config and path.with_name("cfg.yaml").is_file():  # as published
+                config = yaml.safe_load(path.with_name("cfg.yaml").read_bytes())
+            arguments = known_arguments(FoundationStereo, config) or recipe["model"]
+            arguments = arguments | {"vit_size": vit_size_of(weights)}
+            recipe = recipe | {"model": arguments, "cnn_checkpoint": None, "freeze_bn": True}
+            model = build_model(recipe)
+            load_weights(model, weights, path)
+            return model, recipe
+        if not vit_size_of(weights):
+            remedy = "name one of those; an EdgeNeXt goes to --cnn_checkpoint"
+            raise ValueError(f"{path} is neither FoundationStereo nor Depth Anything V2: {remedy}")
+        recipe = recipe | {"model": recipe["model"] | {"vit_size": vit_size_of(weights)}}
+
+    # The two branches of the feature network are pretrained, all else is random
+    model = build_model(recipe)
+    if weights:
+        load_weights(model.get_submodule("feature.dino.depth_anything"), weights, recipe["init"])
+    elif recipe["model"]["vit_size"]:
+        raise ValueError("the frozen monocular branch would be random: name weights with --init")
+    if recipe["cnn_checkpoint"]:
+        weights, _ = read_weights(find_file(recipe["cnn_checkpoint"]))
+        pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
+        load_weights(pyramid, weights, recipe["cnn_checkpoint"], optional=["head.*"])
+    else:  # the cost volume begins with the correlation alone, which random features would drown
+        nn.init.zeros_(model.proj_cmb.weight)
+        nn.init.zeros_(model.get_parameter("proj_cmb.bias"))
+    return model, recipe
+
+
+def vit_size_of(weights: dict[str, Tensor]) -> str | None:
+    """vits, vitb or vitl, by the width of the Depth Anything encoder among the weights."""
+    sizes = {variant[0]: size for size, variant in VARIANTS.items()}
+    for name, value in weights.items():
+        if name.endswith("pretrained.norm.weight"):
+            return sizes.get(len(value))
+    return None
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32."""
     left = batch["left_image"].permute(0, 3, 1, 2)  # (B, H, W, 3) uint8 -> (B, 3, H, W)
     right = batch["right_image"].permute(0, 3, 1, 2)
-    with torch.autocast(left.device.type, torch.bfloat16, enabled=left.is_cuda):
+    with torch.autocast(left.device.type, amp_dtype(left.device), enabled=left.is_cuda):
         out = net(left, right, recipe["iters"])
-    return foundation_stereo_loss(out, batch["disparity"], batch["disparity_mask"])
+    return foundation_stereo_loss(
+        out,
+        batch["disparity"],
+        batch["disparity_mask"],
+        max_disparity=recipe["model"].get("max_disp", 416),  # the range of the cost volume
+        init_weight=recipe["init_weight"],
+    )
+
+
+# ------------------------------------------------------------------------------ optimization
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    groups = [{"params": list(model.parameters()), "lr_scale": 1.0}]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ...: a linear warm-up, a constant, and a tenth of it at the end."""
+    lr_factor = min(1, (step + 1) / recipe["warmup_steps"])
+    if step >= recipe["lr_drop"] * recipe["steps"]:
+        lr_factor /= 10
+    for group in optimizer.param_groups:
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    statistics = [buffer for name, buffer in net.named_buffers() if ".running_" in name]
+    old_statistics = torch.cat(statistics)
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch, recipe)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+
+    # A skipped step must not stay in the batch norms either
+    kept = torch.where(skipped, old_statistics, torch.cat(statistics))
+    torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
+    return loss, skipped
+
+
+@torch.no_grad()
+def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
+    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    decay = min(decay, (1 + step) / (10 + step))
+    torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
+
+
+# ------------------------------------------------------------------------------ the run
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("data", type=Path, help="folder with left/rgb/, or a tree of them")
+    parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
+    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
+    weights = "Depth Anything V2, or a FoundationStereo to fine-tune: file, OUT or owner/model/file"
+    parser.add_argument("--init", help=weights)
+    parser.add_argument("--cnn_checkpoint", help="ImageNet weights of the EdgeNeXt")
+    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--batch_size", type=int, help="pairs per GPU")
+    parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
+    parser.add_argument("--lr", type=float, help="peak learning rate")
+    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    args = parser.parse_args()
+    for name, least in {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}.items():
+        value = getattr(args, name)
+        if value is not None and not least <= value < math.inf:
+            parser.error(f"--{name} is {value}: give a number of at least {least}")
+    return args
+
+
+def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
+    """The recipe above, or the one that a resumed run began with; the command line overrides it."""
+    recipe = TINY if args.tiny else PUBLISHED
+    options = {key: value for key, value in vars(args).items() if key in recipe}
+    options = {key: value for key, value in options.items() if value is not None}
+    if not saved:
+        return recipe | options
+    if "optimizer" not in saved or "step" not in saved:
+        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+    stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
+    for key in ("tiny", "init"):
+        if key in stored and options.get(key, stored[key]) != stored[key]:
+            fault = f"holds a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+    return recipe | stored | {"steps": recipe["steps"]} | options
+
+
+def start_process() -> tuple[int, int, torch.device]:
+    """Rank, world size and device of this process. torchrun starts one for each GPU."""
+    if "WORLD_SIZE" not in os.environ and "SLURM_PTY_PORT" not in os.environ:  # nor srun's shell
+        for tasks in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE"):
+            if int(os.environ.get(tasks, 1)) > 1:
+                raise ValueError(f"{tasks} > 1, and each would train alone: launch with torchrun")
+    rank = int(os.environ.get("RANK", 0))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    device = torch.device("cpu")
+    gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if gpus:
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
+        torch.cuda.set_device(device)
+        torch.backends.cudnn.benchmark = True  # all batches have one size
+    if world_size > 1:
+        has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+        dist.init_process_group("nccl" if has_own_gpu else "gloo")
+    return rank, world_size, device
+
+
+@contextmanager
+def one_line_errors() -> Iterator[None]:
+    """Around code that reads the user's files: report a mistake in them without a traceback."""
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
+        print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
+        sys.exit(2)
+
+
+def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    state = saved["optimizer"]
+    if "recipe" not in saved:  # earlier versions numbered all parameters in one group
+        indices = {parameter: index for index, parameter in enumerate(model.parameters())}
+        state["param_groups"] = [
+            group | {"params": [indices[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ]
+    optimizer.load_state_dict(state)
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    with one_line_errors():
+        rank, world_size, device = start_process()
+    log = partial(print, flush=True) if rank == 0 else lambda line: None
+    processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
+    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+
+    # Recipe, data and network, of a new run or of the one in OUT
+    path = args.out / "model.pt"
+    with one_line_errors():
+        saved = read_file(path) if path.exists() else {}  # on the CPU
+        recipe = choose_recipe(args, saved)
+        samples = Samples(args.data, recipe["size"], augment=recipe["augment"])
+        log(f"data: {samples}")
+        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+        if saved:
+            model = build_model(recipe)
+            load_weights(model, saved["model"], path)
+        else:
+            log(f"starting from {recipe['init'] or 'random weights'}")
+            model, recipe = initial_model(recipe)
+        writer = SummaryWriter(args.out) if rank == 0 else None
+    model.to(device).train()
+    if world_size > 1 and device.type == "cuda":
+        model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
+    total = sum(parameter.numel() for parameter in model.parameters())
+    trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    log(f"recipe: {recipe}")
+    log(f"pairs per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+
+    # Optimizer, and what else a checkpoint holds
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
+    ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
+    start = saved.get("step", 0)
+    if saved:
+        log(f"resuming {path} after step {start}")
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+
+    # The loader's workers turn batch numbers into batches
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+    losses, skips = [], []  # since the last line of the log
+    skips_in_a_row = 0
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(accumulation)]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe)
+        update_ema(ema, trained, step - 1, recipe["ema_decay"])
+        losses.append(loss)
+        skips.append(skipped)
+        skips_in_a_row = (skips_in_a_row + 1) * skipped
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            mean_loss = torch.stack(losses).nanmean().item()
+            skip_count = int(torch.stack(skips).sum())
+            lr = optimizer.param_groups[0]["lr"]
+            note = f"  {skip_count} skipped: not finite" if skip_count else ""
+            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+            if writer:
+                writer.add_scalar("loss", mean_loss, step)
+                writer.add_scalar("lr", lr, step)
+            if skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+            losses.clear()
+            skips.clear()
+
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "trained": {name: parameter.detach() for name, parameter in trained.items()},
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    if writer:
+        writer.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Train FoundationStereo, in the plainest way.")
-    parser.add_argument("data", type=Path, help="folder with left/rgb/")
-    parser.add_argument("out", type=Path, help="folder for model.pt and TensorBoard's curves")
-    parser.add_argument("--steps", type=int, default=200_000)
-    parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    args = parser.parse_args()
-    recipe = TINY if args.tiny else PUBLISHED
-
-    # torchrun starts a process for each GPU
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
-    if ranks > 1:
-        torch.distributed.init_process_group()
-
-    if not any(args.data.glob("**/left/rgb")):
-        parser.error(f"{args.data}: no left/rgb/ in it")
-    samples = Samples(args.data, recipe["size"], recipe["model"]["max_disp"])
-
-    torch.manual_seed(0)  # the same first weights in all processes
-    model = FoundationStereo(**recipe["model"], checkpointing=not args.tiny).to(device)
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0)
-    done, path = 0, args.out / "model.pt"
-    if path.exists():  # the run goes on
-        saved = torch.load(path, map_location=device, weights_only=True)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        done = saved["step"]
-    net = DistributedDataParallel(model) if ranks > 1 else model
-
-    size = recipe["batch"] * ranks
-    places = range(done * size, args.steps * size)[rank::ranks]
-    loader = DataLoader(samples, recipe["batch"], sampler=places, num_workers=1 if args.tiny else 8)
-    writer = SummaryWriter(args.out) if rank == 0 else None
-    for step, batch in enumerate(loader, done + 1):
-        torch.manual_seed(step * ranks + rank)  # of dropout: the same after a resume
-        batch = {name: value.to(device) for name, value in batch.items()}
-        loss = compute_loss(net, batch, recipe)
-        optimizer.zero_grad()
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        progress = step / args.steps  # 0.5 % of warm-up, at the end a tenth of the rate
-        share = min(200 * progress, 1 if progress < 0.8 else 0.1)
-        optimizer.param_groups[0]["lr"] = recipe["rate"] * share
-        optimizer.step()
-
-        if writer and (step % 20 == 0 or step == args.steps):
-            print(f"step {step}  loss {loss:.4g}", flush=True)
-            writer.add_scalar("loss", loss, step)
-        if writer and (step % 500 == 0 or step == args.steps):
-            saved = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-            torch.save(saved | {"config": recipe["model"]}, f"{path}.tmp")
-            os.replace(f"{path}.tmp", path)  # never half a file
+    model, optimizer = main()  # to look at after `python -i`
