@@ -75,6 +75,25 @@ def uninitialised():
         yield
 
 
+class Mismatch(AssertionError):
+    """Values differ from the golden ones by more than is allowed."""
+
+
+measured: list[list[float]] = []  # the list of `measuring`, while that lasts
+
+
+@contextmanager
+def measuring():
+    """A list in which `close` notes its largest error as a multiple of the allowed one, instead of
+    failing.
+    """
+    measured.append([])
+    try:
+        yield measured[-1]
+    finally:
+        measured.pop()
+
+
 def close(
     got, want, atol: float = 0.0, rtol: float = 0.0, scale_tol: float = 0.0, what: str = ""
 ) -> None:
@@ -92,10 +111,15 @@ def close(
         f"{what}: non-finite values differ"
     )
     top = np.abs(want[finite]).max(initial=0.0)
-    gap = np.abs(got[finite] - want[finite]) - (
-        atol + rtol * np.abs(want[finite]) + scale_tol * top
-    )
-    assert not (gap > 0).any() and not np.isnan(gap).any(), (
-        f"{what}: {(~(gap <= 0)).sum()} of {want.size} values off, worst by"
-        f" {np.abs(got[finite] - want[finite]).max():.3g} (largest expected value {top:.3g})"
-    )
+    error = np.abs(got[finite] - want[finite])
+    allowed = atol + rtol * np.abs(want[finite]) + scale_tol * top
+    off = ~(error <= allowed)
+    if measured:
+        with np.errstate(divide="ignore", invalid="ignore"):
+            multiples = np.where(error == 0, 0.0, error / allowed)
+        measured[-1].append(float(np.nan_to_num(multiples, nan=1e9, posinf=1e9).max(initial=0.0)))
+    elif off.any():
+        raise Mismatch(
+            f"{what}: {off.sum()} of {want.size} values off, worst by {error.max():.3g}"
+            f" (largest expected value {top:.3g})"
+        )

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from golden import close
+from kinks import on_either_side
 from lbm_data_checks import CHECKS as DATA_CHECKS
 
 from lbm import loss
@@ -533,4 +534,4 @@ def marked(name: str):
 def test_golden(name):
     case, arrays = golden.load("lbm", name)
     assert case["kind"] in CHECKS, f"unknown kind {case['kind']}"
-    CHECKS[case["kind"]](case, arrays, name)
+    on_either_side(CHECKS[case["kind"]], case, arrays, name)

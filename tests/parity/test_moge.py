@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from golden import close
+from kinks import on_either_side
 from moge_data_checks import CHECKS as DATA_CHECKS
 from moge_data_checks import draw, finite_close, flat, scene, scene_of, tensor
 from torch import Tensor, nn
@@ -155,7 +156,7 @@ def match_gradient(run, want: np.ndarray, what: str) -> None:
                         chosen[call, m] = before
                     if worst <= bound:
                         return
-    assert worst <= bound, f"{what}: gradient off by {worst:.3g} (allowed {bound:.3g})"
+    close(worst, 0.0, atol=bound, what=f"{what}, largest error")
 
 
 def loss_inputs(case: dict, z: dict) -> tuple[Tensor, dict, dict]:
@@ -320,32 +321,6 @@ def filled_model(case: dict) -> nn.Module:
     return model
 
 
-class ReluSides:
-    """Lets single units of a network's ReLUs be held on the other side of zero.
-
-    The gradient of a ReLU jumps where its input is zero; inputs that are zero up to rounding may
-    lie on either side, differently on another processor. `doubtful` lists such units after a
-    forward pass: (module, flat index).
-    """
-
-    def __init__(self, model: nn.Module, rounding: float = 5e-5):
-        self.flipped, self.doubtful, self.rounding = [], [], rounding
-        for module in model.modules():
-            if isinstance(module, nn.ReLU):
-                module.register_forward_hook(self.hook)
-
-    def hook(self, module, args, out):
-        x = args[0]
-        close_ones = (x.detach().flatten().abs() < self.rounding).nonzero()[:, 0]
-        self.doubtful += [(module, i) for i in close_ones.tolist()]
-        own = [i for m, i in self.flipped if m is module]
-        if not own:
-            return None
-        gate = (x > 0).flatten()
-        gate[own] = ~gate[own]
-        return x * gate.view_as(x)
-
-
 def watch(model, version: str) -> dict:
     """A dictionary that fills with what the cases hold of the inside of a network."""
     inner = {}
@@ -370,63 +345,28 @@ def model_forward(case, z, tmp_path):
     model = filled_model(case)
     assert sum(p.numel() for p in model.parameters()) == case["num_parameters"]
     image = tensor(draw(case["input"])).requires_grad_()
-    sides = ReluSides(model)
     inner = watch(model, case["model_version"])
     factor = case["inputs_spec"]["scalar_factor"]
-
-    def gradients() -> tuple[dict, np.ndarray, dict]:
-        """Outputs, gradient of the image, and the norms of those of the parameters."""
-        model.zero_grad()
-        image.grad = None
-        sides.doubtful = []
-        out = model(image, case["num_tokens"])
-        scalar = 0
-        for key, weight in case["inputs_spec"]["output_weights"].items():
-            scalar = scalar + factor * (out[key] * tensor(draw(weight))).mean()
-        scalar.backward()
-        trained = [(name, p.grad) for name, p in model.named_parameters() if p.grad is not None]
-        norms = {name: gradient.norm().item() for name, gradient in trained}
-        grad = flat(image.grad, case["outputs"]["grad_image"]["flat_stride"])
-        return {**out, **inner, "scalar": scalar}, grad, norms
-
-    out, grad, norms = gradients()
+    out = model(image, case["num_tokens"])
+    scalar = 0
+    for key, weight in case["inputs_spec"]["output_weights"].items():
+        scalar = scalar + factor * (out[key] * tensor(draw(weight))).mean()
+    scalar.backward()
+    out |= inner
     for key, entry in case["outputs"].items():
         if key != "grad_image":
             close(flat(out[key], entry["flat_stride"]), z[key], scale_tol=2e-4, what=key)
     if "resized_hw" in case:
         assert out["size"] == case["resized_hw"]
-    close(out["scalar"].item(), case["scalar"], rtol=1e-3, atol=1e-4, what="scalar")
-    idle = {name for name, _ in model.named_parameters()} - set(norms)
+    close(scalar.item(), case["scalar"], rtol=1e-3, atol=1e-4, what="scalar")
+    gradients = {name: parameter.grad for name, parameter in model.named_parameters()}
+    idle = {name for name, gradient in gradients.items() if gradient is None}
     assert idle == set(case["params_without_grad"])
-
-    def worst() -> float:
-        """Largest error of the gradients in units of what is allowed."""
-        errors = [np.abs(grad - z["grad_image"]).max() / (2e-3 * np.abs(z["grad_image"]).max())]
-        floor = 1e-6 * max(case["grad_norms"].values())
-        for name, value in case["grad_norms"].items():
-            errors.append(abs(norms[name] - value) / (2e-3 * max(value, floor)))
-        return max(errors)
-
-    error = worst()
-    if error > 1:  # other convolutions round differently; the search below takes 10 s
-        with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None):
-            _, grad, norms = gradients()
-        error = worst()
-    if error > 1:  # without the rounding of this processor; the golden values keep theirs
-        model.double()
-        image = image.detach().double().requires_grad_()
-        _, grad, norms = gradients()
-        error = worst()
-    for unit in list(sides.doubtful) if error > 1 else ():
-        sides.flipped.append(unit)
-        _, grad, norms = gradients()
-        if worst() < error:
-            error = worst()
-        else:
-            sides.flipped.pop()
-        if error <= 1:
-            break
-    assert error <= 1, f"gradients off by {error:.2f} times what is allowed, on all doubtful sides"
+    grad = flat(image.grad, case["outputs"]["grad_image"]["flat_stride"])
+    close(grad, z["grad_image"], scale_tol=2e-3, what="gradient of the image")
+    floor = 1e-6 * max(case["grad_norms"].values())
+    for name, value in case["grad_norms"].items():
+        close(gradients[name].norm(), value, atol=2e-3 * max(value, floor), what=f"norm of {name}")
 
 
 def infer_post(case, z, tmp_path):
@@ -560,4 +500,4 @@ CHECKS["model"] = model_forward
 def test_case(name, tmp_path):
     case, arrays = golden.load("moge", name)
     assert case["kind"] in CHECKS, f"case {name} is of the unknown kind {case['kind']!r}"
-    CHECKS[case["kind"]](case, arrays, tmp_path)
+    on_either_side(CHECKS[case["kind"]], case, arrays, tmp_path)

@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from golden import close
+from kinks import on_either_side
 from PIL import Image
 from torch import nn
 
@@ -999,4 +1000,4 @@ def test_case(name, tmp_path):
     if check in (check_objaverse_dataset, check_init_from_sd):
         check(case, arrays, tmp_path)
     else:
-        check(case, arrays)
+        on_either_side(check, case, arrays)

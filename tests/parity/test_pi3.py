@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from kinks import on_either_side
 from torch import Tensor, nn
 
 from common import config, data
@@ -976,4 +977,4 @@ def test_case(name: str, tmp_path: Path):
     else:
         assert f"check_{kind}" in globals(), f"{name}: unknown kind {kind!r}"
         with golden.uninitialised():
-            globals()[f"check_{kind}"](case, arrays)
+            on_either_side(globals()[f"check_{kind}"], case, arrays)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from golden import close
+from kinks import on_either_side
 
 from common import optim, schedule
 from stereo import augment, codes, loss, metrics
@@ -594,4 +595,4 @@ def test_golden(name):
         check_state_dict(name, case)
         return
     assert f"check_{case['kind']}" in globals(), f"unknown kind {case['kind']}"
-    globals()[f"check_{case['kind']}"](case, arrays)
+    on_either_side(globals()[f"check_{case['kind']}"], case, arrays)
