@@ -196,7 +196,13 @@ class Networks(NamedTuple):
 
 
 def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -> Networks:
-    """The networks of a weights folder or run, see common/weights.py. unet: take that one."""
+    """The networks of a weights folder or run, see common/weights.py. unet: take that one.
+
+    As for the other systems, the second argument may be the device: load_model(name, "cuda").
+    """
+    is_device = re.fullmatch(r"(cpu|cuda|mps)(:\d+)?", str(unet))
+    if is_device and not Path(str(unet)).exists():
+        return load_model(name, device=unet)
     roots = folders_of(name)
     network = load_unet(unet or roots["unet"])
     return Networks(network.to(device), load_frozen(roots, network.prediction_type).to(device))
