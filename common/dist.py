@@ -122,7 +122,8 @@ def communication() -> str:
 def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
     seconds for a collective, and between two marks of `watch.at`; 0: any number. Evaluations keep
-    the default, as one sample may take a CPU an hour. deterministic: bit-reproducible kernels.
+    the default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a
+    fixed order.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
     configure_allocator()
@@ -143,6 +144,12 @@ def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
         torch.use_deterministic_algorithms(True, warn_only=True)  # names what has no such form
     if "RANK" in os.environ and not torch.distributed.is_initialized():
         join(timeout)
+    if deterministic and device.type == "cuda" and is_main():
+        print(
+            "WARNING: on a GPU, `deterministic` does not make runs bit-identical: the backward"
+            " passes of fused attention and of some interpolations still sum in any order",
+            flush=True,
+        )
     watch.start(timeout)
     return device
 

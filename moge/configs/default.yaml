@@ -118,5 +118,5 @@ max_bad_steps: 20                    # stop after this many steps in a row with 
 max_bad_fraction: 0.01               # stop if a larger share of the samples is unreadable
 remote_cache: null                   # cache folder for data sets at an address such as s3://; may be deleted at any time
 remote_cache_gb: 100                 # size of the cache in GB, for each machine
-deterministic: false                 # bit-reproducible kernels, slower
+deterministic: false                 # prefer kernels that sum in a fixed order; slower, and on a GPU still not bit-identical
 timeout: 600                         # end the run after this many seconds without progress; 0: never
