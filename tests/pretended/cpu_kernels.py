@@ -1,5 +1,6 @@
 """The kernels of the pretended GPU (../pretended_gpu.py): the CPU's, on the device's memory."""
 
+import os
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -248,6 +249,8 @@ def replace_kernels() -> None:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # that a kernel is overridden
                 LIBRARY.impl(operator, Kernel(operator), "CUDA", allow_override=True)
+    if "COVERAGE_PROCESS_START" in os.environ:  # coverage does not see autograd's own threads
+        torch.autograd.set_multithreading_enabled(False)
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
