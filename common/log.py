@@ -8,6 +8,7 @@ import fcntl
 import functools
 import json
 import os
+import re
 import resource
 import shlex
 import socket
@@ -26,6 +27,7 @@ from . import config, dist
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
+from .finished import copy_if_changed, keeps_options
 
 # Released versions had these here
 from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
@@ -81,6 +83,7 @@ class Logger:
 
     def open(self, cfg: dict, model: torch.nn.Module) -> None:
         """Take the folder, and note what is about to happen."""
+        keeps_config = keeps_options(self.folder, cfg, self.first_step, self.last_step)
         try:
             self.lock = lock(self.folder)
             self.started = True
@@ -90,11 +93,15 @@ class Logger:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
         path = self.folder / "config.yaml"
-        if path.exists():
-            for line in config.diff(config.read(path), cfg):
+        if keeps_config:
+            self.text(f"the run is finished: {path} stays as it is")
+            self.open_board(path.read_text(), {})
+        else:
+            for line in config.diff(config.read(path), cfg) if path.exists() else []:
                 self.text(f"config changed: {line}")
-        config.save(cfg, path)
-        self.open_board(path.read_text(), config.changes(cfg))
+            copy_if_changed(path, cfg, self.first_step)
+            config.save(cfg, path)
+            self.open_board(path.read_text(), rates(cfg) | config.changes(cfg))
         if sys.stderr.isatty():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
@@ -111,7 +118,7 @@ class Logger:
 
     def open_board(self, text: str, changed: dict) -> None:
         """Drop what an interrupted run has logged after the first step, and open TensorBoard, with
-        the config as a text, and what was changed in it in the HPARAMS tab.
+        the config as a text, and `changed`, if there is any, in the HPARAMS tab.
         """
         from torch.utils.tensorboard import SummaryWriter, summary  # takes a second to import
 
@@ -127,7 +134,7 @@ class Logger:
         self.board = SummaryWriter(self.folder / "tb", purge_step=step)
         self.board.add_text("config", f"```yaml\n{text}```", self.first_step)
         # Without the list of all settings, which TensorBoard would take from one run for all
-        for part in summary.hparams(changed, {})[1:]:
+        for part in summary.hparams(changed, {})[1:] if changed else []:
             self.board.file_writer.add_summary(part)
 
     @on_main_rank
@@ -268,6 +275,13 @@ class Logger:
         pace = self.printed / (step - self.first_step)
         left = tqdm.format_interval(pace * (self.last_step - step))
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
+
+
+def rates(cfg: dict) -> dict[str, float]:
+    """{dotted key: value} of the learning rates in a config."""
+    leaves = config.flatten(cfg, lists=True)
+    keys = [key for key in leaves if re.fullmatch(r"(.*[._])?lr", key)]
+    return {key: leaves[key] for key in keys if isinstance(leaves[key], int | float)}
 
 
 def due(step: int, every: int | None) -> bool:

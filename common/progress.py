@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from .config import flatten
+
 NOTICEABLE = 0.01  # share by which a score must change to count as changed
 FEW = 10  # samples: what fewer say is mostly chance
 SETS = {"own": "own samples", "reference": "reference"}
@@ -76,6 +78,7 @@ class Progress:
     def content(self, verdict: str = "") -> str:
         value = {"best": self.best, "verdict": verdict, "scores": self.scores, "first": self.first}
         value |= {"count": self.count, "baseline": self.baseline, "val": self.options}
+        value["ended"] = self.ended
         return json.dumps(value, indent=1)
 
     def load(self, content: str) -> bool:
@@ -86,8 +89,9 @@ class Progress:
             return True
         options = stored.get("val", {})
         options = json.loads(options) if isinstance(options, str) else options  # of 9c32a4c
-        shared = options.keys() & self.options.keys()
-        if any(options[key] != self.options[key] for key in shared):
+        then = flatten(options)
+        now = flatten(self.options)
+        if any(then[key] != now[key] for key in then.keys() & now.keys()):  # others are new
             return False
         for key, row in stored["scores"].items():
             share = row.pop("share", None)  # of 9c32a4c, which counted on after the last step

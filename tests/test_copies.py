@@ -8,6 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 TWINS = [
     ["stereo/nets/dinov2.py", "moge/nets/dinov2.py", "pi3/nets/dinov2.py"],
+    ["moge/nets/timm_vit.py", "pi3/nets/timm_vit.py"],
     ["moge/nets/feature_store.py", "pi3/nets/feature_store.py"],
     [f"{name}/nets/pretrained.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
 ]
