@@ -36,6 +36,7 @@ from . import baselines
 from .draw import Drawing, colours
 from .eval import add_model_options, open_model
 from .export import OnnxLBM
+from .labels import write_labels
 from .model import at_frame, check_points, point_grid, track
 from .weights import NETWORKS, QUALITY
 
@@ -135,6 +136,8 @@ def main() -> None:
     network.add_argument("--checkpoint", default="base", help=NAMES)
     network.add_argument("--onnx", help="an ONNX file from export.py, with its own memory size")
     add("--out", required=True, type=Path, help="output folder")
+    words = "also write the results there as training data, without the uncertain ones"
+    add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--grid", type=positive, default=10, help="track GRID x GRID points of the first frame")
     table = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
     add("--points", type=Path, help=f"track these points instead: {table}")
@@ -148,6 +151,9 @@ def main() -> None:
     device = dist.start()
     # The picture of an earlier call may lie among the frames
     video = Video(args.video or args.named, args.max_frames, but=args.out / "tracks.png")
+    labels = args.labels and args.labels / video.path.resolve().stem
+    if labels and labels.exists():  # it may be the video's own folder
+        raise FileExistsError(f"{labels} already exists: remove it, or choose other --labels")
     if args.points:
         queries = read_points(args.points, video)
     else:
@@ -174,6 +180,8 @@ def main() -> None:
     content = "tracks (T, N, 2) px, visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
     print(f"{args.out / 'tracks.npz'}: {content}")
     print(f"{args.out / 'tracks.mp4'}, {args.out / 'tracks.png'}")
+    if args.labels:
+        print(write_labels(labels, video, result))
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
     if video.damaged:
         reasons = "; ".join(video.damaged.values())

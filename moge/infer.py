@@ -42,6 +42,7 @@ from .draw import depth_edges, depth_picture, disparity_limits
 from .draw import normal_picture, write_point_cloud
 from .eval import add_model_options, model_options, open_model
 from .export import OnnxMoGe
+from .labels import consistent, write_labels
 from .nets.panorama import infer_panorama
 from .readers import write_depth, write_instance
 from .weights import NETWORKS, QUALITY
@@ -138,6 +139,8 @@ def main() -> None:
     network.add_argument("--checkpoint", "--pretrained", help=NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("-o", "--out", "--output", required=True, type=Path, help="output folder")
+    words = "also write the results there as training data, without the uncertain ones"
+    add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--panorama", action="store_true", help="the images are equirectangular panoramas, 2 : 1")
     fov = config.number(float, 1, 179)
     add("--fov_x", type=fov, help="horizontal field of view in degrees, if known")
@@ -152,6 +155,8 @@ def main() -> None:
     args = parser.parse_args()
     if not args.images:
         parser.error("name images, or folders of images")
+    if args.labels and args.panorama:
+        parser.error("--labels needs ordinary images, not --panorama")
 
     device = dist.start()
     device = torch.device(args.device or device)
@@ -178,6 +183,10 @@ def main() -> None:
                 out = without_hidden(out, visible)
                 keep = out["mask"] & ~depth_edges(out["depth"], out["mask"], args.threshold)
                 text = write_geometry(folder, image, out, keep, args, unit)
+                if args.labels:
+                    mirrored = model.infer_image(image[:, ::-1].copy(), fov_x=args.fov_x, **options)
+                    sure = keep & consistent(out["depth"], mirrored["depth"][:, ::-1])
+                    tqdm.write(write_labels(args.labels, name, image, out, sure, bool(unit)))
                 if len(scenes) < SHOWN:
                     scenes[folder.name] = (out["points"][keep], image[keep], [np.eye(4)])
             if image is not photo:

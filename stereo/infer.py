@@ -44,6 +44,7 @@ from .formats.agreement import find_points
 from .formats.calibration import read_camera
 from .formats.codes import encode_pfm
 from .formats.layouts import Pair
+from .labels import write_labels
 from .model import FoundationStereo
 from .readers import read_views
 from .weights import NETWORKS, QUALITY, file_of, load_model
@@ -90,6 +91,8 @@ def parse_arguments() -> argparse.Namespace:
     words = "run an ONNX file from export.py instead, which has its own --iters and --max_disp"
     network.add_argument("--onnx", help=words)
     add("--out", "--out_dir", required=True, type=Path, help="output folder")
+    words = "also write the results there as training data, without the uncertain ones"
+    add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--format", default="pfm", choices=["pfm", "png", "npz"], help="of the disparity")
     add_network_options(add)
     words = "calibration file; also writes depth and a point cloud"
@@ -175,7 +178,10 @@ def write_results(
         if why:
             tqdm.write(f"{pair.name}: {why}")
     run = predictor(model, args.iters, dtype, bool(args.hiera), scale, args.refine)
-    disparity = run(left, right) - pair.x_offset
+    disparity = run(left, right)
+    if getattr(args, "labels", None):
+        tqdm.write(write_labels(args.labels, pair.name, (left, right), disparity, run))
+    disparity = disparity - pair.x_offset
     visible = np.arange(left.shape[1]) >= disparity
 
     base = args.out / pair.name

@@ -1,0 +1,42 @@
+"""A teacher's depth as training data, for `infer.py --labels`."""
+
+from pathlib import Path
+
+import numpy as np
+
+from common.images import write_image
+
+TOLERANCE = 0.05  # relative difference between the depth of an image and of its mirror image
+MEDIAN = 2.0  # of depth without a unit: within what `convert` takes for plausible
+
+
+def consistent(depth: np.ndarray, other: np.ndarray) -> np.ndarray:
+    """Pixels (H, W) in which two depth maps, infinite where unknown, agree up to one scale."""
+    known = np.isfinite(depth) & np.isfinite(other) & (depth > 0) & (other > 0)
+    if not known.any():
+        return known
+    difference = np.log(np.where(known, depth, 1) / np.where(known, other, 1))
+    return known & (np.abs(difference - np.median(difference[known])) < TOLERANCE)
+
+
+def write_labels(
+    folder: Path, name: str, image: np.ndarray, out: dict, sure: np.ndarray, metric: bool
+) -> str:
+    """Write an image with the depth and camera of `MoGe.infer` as `tools/data.py convert` reads
+    them. sure: (H, W), the pixels to keep. Returns a line about it.
+    """
+    if not sure.any():
+        return f"no labels for {name}: all of it is uncertain"
+    depth = np.where(sure, out["depth"], 0).astype(np.float32)
+    height, width = depth.shape
+    K = out["intrinsics"] * [[width], [height], [1]]
+    K[:2, 2] -= 0.5  # pixel centres at whole numbers
+    write_image(folder / "color" / f"{name}.jpg", image)
+    if not metric:
+        depth *= MEDIAN / np.median(depth[sure])
+        (folder / "scene.json").write_text('{"metric": false}\n')
+    for part in ("depth", "intrinsics"):
+        (folder / part).mkdir(exist_ok=True)
+    np.save(folder / "depth" / f"{name}.npy", depth)
+    np.savetxt(folder / "intrinsics" / f"{name}.txt", K)
+    return f"{folder}: labels for {name}, {1 - sure.mean():.0%} left out as uncertain"

@@ -1,0 +1,38 @@
+"""A teacher's disparities as training data, for `infer.py --labels`."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+
+from common.files.png import encode_fsd, write_png16
+from common.images import write_image
+
+TOLERANCE = 1.0  # pixels between the disparities of a point in the two views
+
+
+def consistent(disparity: np.ndarray, of_right: np.ndarray) -> np.ndarray:
+    """The left-right check: pixels (H, W) whose match in the right view leads back to them."""
+    columns = np.rint(np.arange(disparity.shape[1]) - disparity).astype(int)
+    back = np.take_along_axis(of_right, columns.clip(0, disparity.shape[1] - 1), 1)
+    return (columns >= 0) & (disparity > 0) & (np.abs(disparity - back) <= TOLERANCE)
+
+
+def write_labels(
+    folder: Path,
+    name: str,
+    views: tuple[np.ndarray, np.ndarray],
+    disparity: np.ndarray,
+    run: Callable[[np.ndarray, np.ndarray], np.ndarray],
+) -> str:
+    """Write a pair as `tools/data.py convert` reads it, without the disparities that fail the
+    left-right check. run: the teacher, which has found `disparity`. Returns a line about it.
+    """
+    left, right = views
+    of_right = run(right[:, ::-1].copy(), left[:, ::-1].copy())[:, ::-1]
+    sure = consistent(disparity, of_right)
+    write_image(folder / "left" / "rgb" / f"{name}.png", left)
+    write_image(folder / "right" / "rgb" / f"{name}.png", right)
+    codes = encode_fsd(np.where(sure, disparity, 0))
+    write_png16(folder / "left" / "disparity" / f"{name}.png", codes)
+    return f"{folder}: labels for {name}, {1 - sure.mean():.0%} left out as uncertain"
