@@ -52,8 +52,9 @@ QUALITY = {  # of the included models, docs/results.md
     "base": "is 23° off in the normals of generated objects",
 }
 START = "lambdalabs/sd-image-variations-diffusers"
+TERMS = "its repository is under MIT; the weights' own terms were not seen"
 NETWORKS = [
-    Network("official", "flamehaze1115/wonder3d-v1.0", "Wonder3D", "AGPL-3.0 by its README"),
+    Network("official", "flamehaze1115/wonder3d-v1.0", "Wonder3D", TERMS),
     Network("variations", START, "Stable Diffusion, to train from", "CreativeML Open RAIL-M"),
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
