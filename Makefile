@@ -3,7 +3,7 @@
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long quick fuzz stress lint bench gpu
+.PHONY: demo test test-long test-windows quick fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
@@ -34,6 +34,10 @@ test: .venv/ready
 
 test-long: .venv/ready
 	$(PY) -m pytest -m slow
+
+# Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
+test-windows: .venv/ready
+	$(PY) tests/windows/check.py
 
 quick:
 	@echo "make quick-lbm, quick-stereo, quick-moge, quick-pi3 or quick-mvdiff: the tests of one folder"

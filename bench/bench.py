@@ -110,7 +110,8 @@ def main() -> None:
             print(f"{name:14}{ranks} x  {text}", flush=True)
             rows.append({"recipe": name, "ranks": ranks, **figures, "waits": waits})
     if args.out:
-        args.out.write_text(json.dumps({"device": device, "rows": rows}, indent=2) + "\n")
+        text = json.dumps({"device": device, "rows": rows}, indent=2)
+        args.out.write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -80,7 +80,7 @@ def grow(system: str, few: Path, root: Path, samples: int) -> None:
     elif system == "moge":
         for file in sorted((few / "train/0000").iterdir()):
             spread(file, (root / name / file.name for name in names))
-        (root / ".index.txt").write_text("\n".join(names))
+        (root / ".index.txt").write_text("\n".join(names), encoding="utf-8")
     elif system == "pi3":
         sequence = few / "scene000/scene000/Easy/P000"
         scenes = [f"env{number:04d}" for number in range(samples // SEQUENCE)]
@@ -89,10 +89,10 @@ def grow(system: str, few: Path, root: Path, samples: int) -> None:
             ending = file.name.removeprefix("000000")
             folders = (place / file.parent.name for place in places)
             spread(file, (f / f"{i:06d}{ending}" for f in folders for i in range(SEQUENCE)))
-        poses = (sequence / "pose_left.txt").read_text().splitlines()
+        poses = (sequence / "pose_left.txt").read_text(encoding="utf-8").splitlines()
         for place in places:
             lines = [poses[i % len(poses)] for i in range(SEQUENCE)]
-            (place / "pose_left.txt").write_text("\n".join(lines))
+            (place / "pose_left.txt").write_text("\n".join(lines), encoding="utf-8")
     else:
         run("mvdiff/tools/data.py", "prepare", few, "--out", few / "prepared")
         (object,) = few.glob("prepared/*.npy")
@@ -144,7 +144,7 @@ def open_recipe(name: str, root: str, mixed: bool) -> tuple[Any, Iterator]:
 
 def private_mb() -> float:
     """Memory that this process shares with no other."""
-    text = Path("/proc/self/smaps_rollup").read_text()
+    text = Path("/proc/self/smaps_rollup").read_text(encoding="utf-8")
     return int(text.partition("Private_Dirty:")[2].split()[0]) / 1024
 
 
@@ -225,7 +225,7 @@ def row(system: str, folder: Path, samples: int) -> str:
     log = root.with_suffix(".strace")
     trace = ["strace", "-f", "--seccomp-bpf", "-e", "trace=%file", "-o", str(log)]
     in_process(FIRST[system], root, 8, *trace)
-    lines = [line for line in log.read_text().splitlines() if str(root) in line]
+    lines = [line for line in log.read_text(encoding="utf-8").splitlines() if str(root) in line]
     calls = [line for line in lines if "execve(" not in line]
     opened = next(i for i, line in enumerate(calls) if f"{root}/opened" in line)
     memory = [f"{figures[which] - small[which]:.1f}" for which in ("rank", "worker")]

@@ -117,7 +117,7 @@ def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) ->
     """The content of the run's progress.json."""
     folder = out / f"{recipe.replace(' ', '_')}_{seed}"
     result = folder / "progress.json"
-    if not result.exists() or "verdict" not in json.loads(result.read_text()):
+    if not result.exists() or "verdict" not in json.loads(result.read_text(encoding="utf-8")):
         folder.mkdir(parents=True, exist_ok=True)
         for old in ("generated", "replay"):  # the same for all runs
             (out / old).mkdir(exist_ok=True)
@@ -126,10 +126,10 @@ def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) ->
         words = [f"{system}/train.py", "--config", f"{system}/configs/own.yaml", "--init", "small"]
         words += ["patience=0", f"seed={seed}", f"workspace={folder}", *options]
         print(f"training with {recipe}, seed {seed}: see {folder}/output.txt", flush=True)
-        with open(folder / "output.txt", "a") as output:
+        with open(folder / "output.txt", "a", encoding="utf-8") as output:
             words = [sys.executable, *words]
             subprocess.run(words, cwd=ROOT, stdout=output, stderr=output, check=True)
-    return json.loads(result.read_text())
+    return json.loads(result.read_text(encoding="utf-8"))
 
 
 def summary(runs: list[dict]) -> list[str]:

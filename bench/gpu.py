@@ -93,7 +93,7 @@ def main() -> None:
 
 def run(parts: dict[str, Callable[[], dict]], file: Path) -> str:
     """Run what is not finished, and return the table of all. The file keeps the results."""
-    results = json.loads(file.read_text()) if file.exists() else {}
+    results = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     for name, part in parts.items():
         if name in results and "error" not in results[name]:
             print(f"{name}: done before", flush=True)
@@ -110,7 +110,7 @@ def run(parts: dict[str, Callable[[], dict]], file: Path) -> str:
             print(output, flush=True)
         results[name] = result | {"minutes": round((time.time() - begin) / 60, 1)}
         write_whole(file, [json.dumps(results, indent=2).encode()])
-        file.with_suffix(".md").write_text(table(results) + "\n")
+        file.with_suffix(".md").write_text(table(results) + "\n", encoding="utf-8")
     return table(results)
 
 
@@ -169,7 +169,7 @@ def gpu_tests() -> dict:
     if not torch.cuda.is_available():
         return {"measured": "none without a GPU"}
     tests = sorted((ROOT / "tests").rglob("test_*.py"))
-    files = [str(path) for path in tests if "pytest.mark.gpu" in path.read_text()]
+    files = [str(path) for path in tests if "pytest.mark.gpu" in path.read_text(encoding="utf-8")]
     return {"measured": python("-m", "pytest", "-m", "gpu", *files).strip().splitlines()[-1]}
 
 
@@ -179,7 +179,7 @@ def step_beside_plan(recipe: str, device: str, small: bool) -> dict:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "figures.json"
         python("bench/bench.py", recipe, *options, "--out", str(file))
-        figures = json.loads(file.read_text())["rows"][0]
+        figures = json.loads(file.read_text(encoding="utf-8"))["rows"][0]
     if "step_s" in figures:
         measured = f"{figures['step_s']:.2f} s, {figures['peak_gib']:.1f} GB"
     else:
@@ -243,14 +243,14 @@ def start(system: str, data: Path, workspace: Path, small: bool) -> subprocess.P
     else:
         words += ["log_every=5", "workers=3", *shlex.split(TRAIN[system].format(data=data))]
     workspace.mkdir(parents=True)
-    with open(workspace / "output.txt", "w") as file:
+    with open(workspace / "output.txt", "w", encoding="utf-8") as file:
         return launch(words, file)
 
 
 def losses(workspace: Path) -> list[tuple[int, float]]:
     """(step, loss) of each logged row."""
     file = workspace / "metrics.jsonl"
-    lines = file.read_text().splitlines() if file.exists() else []
+    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     rows = [json.loads(line) for line in lines if line.endswith("}")]
     return [(row["step"], row["loss/loss"]) for row in rows if "loss/loss" in row]
 
@@ -259,7 +259,7 @@ def learnt(workspace: Path, code: int | None) -> str:
     """How the loss of a training fell. code: what it ended with, None if it was still running."""
     rows = losses(workspace)
     if code or not rows:
-        output = (workspace / "output.txt").read_text(errors="replace").strip()
+        output = (workspace / "output.txt").read_text(errors="replace", encoding="utf-8").strip()
         return f"FAILED: {output.splitlines()[-1][:200] if output else 'no step was logged'}"
     few = min(3, len(rows))  # the first and the last rows; each is the mean of several steps
     first = sum(loss for _, loss in rows[:few]) / few

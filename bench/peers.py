@@ -370,7 +370,8 @@ def main() -> None:
         results[name] = compare(ours, theirs, device, args.rounds)
         print(row(name, results[name]), flush=True)
     if args.out:
-        args.out.write_text(json.dumps({"device": where, "peers": results}, indent=2) + "\n")
+        text = json.dumps({"device": where, "peers": results}, indent=2)
+        args.out.write_text(text + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -257,18 +257,18 @@ def write_plans(names: list[str]) -> None:
         recipe = RECIPES[name]
         plans[name] = plan(recipe.system, recipe_words(name), "h100", recipe.gpus)
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
-        PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-    PAGE.write_text(document(plans))
+        PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
+    PAGE.write_text(document(plans), encoding="utf-8")
 
 
 def read_plans() -> dict[str, dict]:
     """{recipe: its plan on H100}, as they were counted last."""
-    return json.loads(PLANS.read_text())
+    return json.loads(PLANS.read_text(encoding="utf-8"))
 
 
 def document(plans: dict[str, dict]) -> str:
     """docs/planning.md with the figures of these plans."""
-    before, rest = PAGE.read_text().split(BEGIN)
+    before, rest = PAGE.read_text(encoding="utf-8").split(BEGIN)
     table = HEAD
     for name, result in plans.items():
         ways = result["checkpointing"]

@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from . import dist
+from . import dist, system
 from .files.disk import tell_once
 from .files.mapped import load_torch
 from .migrate import migrate
@@ -308,13 +308,9 @@ def write_file(path: Path, value) -> None:
         file.flush()
         with unless_unsupported(path.parent):
             os.fsync(file.fileno())
-    os.replace(temporary, path)
+    system.replace(temporary, path)
     with unless_unsupported(path.parent):
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        system.sync_folder(path.parent)
 
 
 @contextmanager

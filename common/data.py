@@ -6,7 +6,9 @@ import multiprocessing
 import os
 import signal
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -15,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from . import dist, watch
+from . import dist, system, watch
 from .errors import reason_of
 from .files.disk import tell_once
 from .files.packed import use_cache
@@ -195,7 +197,34 @@ def received(batch: dict) -> dict:
 
 
 def loader(dataset, batches, workers: int):
-    """Yield collated batches in the order of `batches`, lists of keys of `dataset`."""
+    """Collated batches in the order of `batches`, lists of keys of `dataset`."""
+    load = in_processes if system.CAN_FORK else in_threads
+    return load(dataset, batches, workers)
+
+
+def in_threads(dataset, batches, workers: int) -> Iterator[dict]:
+    """`loader` where processes cannot be forked. Spawned ones would need all of a data set pickled;
+    threads share it, and decoding releases the interpreter's lock.
+    """
+    load = lambda keys: stack([dataset[key] for key in keys])
+    if not workers:
+        yield from map(load, batches)
+        return
+    pool = ThreadPoolExecutor(workers)
+    coming = deque()
+    try:
+        for keys in batches:
+            coming.append(pool.submit(load, keys))
+            if len(coming) > 2 * workers:  # as many ahead as a DataLoader has
+                yield coming.popleft().result()
+        while coming:
+            yield coming.popleft().result()
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
+    """`loader` by PyTorch's DataLoader."""
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the workers keep that
         try:

@@ -4,7 +4,6 @@ process without torchrun as well.
 Small tensors are reduced on the CPU through gloo, gradients on the GPU through NCCL.
 """
 
-import ctypes
 import gc
 import itertools
 import math
@@ -24,9 +23,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from . import watch
+from . import system, watch
 from .errors import Failure, reason_of, tell
-from .gpu import check_gpu, configure_allocator
+from .gpu import check_gpu, configure_allocator, named_device
 from .rendezvous import join
 
 # Released versions had these here
@@ -41,6 +40,7 @@ LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 
 def run(main: Callable[[], None]) -> None:
     """Run a script's main(). A user's mistake ends it with one line and exit code 2."""
+    system.print_any_letter()
     try:
         main()
         finish()
@@ -119,27 +119,29 @@ def communication() -> str:
     return f"{world_size()} processes over {'NCCL' if 'nccl' in backend else backend}"
 
 
-def start(timeout: float = 7200, deterministic: bool = False) -> torch.device:
+def start(
+    timeout: float = 7200, deterministic: bool = False, chosen: str | None = None
+) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
     seconds for a collective, and between two marks of `watch.at`; 0: any number. Evaluations keep
     the default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a
     fixed order.
+    chosen: the device that the user has named, such as cpu, cuda:1 or mps.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
     configure_allocator()
-    device = torch.device("cpu")
-    if torch.cuda.is_available():
+    device = named_device(chosen or ("cuda" if torch.cuda.is_available() else "cpu"))
+    if device.type == "cuda":
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # for deterministic kernels
-        local_rank = int(os.environ.get("LOCAL_RANK", 0))
-        device = torch.device("cuda", local_rank % torch.cuda.device_count())
+        if device.index is None:
+            local_rank = int(os.environ.get("LOCAL_RANK", 0))
+            device = torch.device("cuda", local_rank % torch.cuda.device_count())
         torch.cuda.set_device(device)
         torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
-    elif sys.platform == "linux":
-        # Keep freed memory: to return it after every step takes a sixth of moge's time on a CPU
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too
-        mallopt(-1, -1)  # M_TRIM_THRESHOLD: never
-    check_gpu(device)
+    else:
+        system.keep_freed_memory()
+    if not chosen or device.type == "cuda":
+        check_gpu(device)
     if deterministic:
         torch.use_deterministic_algorithms(True, warn_only=True)  # names what has no such form
     if "RANK" in os.environ and not torch.distributed.is_initialized():
@@ -283,7 +285,7 @@ def autocast_dtype(amp: str | bool, device: torch.device) -> torch.dtype | None:
         return None
     use = "bf16"
     if device.type != "cpu":
-        has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+        has_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
         use = "bf16" if has_bf16 and amp != "fp16" else "fp16"
     if amp not in ("on", use) and is_main():
         print(f"amp: {use} instead of {amp} on {device}", flush=True)

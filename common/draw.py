@@ -1,12 +1,13 @@
 """Drawing results: colour maps, contact sheets, and point clouds for TensorBoard's 3-D view."""
 
-import shlex
 from pathlib import Path
 from typing import Any
 
 import cv2
 import numpy as np
 import torch
+
+from . import system
 
 MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
 HEIGHT = 400  # of a picture, at least
@@ -116,7 +117,7 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
     with SummaryWriter(folder, purge_step=0) as board:  # in place of what is there
         for tag, scene in scenes.items():
             show_points(board, 0, tag, *scene)
-    print(f"the points in 3-D: tensorboard --logdir {shlex.quote(str(folder))}")
+    print(f"the points in 3-D: tensorboard --logdir {system.quote(folder)}")
 
 
 def camera_lines(pose: np.ndarray, size: float) -> np.ndarray:

@@ -57,7 +57,7 @@ def message_for(error: Exception) -> str | None:
     of_network = path.parent.name == "nets" or path.name in ("model.py", "loss.py", "metrics.py")
     if raised and not of_network:
         return str(error)
-    return f"{error} ({path.relative_to(ROOT)}:{own[-1].lineno})"
+    return f"{error} ({path.relative_to(ROOT).as_posix()}:{own[-1].lineno})"
 
 
 def reason_of(error: Exception) -> str:
@@ -80,7 +80,8 @@ def report(text: str) -> None:
     if "TORCHELASTIC_ERROR_FILE" in os.environ:
         details = {"py_callstack": text, "timestamp": str(int(time.time()))}
         content = {"message": {"message": text, "extraInfo": details}}
-        Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(json.dumps(content))
+        path = Path(os.environ["TORCHELASTIC_ERROR_FILE"])
+        path.write_text(json.dumps(content), encoding="utf-8")
 
 
 def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:

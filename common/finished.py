@@ -54,6 +54,7 @@ def copy_if_changed(path: Path, cfg: dict, step: int) -> None:
 def has_ended(workspace: Path) -> bool:
     """Whether `patience` has ended the run, by its progress.json."""
     try:
-        return json.loads((workspace / "progress.json").read_text()).get("ended", False)
+        text = (workspace / "progress.json").read_text(encoding="utf-8")
+        return json.loads(text).get("ended", False)
     except (OSError, ValueError):
         return False

@@ -1,13 +1,15 @@
 """Can the installed torch use this machine's GPU?"""
 
 import os
-import platform
 import re
-import sys
+from contextlib import suppress
 from pathlib import Path
 
 import torch
 
+from . import system
+
+DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
 DRIVER = "/proc/driver/nvidia/version"
 OLDER_TORCH = "pip install torch --index-url https://download.pytorch.org/whl/cu126"
 
@@ -39,7 +41,7 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
     """Warn where there is an NVIDIA driver, and torch cannot use it."""
     if not os.path.exists(driver) or os.environ.get("CUDA_VISIBLE_DEVICES") == "":
         return
-    version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text())
+    version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text(encoding="utf-8"))
     build = f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else "is built for CPUs"
     print(
         f"WARNING: running on the CPU, as torch {torch.__version__} finds no GPU. It {build}, and"
@@ -47,6 +49,21 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
         f" or install another build, such as `{OLDER_TORCH}`",
         flush=True,
     )
+
+
+def named_device(name: str) -> torch.device:
+    """The device of a name such as cpu, cuda:1 or mps. ValueError where this machine has none."""
+    kind, _, number = name.partition(":")
+    counts = {"cpu": 1, "cuda": 0, "mps": int(torch.backends.mps.is_available())}
+    if kind == "cuda" and torch.cuda.is_available():
+        counts["cuda"] = torch.cuda.device_count()
+    if kind not in counts or not (number or "0").isdecimal():
+        with suppress(RuntimeError):  # others that PyTorch knows, such as xpu
+            return torch.device(name)
+        raise ValueError(f"--device {name}: no such device: name cpu, cuda, cuda:1 or mps")
+    if int(number or 0) >= counts[kind]:
+        raise ValueError(f"--device {name}: PyTorch finds no such device here: use --device cpu")
+    return torch.device(name)
 
 
 def name_of(device: torch.device) -> str:
@@ -60,6 +77,5 @@ def configure_allocator() -> None:
     """Let CUDA's memory grow with sizes that change every step, unless the user has chosen. Under
     WSL2 that fails, and Windows lacks it.
     """
-    is_native_linux = sys.platform == "linux" and "microsoft" not in platform.release().lower()
-    if is_native_linux and "PYTORCH_ALLOC_CONF" not in os.environ:
+    if system.IS_NATIVE_LINUX and "PYTORCH_ALLOC_CONF" not in os.environ:
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")

@@ -4,13 +4,10 @@ prints on the way.
 Nothing is written before `start`: a command that fails early leaves nothing.
 """
 
-import fcntl
 import functools
 import json
 import os
 import re
-import resource
-import shlex
 import socket
 import sys
 import time
@@ -23,7 +20,7 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from . import config, dist
+from . import config, dist, system
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
@@ -95,13 +92,13 @@ class Logger:
         path = self.folder / "config.yaml"
         if keeps_config:
             self.text(f"the run is finished: {path} stays as it is")
-            self.open_board(path.read_text(), {})
+            self.open_board(path.read_text(encoding="utf-8"), {})
         else:
             for line in config.diff(config.read(path), cfg) if path.exists() else []:
                 self.text(f"config changed: {line}")
             copy_if_changed(path, cfg, self.first_step)
             config.save(cfg, path)
-            self.open_board(path.read_text(), rates(cfg) | config.changes(cfg))
+            self.open_board(path.read_text(encoding="utf-8"), rates(cfg) | config.changes(cfg))
         if sys.stderr.isatty():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
@@ -126,7 +123,7 @@ class Logger:
         path = self.folder / "metrics.jsonl"
         kept = []
         if path.exists():
-            for line in path.read_text().splitlines(True):
+            for line in path.read_text(encoding="utf-8").splitlines(True):
                 with suppress(ValueError):  # cut short
                     if json.loads(line)["step"] < step:
                         kept.append(line)
@@ -143,7 +140,7 @@ class Logger:
         row = {"step": step} | {tag: float(value) for tag, value in values.items()}
         for tag in values:
             self.board.add_scalar(tag, row[tag], step)
-        with open(self.folder / "metrics.jsonl", "a") as file:
+        with open(self.folder / "metrics.jsonl", "a", encoding="utf-8") as file:
             file.write(json.dumps(row) + "\n")
 
     @on_main_rank
@@ -168,7 +165,7 @@ class Logger:
             self.early_lines.append(line)
 
     def write_line(self, line: str) -> None:
-        with open(self.folder / "log.txt", "a") as file:
+        with open(self.folder / "log.txt", "a", encoding="utf-8") as file:
             file.write(f"{time.strftime('%F %T')} {line}\n")
 
     def warn(self, line: str) -> None:
@@ -186,7 +183,7 @@ class Logger:
             self.bar.close()
         if self.board:
             self.board.close()
-            self.text(f"curves and pictures: tensorboard --logdir {shlex.quote(str(self.folder))}")
+            self.text(f"curves and pictures: tensorboard --logdir {system.quote(self.folder)}")
 
     # ------------------------------------------------------------------------------ means
 
@@ -241,7 +238,7 @@ class Logger:
         now = time.perf_counter()
         steps = step - self.seen_step
         span = now - self.seen_time
-        peak_gb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
+        peak_gb = system.peak_memory() / 1e9
         if torch.cuda.is_available():
             peak_gb = torch.cuda.max_memory_allocated() / 1e9
         speed = self.samples * steps / span
@@ -297,18 +294,19 @@ def warn_if_short(log: Logger, rate_at: Callable[[int], float], last_step: int) 
 
 def lock(folder: Path):
     """Take the folder for this process; ValueError naming the host and process that hold it. Keep
-    the file that is returned: the POSIX lock ends with it or the process; no worker inherits it.
+    the file that is returned: the lock ends with it or the process; no worker inherits it.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    file = open(folder / "lock", "a+")  # noqa: SIM115
+    file = open(folder / "lock", "a+", encoding="utf-8")  # noqa: SIM115
     try:
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock_file(file)
     except (BlockingIOError, PermissionError):
         file.seek(0)
         holder = f"{folder} is in use by another run ({file.read()})"
         raise ValueError(f"{holder}: stop it or choose another workspace") from None
     except OSError as error:
         print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)  # by its file system
-    file.truncate(0)
+    file.seek(0)
+    file.truncate()
     print(f"host {socket.gethostname()} pid {os.getpid()}", end="", file=file, flush=True)
     return file

@@ -2,10 +2,14 @@
 
 import math
 import re
-import resource
 from pathlib import Path
 
 import torch
+
+from . import system
+
+# What PyTorch says on Linux, on Windows and on Apple's GPUs, and OpenCV
+EXHAUSTED = ("allocate memory", "not enough memory", "backend out of memory", "Insufficient memory")
 
 
 def free_memory(device: torch.device | str = "cpu") -> float:
@@ -13,10 +17,9 @@ def free_memory(device: torch.device | str = "cpu") -> float:
     if torch.device(device).type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
         return free + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    free = numbers_in(Path("/proc/meminfo")).get("MemAvailable", math.inf) * 1024
-    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
-    if limit != resource.RLIM_INFINITY:
-        free = min(free, limit - numbers_in(Path("/proc/self/status"))["VmSize"] * 1024)
+    available = numbers_in(Path("/proc/meminfo")).get("MemAvailable", math.inf) * 1024
+    mapped = numbers_in(Path("/proc/self/status")).get("VmSize", 0) * 1024
+    free = min(available, system.free_main_memory(), system.address_limit() - mapped)
     for folder in control_groups():
         used = numbers_in(folder / "memory.stat")
         for file, kind in (("memory.max", "anon"), ("memory.limit_in_bytes", "total_rss")):
@@ -29,7 +32,7 @@ def is_exhausted(error: Exception) -> bool:
     """Whether an error says that there was no memory left: each library has a kind of its own."""
     if isinstance(error, MemoryError | torch.OutOfMemoryError):
         return True
-    return "allocate memory" in str(error) or "Insufficient memory" in str(error)
+    return any(words in str(error) for words in EXHAUSTED)
 
 
 def control_groups() -> list[Path]:
@@ -52,6 +55,6 @@ def numbers_in(path: Path) -> dict[str, int]:
 
 def read(path: Path) -> str:
     try:
-        return path.read_text()
+        return path.read_text(encoding="utf-8")
     except OSError:
         return ""

@@ -34,7 +34,7 @@ def interface_to(host: str) -> str | None:
     with suppress(OSError):
         address = socket.inet_aton(socket.gethostbyname(host))
         number = int.from_bytes(address, "little") if address[0] != 127 else 0
-        for line in Path(ROUTES).read_text().splitlines()[1:]:
+        for line in Path(ROUTES).read_text(encoding="utf-8").splitlines()[1:]:
             name, target, _, _, _, _, metric, mask, *_ = line.split()
             if number & int(mask, 16) == int(target, 16):
                 routes.append((int(mask, 16), -int(metric), name))

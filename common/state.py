@@ -9,7 +9,7 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 
-from . import dist
+from . import dist, system
 from .gpu import name_of
 from .log import Logger
 
@@ -37,8 +37,8 @@ class StepGuard:
         self.in_row = 0
         self.stopping = False  # some rank was told to stop: the same answer on all
         self.told_to_stop = False
-        signal.signal(signal.SIGTERM, self.note_signal)
-        signal.signal(signal.SIGUSR1, self.note_signal)
+        for number in system.STOP_SIGNALS:
+            signal.signal(number, self.note_signal)
 
         device = next(model.parameters()).device
         self.bad = torch.zeros((), device=device)  # 1 where the last step was skipped

@@ -95,7 +95,9 @@ class Validation:
         begins = step == 0 and begins_trained(self.cfg)
         if step == 0 and dist.is_main():
             self.path.unlink(missing_ok=True)  # of an earlier run
-        stored = self.path.read_text() if dist.is_main() and self.path.exists() else ""
+        stored = ""
+        if dist.is_main() and self.path.exists():
+            stored = self.path.read_text(encoding="utf-8")
         if not self.progress.load(dist.gather(stored)[0]):
             self.log.text(f"options in `val` have changed: the scores in {self.path} begin anew")
             self.checkpoints.set_best_aside()

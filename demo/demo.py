@@ -23,7 +23,7 @@ sys.path[0] = str(ROOT)  # the repository root instead of demo/
 import numpy as np
 from PIL import Image
 
-from common import config
+from common import config, system
 from lbm.draw import draw_tracks
 
 # The parts, and roughly how many seconds each takes on two cores, to estimate the time left
@@ -51,16 +51,17 @@ def start(command: str, log: Path) -> subprocess.Popen:
     """Start a command line of the repository with this Python. Warnings and errors go to `log`."""
     _, *words = shlex.split(command)
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    with open(log, "a") as file:
+    with open(log, "a", encoding="utf-8") as file:
         return subprocess.Popen([sys.executable, *words], env=environment, stderr=file)
 
 
 def run(command: str, log: Path) -> float:
     """Run a command line to its end; where it fails, show the log. Returns its seconds."""
     begin = time.time()
-    print(f"$ {command}", flush=True)
+    print(f"$ {system.command_line(shlex.split(command))}", flush=True)
     if start(command, log).wait():
-        raise SystemExit(f"{log.read_text()[-3000:]}\nerror: this command failed: {command}")
+        errors = log.read_text(encoding="utf-8", errors="replace")
+        raise SystemExit(f"{errors[-3000:]}\nerror: this command failed: {command}")
     return time.time() - begin
 
 
@@ -94,6 +95,7 @@ def pack_points(points: np.ndarray, image: np.ndarray) -> str:
 
 
 def section(title: str, text: str, pictures: str, command: str, seconds: float) -> str:
+    command = "\n".join(system.command_line(shlex.split(line)) for line in command.splitlines())
     return (
         f"<section><h2>{title}</h2><p>{text}</p>{pictures}"
         f"<pre>{html.escape(command)}</pre><small>{seconds:.0f} s</small></section>"
@@ -101,9 +103,9 @@ def section(title: str, text: str, pictures: str, command: str, seconds: float) 
 
 
 def write_page(out: Path, sections: list[str], points: str, status: str = "") -> None:
-    page = Template(Path(__file__).with_name("page.html").read_text())
+    page = Template(Path(__file__).with_name("page.html").read_text(encoding="utf-8"))
     text = page.substitute(sections="\n".join(sections), points=points, status=status)
-    (out / "index.html").write_text(text)
+    (out / "index.html").write_text(text, encoding="utf-8")
 
 
 # The networks in the order of the page: the points to turn come first
@@ -136,7 +138,7 @@ def show_networks(out: Path, begin: float) -> tuple[list[str], str]:
     cloud = ""
     for name, words in COMMANDS.items():
         announce(begin, name, ABOUT[name].partition(".")[0])
-        command = f"{words} --out {shlex.quote(f'{out}/{name}')}"
+        command = f"{words} --out {shlex.quote((out / name).as_posix())}"
         seconds = run(command, out / "errors.txt")
         if name == "moge":
             points = np.load(out / "moge" / "cup" / "points.npy")
@@ -160,7 +162,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     """Fine-tune moge on photographs of a shelf. Returns a section of the page and the scores."""
     data = out / "shelf"
     workspace = out / f"training_{1 + len(list(out.glob('training_*')))}"
-    places = shlex.quote(str(data)), shlex.quote(str(workspace))
+    places = shlex.quote(data.as_posix()), shlex.quote(workspace.as_posix())
     commands = (
         f"python moge/tools/data.py convert demo/shelf {places[0]} --val 5",
         f"python moge/train.py --config moge/configs/own.yaml --init base --steps {steps}"
@@ -169,17 +171,19 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     announce(begin, "training", "Fine-tuning moge on ten photographs of a shelf")
     seconds = sum(run(command, out / "errors.txt") for command in commands)
 
-    lines = [line[20:] for line in (workspace / "log.txt").read_text().splitlines()]  # no time
+    logged = (workspace / "log.txt").read_text(encoding="utf-8")
+    lines = [line[20:] for line in logged.splitlines()]  # no time
     start = max(i for i, line in enumerate(lines) if line.startswith("   "))  # of the table
     scores = "\n".join(lines[start : start + 3])
     shown = max(workspace.glob("vis/*/val_before_best_last.png")).relative_to(out)
     text = "Fine-tuned on ten photographs with depth, and scored on five others of the same shelf:"
     text += " with the first weights, the best and the last ones."
-    pictures = f'<pre>{html.escape(scores)}</pre><img src="{shown}">'
+    pictures = f'<pre>{html.escape(scores)}</pre><img src="{shown.as_posix()}">'
     return section("Fine-tuning", text, pictures, "\n".join(commands), seconds), scores
 
 
 def main() -> None:
+    system.print_any_letter()
     parser = config.parser(__doc__)
     parser.add_argument("--steps", type=int, default=60, help="steps of the fine-tuning")
     parser.add_argument("--workspace", type=Path, default=ROOT / "workspace" / "demo")

@@ -115,7 +115,7 @@ def draw_truth(samples: list[dict], folder: Path) -> None:
         np.save(to / "points.npy", points)
         info = {name: sample[name] for name in ("name", "label_type")}
         info["intrinsics"] = sample["intrinsics"].tolist()
-        (to / "info.json").write_text(json.dumps(info))
+        (to / "info.json").write_text(json.dumps(info), encoding="utf-8")
 
 
 def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarray, tuple]:

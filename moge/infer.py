@@ -24,7 +24,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import cv2
 import numpy as np
-import torch
 from tqdm import tqdm
 
 from common import config, dist
@@ -92,7 +91,7 @@ def write_geometry(
     known = np.where(mask, depth, np.nan)
     write_instance(folder, image, known, K)
     x, y = (round(math.degrees(2 * math.atan(0.5 / f)), 2) for f in (K[0, 0], K[1, 1]))
-    (folder / "fov.json").write_text(json.dumps({"fov_x": x, "fov_y": y}))
+    (folder / "fov.json").write_text(json.dumps({"fov_x": x, "fov_y": y}), encoding="utf-8")
     write_image(folder / "depth_vis.png", depth_picture(known))
     write_image(folder / "normal_vis.png", normal_picture(normal))
     write_image(folder / "mask.png", np.uint8(mask) * 255)
@@ -158,8 +157,7 @@ def main() -> None:
     if args.labels and args.panorama:
         parser.error("--labels needs ordinary images, not --panorama")
 
-    device = dist.start()
-    device = torch.device(args.device or device)
+    device = dist.start(chosen=args.device)
     images = find_images(args.images)
     model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device)
     options = model_options(args, device)

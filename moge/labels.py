@@ -34,7 +34,7 @@ def write_labels(
     write_image(folder / "color" / f"{name}.jpg", image)
     if not metric:
         depth *= MEDIAN / np.median(depth[sure])
-        (folder / "scene.json").write_text('{"metric": false}\n')
+        (folder / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
     for part in ("depth", "intrinsics"):
         (folder / part).mkdir(exist_ok=True)
     np.save(folder / "depth" / f"{name}.npy", depth)

@@ -85,7 +85,7 @@ def write_instance(
     else:
         write_image(folder / "image.jpg", image)
     meta["intrinsics"] = np.asarray(intrinsics, np.float64).tolist()
-    (folder / "meta.json").write_text(json.dumps(meta))
+    (folder / "meta.json").write_text(json.dumps(meta), encoding="utf-8")
 
 
 def read_meta(path: str | Path) -> dict:

@@ -9,7 +9,6 @@ pointcloud.ply (x right, y up, z backward).
 
 import argparse
 import math
-import os
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -22,6 +21,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 
 from common import config, dist
+from common.files.photographs import relative_paths
 from common.images import write_image
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
@@ -44,10 +44,10 @@ def main() -> None:
     folders = sorted({meta.parent for path in args.paths for meta in path.rglob("meta.json")})
     if not folders:
         raise ValueError(f"{args.paths[0]}: contains no instance (a folder with a meta.json)")
-    root = os.path.commonpath([folder.resolve().parent for folder in folders])
-    for folder in folders:
+    names = relative_paths([folder.resolve() for folder in folders])
+    for folder, name in zip(folders, names, strict=True):
         instance = read_instance(folder, args.depth)
-        to = args.output / folder.resolve().relative_to(root) if args.output else folder
+        to = args.output / name if args.output else folder
         depth, K = instance["depth"], instance["intrinsics"]
         points = unproject(depth, K)
         write_image(to / "depth_vis.png", depth_picture(depth))

@@ -65,8 +65,8 @@ class Cache:
     def start(self, names: Iterable[str]) -> None:
         """Make the folder for the entries of these objects."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        (self.folder / "settings.json").write_text(self.settings)
-        (self.folder / "objects.json").write_text(json.dumps(list(names)))
+        (self.folder / "settings.json").write_text(self.settings, encoding="utf-8")
+        (self.folder / "objects.json").write_text(json.dumps(list(names)), encoding="utf-8")
 
 
 def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:

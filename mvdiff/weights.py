@@ -10,7 +10,6 @@ A run writes such a folder, WORKSPACE/pipeline.
 
 import fnmatch
 import json
-import os
 import re
 import shutil
 from collections.abc import Sequence
@@ -23,7 +22,7 @@ import torch.nn.functional as F
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from common import data
+from common import data, system
 from common.files.mapped import read_metadata
 from common.log import Logger
 from common.weights import fit_weights, matches, read_weights
@@ -353,9 +352,9 @@ def write_part(folder: Path, part: str, config: dict, network: nn.Module) -> Non
     path = folder / part / f"{name}.safetensors"
     write_json(folder / part / "config.json", config)
     save_file(weights, f"{path}.tmp", metadata={"format": "pt"})
-    os.replace(f"{path}.tmp", path)
+    system.replace(f"{path}.tmp", path)
 
 
 def write_json(path: Path, value: dict) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(value, indent=2) + "\n")
+    path.write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")

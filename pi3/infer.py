@@ -31,6 +31,7 @@ from common.files.images import IMAGES, image_size, read_visible
 from common.files.pairing import pair_with
 from common.files.photographs import has_aspect, list_photographs, result_names
 from common.files.tables import read_pose
+from common.gpu import DEVICES
 from common.images import read_video, write_image, write_ply
 from common.memory import is_exhausted
 from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
@@ -229,8 +230,7 @@ def overview(
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
-    device = torch.device(args.device or device)
+    device = dist.start(chosen=args.device)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     inputs = find_inputs(args.input)
     refuse_to_overwrite(inputs, args.out)
@@ -331,7 +331,7 @@ def parse_arguments() -> Namespace:
     add("--chunk", type=count, default=1000, help="images that are processed together")
     add("--overlap", type=count, default=6, help="images shared by two consecutive chunks")
     add("--max_points", type=count, default=5_000_000, help="points in the cloud, at most")
-    add("--device", help="cpu or cuda; default: a GPU if there is one")
+    add("--device", help=DEVICES)
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
     args = parser.parse_args()
     if not args.input:

@@ -125,7 +125,8 @@ def main() -> None:
 
 def parse(words: list[str]) -> config.Config:
     """The configuration. Official commands name a recipe, train=NAME: here it is a config file."""
-    words = [re.sub(r"^train=(.*)", rf"config={DEFAULTS.parent}/\1.yaml", word) for word in words]
+    as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
+    words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
     cfg = config.parse(words, __doc__, DEFAULTS)
     cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
     if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):

@@ -70,6 +70,6 @@ def write_sample(
     write_image(true_folder / "disparity_vis.png", drawn)
     write_image(true_folder / "mask.png", 255 * mask.astype(np.uint8))
     info = {"name": sample["name"], "position": sample["position"]}
-    (true_folder / "info.json").write_text(json.dumps(info))
+    (true_folder / "info.json").write_text(json.dumps(info), encoding="utf-8")
     write_image(result / "pred_disparity_vis.png", drawn_found)
     return [left, right, drawn, drawn_found, draw_error(found, truth, mask)]

@@ -7,6 +7,8 @@ import argparse
 import importlib
 from pathlib import Path
 
+from common import system
+
 WRITERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "rooms")
 
 
@@ -23,6 +25,7 @@ def image_size(text: str) -> tuple[int, int]:
 
 
 def main(argv=None) -> None:
+    system.print_any_letter()
     parser = argparse.ArgumentParser(prog="python -m synth", description=__doc__)
     kinds = parser.add_subparsers(dest="kind", required=True, metavar="{" + ",".join(WRITERS) + "}")
     for kind in WRITERS:

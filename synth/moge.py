@@ -63,7 +63,7 @@ def write_instance(folder: Path, v: dict) -> None:
     chunks = {"labels": json.dumps(labels, separators=(",", ":"))}
     write_png16(folder / "segmentation.png", v["ids"].astype(np.uint16), chunks)
     meta = {name: v[name].tolist() for name in ("intrinsics", "cam_to_world")}
-    (folder / "meta.json").write_text(json.dumps(meta))
+    (folder / "meta.json").write_text(json.dumps(meta), encoding="utf-8")
 
 
 def _instance(out: Path, make, args, split: str, stream: int, index: int) -> str:

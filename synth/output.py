@@ -17,6 +17,7 @@ import cv2
 import numpy as np
 from tqdm import tqdm
 
+from common import system
 from common.files.disk import write_whole
 from synth.scene import RENDERER
 
@@ -44,7 +45,7 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
     settings = {"kind": kind, **options, **more, "renderer": RENDERER, **later}
     settings = json.loads(json.dumps(settings))
     if path.exists():
-        old = later | json.loads(path.read_text())
+        old = later | json.loads(path.read_text(encoding="utf-8"))
         pairs = {key: (old.get(key), settings.get(key)) for key in sorted({*old, *settings})}
         # What is off may not be noted
         differ = {key: pair for key, pair in pairs.items() if pair[0] != pair[1] and any(pair)}
@@ -72,7 +73,7 @@ def write_folder(out: Path, name: str, fill: Callable[[Path], None]) -> None:
     fill(temporary)
     target.parent.mkdir(parents=True, exist_ok=True)
     try:
-        os.replace(temporary, target)
+        system.replace(temporary, target)
     except OSError:
         if not target.exists():
             raise

@@ -82,7 +82,7 @@ def _pair(out: Path, make, args, stream: int, index: int) -> dict:
             output.write_image(out / side / "occlusion" / f"{name}.png", 255 * np.uint8(hidden))
             output.write_image(out / side / "disparity" / f"{name}.png", disparity)
         write_whole(note, [json.dumps({"fx": p["fx"], "baseline": p["baseline"]}).encode()])
-    return json.loads(note.read_text())
+    return json.loads(note.read_text(encoding="utf-8"))
 
 
 def arguments(parser) -> None:

@@ -3,6 +3,7 @@
 import ctypes
 import gc
 import os
+import platform
 import sys
 import tempfile
 import threading
@@ -117,7 +118,8 @@ def freeze_after_each_file():
     yield
     golden.drawn.cache_clear()
     freeze_objects()
-    ctypes.CDLL(None).malloc_trim(0)
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def freeze_objects():

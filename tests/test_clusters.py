@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import re
+import runpy
 import signal
 import socket
 import stat
@@ -118,8 +119,8 @@ def test_the_back_end_is_named_and_a_slow_one_explained(other, backend, words, m
 )
 def test_expandable_segments_stay_off_under_wsl(release, setting, monkeypatch):
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr(sys, "platform", "linux")
-    monkeypatch.setattr(gpu.platform, "release", lambda: release)
+    monkeypatch.setattr("platform.release", lambda: release)
+    monkeypatch.setattr(gpu, "system", SimpleNamespace(**runpy.run_path(gpu.system.__file__)))
     gpu.configure_allocator()
     assert os.environ.get("PYTORCH_CUDA_ALLOC_CONF") == setting
 

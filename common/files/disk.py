@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
+from .. import system
+
 
 def read_file(path: str | Path) -> bytes:
     """The content of a file. OSError names it."""
@@ -43,7 +45,7 @@ def write_whole(path: Path, parts: Iterable[bytes | memoryview]) -> None:
     try:
         with open(temporary, "wb") as file:
             file.writelines(parts)
-        os.replace(temporary, path)
+        system.replace(temporary, path)
     except BaseException:  # a key press, too
         temporary.unlink(missing_ok=True)
         raise
@@ -52,7 +54,7 @@ def write_whole(path: Path, parts: Iterable[bytes | memoryview]) -> None:
 def safe_join(root: str | Path, relative: str) -> Path:
     """root/relative; ValueError where that leaves the root. Links in it are the owner's choice."""
     normal = os.path.normpath(relative)
-    if os.path.isabs(normal) or normal.split(os.sep)[0] == ".." or "\0" in normal:
+    if Path(normal).anchor or normal.split(os.sep)[0] == ".." or "\0" in normal:  # also D:x
         raise ValueError(f"path {relative!r} leaves its root {root}")
     return Path(root) / normal
 

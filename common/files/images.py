@@ -2,7 +2,6 @@
 
 import io
 import re
-import shlex
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,6 +12,7 @@ import cv2
 import numpy as np
 from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
+from .. import system
 from . import storage
 from .disk import tell_once, write_bytes
 
@@ -41,7 +41,7 @@ warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
 def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     """(BGR or grey array, texts of a PNG). PIL checks the header; it decodes what OpenCV cannot."""
     if Path(path).suffix.lower() in VIDEOS:
-        frames = f"mkdir frames && ffmpeg -i {shlex.quote(str(path))} frames/%06d.png"
+        frames = f"mkdir frames && ffmpeg -i {system.quote(path)} frames/%06d.png"
         raise ValueError(f"{path}: a video, but this takes images: extract its frames, `{frames}`")
     data = storage.read_bytes(path)
     try:

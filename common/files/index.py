@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
-from .. import dist
+from .. import dist, system
 from .disk import write_whole
 from .lines import Lines, home
 from .packed import packed_at
@@ -30,7 +30,8 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
     """
     folder, on_each_machine = place_of(root)
     path = folder / f"{name}.txt"
-    code = hashlib.sha256(Path(find.__code__.co_filename).read_bytes()).hexdigest()[:16]
+    source = Path(find.__code__.co_filename).read_bytes().replace(b"\r\n", b"\n")
+    code = hashlib.sha256(source).hexdigest()[:16]
 
     def update():
         if path.exists():
@@ -45,7 +46,8 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
             lines, folders = find()
             folder.mkdir(parents=True, exist_ok=True)  # before the times of the folders are taken
             watched = folders[:: -(-len(folders) // WATCHED) or 1]
-            times = times_of(root, [os.path.relpath(folder, root) for folder in watched])
+            names = [system.with_slashes(os.path.relpath(folder, root)) for folder in watched]
+            times = times_of(root, names)
             header = json.dumps({"code": code, "times": times})
             write_whole(path, (f"{line}\n".encode() for line in chain([header], lines)))
         finally:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from .. import system
 from .mapped import load_bytes
 
 
@@ -45,4 +46,4 @@ def home() -> Path:
         folder.mkdir(parents=True, exist_ok=True)
         if os.access(folder, os.W_OK):
             return folder
-    return Path(tempfile.gettempdir(), f"vision_data_{os.getuid()}")
+    return Path(tempfile.gettempdir(), f"vision_data_{system.user()}")

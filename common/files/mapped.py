@@ -1,5 +1,5 @@
 """Large files are mapped into memory, so that only what is used is read. Some file systems cannot
-do that, such as FUSE with direct_io: there they are read whole.
+do that, such as FUSE with direct_io: there, and on Windows, they are read whole.
 """
 
 import json
@@ -12,6 +12,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from .. import system
 from .disk import blame, tell_once
 
 T = TypeVar("T")
@@ -19,6 +20,8 @@ T = TypeVar("T")
 
 def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
     """The result of the first function, or else of the second, which raises for a damaged file."""
+    if system.IS_WINDOWS:  # where a mapped file can be neither replaced nor deleted
+        return read_file()
     try:
         return map_file()
     except (OSError, RuntimeError):

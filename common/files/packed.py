@@ -19,7 +19,7 @@ from bisect import bisect_left
 from contextlib import suppress
 from pathlib import Path
 
-from .. import dist
+from .. import dist, system
 from .disk import write_whole
 from .lines import Lines, home
 
@@ -32,7 +32,7 @@ WAITS = (0.5, 1, 2, 4, 8, 16, 32)  # seconds before another try at a store that 
 
 def address_of(root: str | Path) -> str:
     """The root as text. A Path has lost one of the slashes of s3://."""
-    return re.sub(r"^(\w\w+):/+", r"\1://", str(root)).rstrip("/")
+    return re.sub(r"^(\w\w+):/+", r"\1://", system.with_slashes(root)).rstrip("/")
 
 
 def use_cache(folder: str | None, gigabytes: float) -> None:
@@ -55,13 +55,13 @@ def open_packed(path: Path) -> None:
         with suppress(FileNotFoundError, PermissionError):
             found = bool(fetch(record)) if is_remote else os.path.isfile(record)
         if found:
-            PACKED[str(root)] = Packed(root)
+            PACKED[system.with_slashes(root)] = Packed(root)
             return
 
 
 def packed_at(path: str | Path) -> "tuple[Packed | None, str]":
     """(the packed data set that holds a path, the path inside it), or (None, "")."""
-    text = str(path)
+    text = system.with_slashes(path)
     for root, packed in PACKED.items():
         if text == root:
             return packed, ""

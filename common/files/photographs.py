@@ -1,6 +1,7 @@
 """Which files of a folder are the images, and which are their masks and depth maps."""
 
 import os
+import posixpath
 import re
 from collections import Counter
 from contextlib import suppress
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .. import dist
+from .. import dist, system
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
@@ -85,6 +86,14 @@ def colours_of(file: Path) -> int:
 def result_names(images: list[Path]) -> list[str]:
     """Names for the results of images: theirs, or their paths where several bear one name."""
     stems = Counter(image.stem for image in images)
-    root = os.path.commonpath([os.path.abspath(image.parent) for image in images])
-    path = lambda image: re.sub("[/.]", "_", os.path.relpath(image, root))
-    return [image.stem if stems[image.stem] == 1 else path(image) for image in images]
+    paths = [re.sub("[/.]", "_", path) for path in relative_paths(images)]
+    named = zip(images, paths, strict=True)
+    return [image.stem if stems[image.stem] == 1 else path for image, path in named]
+
+
+def relative_paths(paths: list[Path]) -> list[str]:
+    """Paths below the folder that holds them all, with /; on several drives, as C/photos/a.jpg."""
+    whole = [system.with_slashes(os.path.abspath(path)) for path in paths]
+    whole = [re.sub(r"^(\w):|^//", r"/\1", path) for path in whole]
+    root = posixpath.commonpath([posixpath.dirname(path) for path in whole])
+    return [path.removeprefix(root).lstrip("/") for path in whole]

@@ -6,6 +6,7 @@
 import io
 import json
 import os
+import posixpath
 import tarfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,7 +17,7 @@ from tqdm import tqdm
 
 from .disk import blame, decode_text, read_file
 from .mapped import load_numpy
-from .packed import FILES, RECORD, open_packed, packed_at
+from .packed import FILES, RECORD, address_of, open_packed, packed_at
 
 # Released versions had these here
 from .disk import tell_once, write_whole  # noqa: F401
@@ -33,7 +34,8 @@ def open_root(root: str | Path) -> Path:
     an address such as s3://bucket/name. Join paths to it as to any folder.
     """
     path = Path(root)
-    if ":/" in str(path) or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
+    is_address = "://" in address_of(path)
+    if is_address or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
         open_packed(path)
     return path
 
@@ -102,8 +104,8 @@ def walk(root: str | Path) -> tuple[list[str], list[Path]]:
                 continue
             folders[real] = folder
             names, inner = list_kinds(folder)
-            files += [os.path.join(below, name) for name in names]
-            waiting += [os.path.join(below, name) for name in reversed(inner)]
+            files += [posixpath.join(below, name) for name in names]
+            waiting += [posixpath.join(below, name) for name in reversed(inner)]
             bar.update(len(names))
     return sorted(files), list(folders.values())
 
@@ -148,7 +150,7 @@ def pack(root: str | Path, out: str | Path) -> None:
                     break
     (out / FILES).write_text("".join(sorted(lines)), encoding="utf-8", newline="\n")
     record = {"files": len(lines), "bytes": total, "shards": shards}
-    (out / RECORD).write_text(json.dumps(record))
+    (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
     print(f"train with {out} in the place of {root}, or where you copy that folder to")
 
 

@@ -51,7 +51,7 @@ def find_best(run: Path) -> Path | None:
 def scores_of(best: Path) -> dict[str, dict]:
     """{step: scores} of the run that has written a best.pt; {} where they are unknown."""
     try:
-        text = (best.absolute().parents[1] / "progress.json").read_text()
+        text = (best.absolute().parents[1] / "progress.json").read_text(encoding="utf-8")
         return dict(json.loads(text)["scores"])
     except (OSError, ValueError, TypeError, KeyError):
         return {}

@@ -1,10 +1,9 @@
 """Weights described to the user: which ones a name means, and how good they are."""
 
-import shlex
 import sys
 from pathlib import Path
 
-from .. import config, dist
+from .. import config, dist, system
 from ..files.mapped import load_torch
 from . import hub
 from .find import find_checkpoint, find_weights, scores_of
@@ -35,7 +34,7 @@ def advise(
     """
     if not dist.is_main():
         return
-    command = f"python {shlex.join(sys.orig_argv[1:])} --checkpoint {network.name}"
+    command = f"python {system.command_line(sys.orig_argv[1:])} --checkpoint {network.name}"
     if network.source.startswith("https:"):
         command = f"--checkpoint with a file from {network.source}"
     if name in quality:

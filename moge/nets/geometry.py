@@ -62,7 +62,7 @@ def recover_focal_shift(
     counts = torch.ones_like(maps[:, :1]) if mask is None else mask[:, None].float()
     samples = F.interpolate(torch.cat((maps, counts), 1), (64, 64), mode="nearest")
     focals, shifts = [], []
-    for i, sample in enumerate(samples.flatten(2).double().cpu().numpy()):
+    for i, sample in enumerate(samples.flatten(2).cpu().double().numpy()):
         sample = sample[:, np.isfinite(sample).all(0) & (sample[5] > 0)]
         known = None if focal is None else focal[i].item()
         f, shift = solve_focal_shift(sample[:2], sample[2], sample[3:5], known)

@@ -1,6 +1,6 @@
 # A small network on generated objects, 64 x 64, no downloaded weights: learns on a CPU in minutes. One joint training.
 # python -m synth mvdiff data/tiny/mvdiff
-# torchrun --nproc_per_node 2 mvdiff/train.py --config mvdiff/configs/tiny.yaml
+# python mvdiff/train.py --config mvdiff/configs/tiny.yaml
 init: mvdiff/tiny                    # a small trained autoencoder, a random image encoder: see mvdiff/tools/make_tiny.py
 from_scratch: true
 data:

@@ -12,7 +12,6 @@ python mvdiff/tools/data.py index ROOT                     rebuild the index of 
 
 import argparse
 import json
-import shlex
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -26,7 +25,7 @@ import numpy as np
 from PIL import Image
 from tqdm import tqdm
 
-from common import config, data, dist, watch
+from common import config, data, dist, system, watch
 from common.files import index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
@@ -203,7 +202,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     counts = dist.all_sum(counts)
     if dist.is_main():
         entries = f"{counts['written']:.0f} entries written, {counts['kept']:.0f} kept"
-        print(f"{entries} in {cache.folder}; train with --data.cache {shlex.quote(root)}")
+        print(f"{entries} in {cache.folder}; train with --data.cache {system.quote(root)}")
     return [line for lines in dist.gather(bad) for line in lines]
 
 

@@ -57,7 +57,8 @@ class ListedFrames(sampling.Reader):
             if missing:
                 faults.append(f"{missing[0]}: no such file")
             else:
-                usable.append((number, [os.path.relpath(file, self.root) for file in files]))
+                names = [Path(os.path.relpath(file, self.root)).as_posix() for file in files]
+                usable.append((number, names))
         return usable, faults
 
     def numbers(self, item: int) -> list[int]:

@@ -64,11 +64,13 @@ def nearest_rotation(matrix: Tensor) -> Tensor:
     if matrix.requires_grad:
         matrix.register_hook(lambda gradient: gradient.nan_to_num(0.0, 0.0, 0.0))
     finite = matrix.nan_to_num(0.0, 0.0, 0.0)  # of anything else there is no SVD, but an error
+    if not torch.is_grad_enabled():  # in inference, which also runs on devices without float64
+        finite = finite.cpu()
     U, _, Vh = torch.linalg.svd(finite.double())
     mirrored = torch.linalg.det(U @ Vh) < 0
     last = torch.where(mirrored, -1.0, 1.0)[..., None, None]
     rotation = torch.cat((U[..., :2], U[..., 2:] * last), -1) @ Vh
-    return rotation.to(matrix.dtype) + 0 * matrix
+    return rotation.to(matrix.dtype).to(matrix.device) + 0 * matrix
 
 
 def intrinsics_from_points(points: Tensor, centred: bool = True) -> Tensor:

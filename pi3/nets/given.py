@@ -53,10 +53,10 @@ class Given(NamedTuple):
         """What lengths of an output must be multiplied by, (1,)."""
         depth = out["local_points"][..., 2]
         if "depths" in self.values and self.values["depths"].any():
-            known = self.values["depths"].to(depth.device)
-            chosen = known > 0
-            known = known[chosen][None]
-            return weighted_median_ratio(depth[chosen][None], known, 1 / known)[0].abs()
+            chosen = self.values["depths"] > 0
+            known = self.values["depths"][chosen][None]
+            found = depth.cpu()[chosen][None]  # the median needs float64, which a device may lack
+            return weighted_median_ratio(found, known, 1 / known)[0].abs().to(depth.device)
         if "poses" in self.values:
             posed = torch.from_numpy(self.masks["poses"][0])
             given = torch.pdist(self.values["poses"][0, posed, :3, 3])

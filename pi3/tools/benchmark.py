@@ -87,7 +87,7 @@ def score_scene(
     model: Pi3, folder: Path, numbers: list[int], side: int, dtype: torch.dtype | None
 ) -> dict:
     """Errors of all pairs, "rotation" and "translation" in degrees; means of "delta", "AbsRel"."""
-    names = (folder / "frames.txt").read_text().splitlines()
+    names = (folder / "frames.txt").read_text(encoding="utf-8").splitlines()
     if not numbers or max(numbers) >= len(names):
         raise ValueError(f"{folder}/frames.txt: {len(names)} frames, asked for {numbers}")
     names = [names[number] for number in numbers]

@@ -165,7 +165,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     fractions = not has_dotted_counters([image.name for image in model.images])
     # By their folder, then by the numbers in their names
     place_of = lambda image: (str(Path(image.name).parent), order_of(image.name, fractions))
-    name_of = lambda image: str(Path(image.name).with_suffix("")).replace("/", "_")
+    name_of = lambda image: Path(image.name).with_suffix("").as_posix().replace("/", "_")
     return shot, {name_of(image): image for image in sorted(model.images, key=place_of)}
 
 

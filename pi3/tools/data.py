@@ -7,7 +7,6 @@ python pi3/tools/data.py index ROOT          rebuild the index of sequences and 
 """
 
 import argparse
-import shlex
 import shutil
 import sys
 from collections import Counter
@@ -26,7 +25,7 @@ import cv2
 import numpy as np
 from tqdm import tqdm
 
-from common import config, data, dist
+from common import config, data, dist, system
 from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.depth import fit_depth, unit
@@ -68,7 +67,7 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     except ValueError:
         known = "neither TartanAir, ScanNet, CO3Dv2, WAI nor VGGT-Omega, nor sequences with color/"
         raise FileNotFoundError(f"{root}: no such folder, or {known}, depth/ and pose/") from None
-    command = f"python pi3/tools/data.py convert {shlex.quote(str(root))} OUT"
+    command = f"python pi3/tools/data.py convert {system.quote(root)} OUT"
     raise FileNotFoundError(f"{capture} is a capture: {command} makes a sequence of it")
 
 
@@ -173,7 +172,7 @@ def find_captures(source: Path) -> dict[str, Path]:
     named = {}
     for folder in found:
         name = folder.resolve().name
-        path = str(folder.relative_to(source)).replace("/", "_")
+        path = folder.relative_to(source).as_posix().replace("/", "_")
         named[name if counts[name] == 1 else path] = folder
     return named
 
@@ -235,7 +234,7 @@ def convert(
         share, nearest, farthest = np.transpose(covered)
         reach = f"{nearest.min():.3g} to {farthest.max():.3g} m"
         if read == colmap.colmap or not is_metric(folder):
-            (target / "scene.json").write_text('{"metric": false}\n')
+            (target / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
             reach = "in a unit of its own"
         written = RGBDFolder(target)
         finding = examine(written, 0)
@@ -317,7 +316,7 @@ def main() -> None:
         problems = convert(args.source, args.out, *given)
         for line in problems:
             print(line)
-        print(f"next: python pi3/tools/data.py check {shlex.quote(str(args.out))}")
+        print(f"next: python pi3/tools/data.py check {system.quote(args.out)}")
         if problems:
             sys.exit(1)
         return

@@ -1,1 +1,2 @@
-default.yaml
+# The published recipe is default.yaml, which holds without any --config. This is its former name.
+steps: 200000

@@ -1,6 +1,6 @@
 # A network of 1.9 M parameters, without the monocular branch, on generated pairs: learns on a CPU.
 # python -m synth stereo data/tiny/stereo
-# torchrun --nproc_per_node 2 stereo/train.py --config stereo/configs/tiny.yaml
+# python stereo/train.py --config stereo/configs/tiny.yaml accumulation=2
 data:
   datasets:
     - {name: generated, path: data/tiny/stereo/train}

@@ -29,10 +29,10 @@ def main() -> None:
     arguments = arguments_of(weights, about, args.input)
     args.output.parent.mkdir(parents=True, exist_ok=True)
     beside = args.output.with_name("cfg.yaml")
-    if beside.exists() and yaml.safe_load(beside.read_text()) != arguments:
+    if beside.exists() and yaml.safe_load(beside.read_text(encoding="utf-8")) != arguments:
         raise ValueError(f"{beside} belongs to another network: choose another folder")
     torch.save({"model": weights, "config": arguments}, args.output)
-    beside.write_text(yaml.safe_dump(arguments))
+    beside.write_text(yaml.safe_dump(arguments), encoding="utf-8")
     print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is beside it")
 
 

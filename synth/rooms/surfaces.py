@@ -337,7 +337,7 @@ def pattern(name: str) -> np.ndarray:
 
 def photograph(path: Path) -> np.ndarray | None:
     """A picture file as a pattern; None where it cannot be read."""
-    image = cv2.imread(str(path), cv2.IMREAD_COLOR)
+    image = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
     if image is None:
         return None
     side = min(image.shape[:2])
