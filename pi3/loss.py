@@ -18,6 +18,7 @@ from .nets.geometry import inverse_poses, make_poses, scale_points, scale_poses,
 from .nets.geometry import weighted_median_ratio
 
 POINTS_FOR_SCALE = 4096  # of each scene
+STILL = 1e-6  # cameras that are spread less, in the unit of their poses, stand in one place
 
 
 def total_loss(
@@ -30,7 +31,8 @@ def total_loss(
 
     out: of the network. batch: "local_points" in metres, "poses" in any frame, "mask" of the pixels
     with depth, "has_normals" (B,), whether a scene's depth is good enough for the normals, and
-    "sky", its mask, where the network has a confidence head. weights: {name: factor}.
+    "sky", its mask, where the network has a confidence head. weights: {name: factor}. Where
+    the batch has "has_depth" (B,), the other scenes train the cameras alone: see `by_spread`.
     """
     mask = batch["mask"]
     truth, true_poses = normalise_truth(batch["local_points"], batch["poses"], mask)
@@ -40,7 +42,10 @@ def total_loss(
     points = scale_points(points, scale)
     error = near[..., None] * (points - truth).abs()
 
-    translation, rotation = camera_loss(scale_poses(poses, scale), true_poses)
+    poses = scale_poses(poses, scale)
+    if "has_depth" in batch:
+        poses, true_poses = by_spread(poses, true_poses, batch["has_depth"])
+    translation, rotation = camera_loss(poses, true_poses)
     terms = {
         "points": masked_mean(error, mask[..., None]),
         "normals": normal_loss(points, truth, mask, batch["has_normals"]),
@@ -89,6 +94,25 @@ def normalise_prediction(points: Tensor, poses: Tensor, mask: Tensor) -> tuple[T
     """Local points and poses in units of the points' mean distance, each to its own camera."""
     unit = mean_distance(points, mask)
     return scale_points(points, 1 / unit), scale_poses(poses, 1 / unit)
+
+
+def by_spread(poses: Tensor, truth: Tensor, has_depth: Tensor) -> tuple[Tensor, Tensor]:
+    """Predicted and true poses, in scenes without depth each in units of its own cameras' spread:
+    there are no points to give them a common scale. True cameras that only turn have no spread,
+    and both get translations of 0. Scenes with depth stay as they are.
+    """
+    true_spread = spread(truth)
+    moves = true_spread > STILL
+    factor = torch.where(has_depth, 1.0, moves / spread(poses))
+    true_factor = torch.where(has_depth, 1.0, moves / true_spread)
+    return scale_poses(poses, factor), scale_poses(truth, true_factor)
+
+
+def spread(poses: Tensor) -> Tensor:
+    """Root mean square distance (B,) of a scene's cameras from their centre; at least STILL / 2."""
+    places = poses[..., :3, 3]
+    variance = (places - places.mean(1, keepdim=True)).square().sum(-1).mean(1)
+    return variance.clamp(min=(STILL / 2) ** 2).sqrt()
 
 
 def inverse_depth(points: Tensor, mask: Tensor) -> Tensor:

@@ -148,6 +148,13 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
         Measure("abs_rel", "error of the depth", "%", 100),
         Measure("auc@30", "AUC@30 of the cameras", "%", higher_is_better=True),
     ]
+    readers = [reader for samples in held_out.values() for reader in samples.readers]
+    if not any(reader.has_depth(item) for reader in readers for item in range(len(reader))):
+        measures = [
+            measures[-1],
+            Measure("rot_deg", "median error of the rotations", "degrees"),
+            Measure("trans_deg", "median error of the directions of motion", "degrees"),
+        ]
     return Validation(
         cfg,
         state,

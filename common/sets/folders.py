@@ -77,9 +77,14 @@ def camera_of(
 
 
 def read_frame(
-    image: Path, depth: Path, camera: Camera
+    image: Path, depth: Path | None, camera: Camera
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """A photograph, its depth map as stored, and K (3, 3) for the photograph: see `read_view`."""
+    """A photograph, its depth map as stored, and K (3, 3) for the photograph: see `read_view`.
+    Without a depth file the map is 0, unknown.
+    """
+    if depth is None:
+        photo, K = read_view(image, camera, (2 * camera.K[1, 2], 2 * camera.K[0, 2]))
+        return photo, np.zeros(photo.shape[:2], np.float32), K
     stored = map_matrix(depth) if depth.suffix == ".npy" else read_depth(depth)
     photo, K = read_view(image, camera, stored.shape)
     may_have_alpha = image.suffix.lower() not in (".jpg", ".jpeg") and has_cut_outs(image.parent)

@@ -14,7 +14,7 @@ from common.files.pairing import pair_with
 from common.files.photographs import has_aspect
 from common.files.storage import list_folders
 from common.files.tables import read_pose, with_pose
-from common.sets.folders import COLOUR, camera_of, list_pairs, part_of, read_frame
+from common.sets.folders import COLOUR, DEPTH, camera_of, list_pairs, part_of, read_frame
 from common.sets.rgbd import Frame
 
 from . import sampling
@@ -54,7 +54,7 @@ class RGBDFolder(sampling.Reader):
     numbers; pose_scale: of the poses. These are `poses`, camera_to_world or world_to_camera, with
     these `axes`, see AXES. half_pixel: the first pixel's centre is (0.5, 0.5) in the intrinsics, as
     in COLMAP, not (0, 0). camera: its name, where the camera file describes several. Frames without
-    depth or a finite pose are left out.
+    depth or a finite pose are left out, but a sequence without a folder depth/ has poses alone.
     """
 
     sought = (
@@ -103,19 +103,23 @@ class RGBDFolder(sampling.Reader):
         numbers. The paths are relative to the folder.
         """
         pairs = list_pairs(folder)
-        alone = [image.name for image, depth in pairs if not depth]
+        poses_alone = part_of(folder, DEPTH) is None
+        alone = [image.name for image, depth in pairs if not depth and not poses_alone]
         poses = pair_with([image for image, _ in pairs], list_frames(folder / "pose", (".txt",)))
         inside = lambda path: path.relative_to(folder).as_posix()
         names = {}
         for (image, depth), pose in zip(pairs, poses, strict=True):
             name = (pose or image).stem
-            if depth:
-                names[name] = (inside(image), inside(depth), name)
+            if depth or poses_alone:
+                names[name] = (inside(image), inside(depth) if depth else "", name)
         frames, faults = with_pose(folder, names)
         return frames, faults + [f"{folder}/depth: nothing for {name}" for name in alone]
 
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))
+
+    def has_depth(self, item: int) -> bool:
+        return all(depth for _, depth, _ in self.usable(item)[:1])
 
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]
@@ -125,7 +129,7 @@ class RGBDFolder(sampling.Reader):
         if camera.depth_scale not in (None, self.depth_scale):
             remedy = f"set depth_scale to {camera.depth_scale:g}"
             raise ValueError(f"{folder}/camera.json has another unit of depth: {remedy}")
-        image, depth, K = read_frame(photo, folder / depth_name, camera)
+        image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
         if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
             depth = fit_depth(depth, image.shape)
         pose = to_opencv(read_pose(folder / "pose" / f"{name}.txt"), self.poses, self.axes)
@@ -135,5 +139,5 @@ class RGBDFolder(sampling.Reader):
     def is_stretched(self, item: int) -> bool:
         """Whether depth has another unit in each frame, by a few that can be read."""
         folder = self.sequences[item]
-        maps = some_stored([folder / depth for _, depth, _ in self.usable(item)])
+        maps = some_stored([folder / depth for _, depth, _ in self.usable(item) if depth])
         return bool(maps) and all(map(is_stretched, maps))

@@ -23,6 +23,9 @@ class RealEstate10K(ListedFrames):
     has_normals = False
     metres = False
 
+    def has_depth(self, item: int) -> bool:
+        return False
+
     def folders(self) -> list[Path]:
         return [self.root / file.stem for file in list_frames(self.root / self.split, (".txt",))]
 

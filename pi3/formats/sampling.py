@@ -28,6 +28,10 @@ class Reader(rgbd.Reader):
     mask_prob = 0.0  # how often a sample leaves out what is not the object
     metres: bool | None = None  # see `in_metres`; None: as the sequence says
 
+    def has_depth(self, item: int) -> bool:
+        """Whether a sequence has depth. If not, that of its frames is 0: it trains the cameras."""
+        return True
+
     def with_normals(self, item: int) -> bool:
         """Whether the depth of a sequence is smooth enough for normals."""
         return bool(self.has_normals)

@@ -29,6 +29,7 @@ from common.sets.rgbd import Frame
 
 from ..formats.folder import RGBDFolder, to_opencv
 from ..formats.tum import FREIBURG
+from ..formats.listed import without_depth
 from .colmap import Capture, colmap, make_pose  # noqa: F401 - colmap stood here before
 
 
@@ -54,7 +55,9 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
             rows = [[camera[f"t_{row}{column}"] for column in range(4)] for row in range(3)]
         pose = to_opencv(np.array([*rows, [0, 0, 0, 1]], np.float64), "camera_to_world", "opengl")
         photo = read_image(root / f"{corrected}images" / f"{path.stem}.jpg", oriented=False)
-        depth = in_metres(read_depth(root / "depth" / f"{path.stem}.png"), depth_scale)
+        depth = np.zeros(photo.shape[:2], np.float32)
+        if (root / "depth").is_dir():
+            depth = in_metres(read_depth(root / "depth" / f"{path.stem}.png"), depth_scale)
         sure = root / "confidence" / f"{path.stem}.png"
         if sure.exists():
             depth = np.where(read_png16(sure)[0] > 0, depth, 0)
@@ -78,7 +81,8 @@ def record3d(source: Path) -> Capture:
     cameras = about.get("perFrameIntrinsicCoeffs") or [one] * len(poses)  # they change with focus
     depth_files = {int(path.stem): path for path in source.rglob("*.exr") if path.stem.isdigit()}
     photos = {int(path.stem): path for path in (source / "rgb").glob("*.jpg")}
-    numbers = sorted(photos.keys() & depth_files.keys() & set(range(min(len(poses), len(cameras)))))
+    posed = set(range(min(len(poses), len(cameras))))
+    numbers = sorted(photos.keys() & (depth_files or photos).keys() & posed)
     count_missing(source, len(numbers), len(photos), "no depth or pose")
 
     def shot(number: int) -> Frame:
@@ -90,6 +94,8 @@ def record3d(source: Path) -> Capture:
         K = pinhole(fx, fy, *((cx, cy) if stored else middle))
         pose = make_pose(poses[number, 4:], poses[number, :4])
         pose = to_opencv(pose, "camera_to_world", "opengl")
+        if not depth_files:
+            return without_depth(photo, K, pose)
         depth = in_metres(read_exr(depth_files[number], ("R",)))
         return Frame(photo, depth, K, pose)
 
@@ -110,8 +116,11 @@ def arkitscenes(source: Path, depth_scale: float = 1000.0) -> Capture:
         world_to_camera = np.eye(4)
         world_to_camera[:3, :3] = cv2.Rodrigues(row[1:4])[0]
         world_to_camera[:3, 3] = row[4:]
-        metres = in_metres(read_depth(depth), depth_scale)
-        return Frame(read_image(path, oriented=False), metres, K, np.linalg.inv(world_to_camera))
+        photo = read_image(path, oriented=False)
+        pose = np.linalg.inv(world_to_camera)
+        if depth is None:
+            return without_depth(photo, K, pose)
+        return Frame(photo, in_metres(read_depth(depth), depth_scale), K, pose)
 
     return shot, {frame[0].stem: frame for frame in frames}
 
@@ -128,14 +137,16 @@ def nearest(times: np.ndarray, time: float) -> int:
 
 
 def in_time(source: Path, images: str, depths: str, rows: np.ndarray, limit: float) -> list[tuple]:
-    """(image, depth, row) of the images with depth and a pose within `limit` seconds."""
+    """(image, depth, row) of the images with depth and a pose within `limit` seconds. Without a
+    folder `depths`, depth is None.
+    """
     photos = sorted(list_photographs(source / images), key=time_of)
     maps = pair_with(photos, list(list_depths(source / depths).values()), limit)
     frames = []
     for path, depth in zip(photos, maps, strict=True):
         time = time_of(path)
         row = rows[nearest(rows[:, 0], time)]
-        if depth and abs(row[0] - time) < limit:
+        if (depth or not (source / depths).is_dir()) and abs(row[0] - time) < limit:
             frames.append((path, depth, row))
     count_missing(source, len(frames), len(photos), f"no depth or no pose within {limit} s")
     return frames

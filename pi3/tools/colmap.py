@@ -145,9 +145,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     if not folder.is_dir():
         raise ValueError(f"{folder}: no such folder: name that of the photographs by --images")
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
-    if not (depths > 0).any():
-        raise ValueError(f"{source}: the COLMAP model in {project.model} has no points")
-    unit = 3 / np.median(depths[depths > 0])
+    unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0  # else poses alone
 
     def shot(image: Registered) -> Frame:
         camera = opencv_camera(*model.cameras[image.camera])
@@ -198,7 +196,8 @@ def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> n
     depth = np.full(shape, np.inf, np.float32)
     np.minimum.at(depth, (y[inside], x[inside]), points[inside, 2])
     depth = cv2.erode(depth, np.ones((2 * reach + 1, 2 * reach + 1)))
-    return np.where(depth < np.inf, depth, np.float32(0))
+    largest = np.finfo(np.float32).max  # what erosion leaves at the border, in place of infinity
+    return np.where(depth < largest, depth, np.float32(0))
 
 
 def read_dense(path: Path) -> np.ndarray:

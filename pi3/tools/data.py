@@ -84,7 +84,7 @@ def check(reader: Reader, stride: int = 1) -> list[str]:
         for number in frames[::stride]:
             with noting(problems):
                 depth = samples.view(reader, item, number, SIZE, False, rng)["depth"]
-                nearest = min(nearest, depth[depth > 0].min())
+                nearest = min(nearest, depth[depth > 0].min(initial=np.inf))
                 farthest = max(farthest, depth.max())
     if farthest:
         whole = f"whole numbers read as {unit(reader.depth_scale)}"
@@ -224,14 +224,16 @@ def convert(
             continue
         if faults:
             problems.append(f"{folder}: {len(faults)} frames left out, the first: {faults[0]}")
+        share, nearest, farthest = np.transpose(covered)
+        if not share.any():  # the sequence has poses alone
+            shutil.rmtree(target / "depth")
         if val and len(found) == 1 and len(covered) >= 8:
-            for part in ("color", "depth", "pose", "intrinsics"):
+            for part in storage.list_folders(target):
                 (out / "val" / name / part).mkdir(parents=True)
                 files = in_order((target / part).iterdir())
                 for file in files[-(len(files) // 4) :]:
                     file.rename(out / "val" / name / part / file.name)
             print(f"{out}/val: the last quarter of the frames, which may resemble the others")
-        share, nearest, farthest = np.transpose(covered)
         reach = f"{nearest.min():.3g} to {farthest.max():.3g} m"
         if read == colmap.colmap or not is_metric(folder):
             (target / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
@@ -240,6 +242,9 @@ def convert(
         finding = examine(written, 0)
         fit = f"; poses and depth fit, {finding.fit:.0%}" if finding else ""
         frames = f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels"
+        if not share.any():
+            frames = f"{len(covered)} frames"
+            reach = "no depth: it trains the cameras alone"
         print(f"{target}: {frames}, {reach}{fit}")
         if finding and finding.fault:
             print(f"WARNING: {remedy(written, finding)}")

@@ -35,6 +35,7 @@ def draw(rng: np.random.Generator, sample: dict, shares: dict) -> dict:
     """
     views = len(sample["depth"])
     uses = {name: rng.random(views) < shares[name] for name in NAMES}
+    uses["depths"] &= sample["depth"].any()
     plain = rng.random() < shares["plain"]
     if uses["poses"].sum() < 2:
         uses["poses"][:] = False

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from .. import loss
-from ..loss import best_scale, camera_loss, confidence_loss, inverse_depth, masked_mean
+from ..loss import best_scale, by_spread, camera_loss, confidence_loss, inverse_depth, masked_mean
 from ..loss import mean_distance, normal_loss, normalise_prediction, normalise_truth
 from ..nets.conditions import rays_of
 from ..nets.geometry import scale_points, scale_poses
@@ -40,6 +40,10 @@ def total_loss(
     scale = best_scale(points, truth, near, mask)
     points = scale_points(points, scale)
     poses = scale_poses(poses, scale)
+    in_metres = batch["in_metres"]
+    if "has_depth" in batch:
+        poses, true_poses = by_spread(poses, true_poses, batch["has_depth"])
+        in_metres = in_metres & batch["has_depth"]
 
     xy = out["rays"][..., :2] / out["rays"][..., 2:]
     depth_error = near * (points - truth)[..., 2].abs()
@@ -56,7 +60,7 @@ def total_loss(
         "depth": masked_mean(depth_error, mask),
         "given_depth": masked_mean(depth_error, mask & batch["with_depth"]),
         "normals": normal_loss(points, truth, mask, batch["has_normals"]),
-        "metric": masked_mean(difference.square(), batch["in_metres"]),
+        "metric": masked_mean(difference.square(), in_metres),
         "confidence": confidence_loss(out["conf"], quality, mask, batch["sky"], "exp"),
         "translation": translation,
         "rotation": rotation,
