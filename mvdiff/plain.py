@@ -416,7 +416,8 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--lr", type=float, help="peak learning rate")
     parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
     args = parser.parse_args()
-    for name, least in {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}.items():
+    minimums = {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}
+    for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
             parser.error(f"--{name} is {value}: give a number of at least {least}")
@@ -430,8 +431,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     recipe = TINY if args.tiny else PUBLISHED
     if args.stage == 2:
         recipe = recipe | STAGE_2
-    options = {key: value for key, value in vars(args).items() if key in recipe}
-    options = {key: value for key, value in options.items() if value is not None}
+    given = {key: value for key, value in vars(args).items() if value is not None}
+    options = {key: value for key, value in given.items() if key in recipe}
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
@@ -476,6 +477,7 @@ def one_line_errors() -> Iterator[None]:
 
 
 def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
+    """Restore AdamW's moments from a checkpoint."""
     state = saved["optimizer"]
     if "recipe" not in saved:  # earlier versions numbered all parameters in one group
         indices = {parameter: index for index, parameter in enumerate(model.parameters())}
@@ -545,7 +547,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
 
-    # The loader's workers turn batch numbers into batches
+    # The loader's workers turn batch numbers into batches, by `get_batch`
     accumulation = recipe["accumulation"]
     indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
     loader = DataLoader(
