@@ -12,19 +12,16 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 
+from common.sets import verdict
+from common.sets.verdict import Finding
+
 SIDE = 256  # frames are compared with this shorter side
 LENGTH = 100  # frames of a clip that are looked at
 GAPS = (1, 2, 4)  # frames from one patch to the other
 MOTION = 3  # pixels that a point must move to tell anything
 PATCH = 11  # pixels, the side of a patch
-
-
-class Finding(NamedTuple):
-    """What a look at a clip has found."""
-
-    along: float  # how patches correlate along the tracks; NaN where too little moves to tell
-    fault: str = ""  # what is wrong with the tracks
-    doubt: str = ""  # what is unusual; blurred frames and rough labels look so, too
+NOISE = 9 * PATCH**2  # the sum of squares of a patch that varies by 3 grey levels
+FOLLOWS = 0.1  # the gain from which a track follows the picture
 
 
 class Clip(NamedTuple):
@@ -37,21 +34,42 @@ class Clip(NamedTuple):
 class Fit(NamedTuple):
     gain: float  # see above, the mean of all pairs of patches
     along: float  # how patches correlate along the tracks
-    moving: float  # share of the pairs that lie MOTION apart
     parts: np.ndarray  # (N,) by how much each point changes the gain
+    pairs: int = 0  # that are evidence: they lie MOTION apart, and not on a plain surface
+    share: float = 0.0  # of these pairs, those on tracks that follow the picture
 
     def error(self, other: "Fit | None" = None) -> float:
         """The standard error of the gain, or of its difference from another's."""
         return float(np.linalg.norm(self.parts - (other.parts if other else 0)))
 
 
-def check(frames: np.ndarray, tracks: np.ndarray, visible: np.ndarray) -> Finding:
-    """Do tracks (T, N, 2), pixels, visible (T, N) bool, follow frames (T, H, W, 3) uint8?"""
+def check(
+    frames: np.ndarray, tracks: np.ndarray, visible: np.ndarray, quick: bool = False
+) -> Finding:
+    """Do tracks (T, N, 2), pixels, visible (T, N) bool, follow frames (T, H, W, 3) uint8? The fit
+    is the correlation along them. quick: try no other readings if the tracks fit well.
+    """
     clip = shrink(frames, tracks, visible)
     fault = odd_places(clip)
     if fault or min(clip.frames.shape[1:]) < 3 * PATCH:  # too small to tell
-        return Finding(math.nan, fault)
+        return Finding("", fault=fault)
     given = fit(clip)
+    has_evidence = given.pairs >= verdict.POINTS
+    along = given.along if has_evidence else math.nan
+    if not (quick and given.share >= verdict.GOOD):
+        what, other = better_reading(clip, given)
+        if what:
+            proven = verdict.proves(given.share, other.share, other.pairs)
+            fault = f"the tracks do not follow the picture: {what}"
+            return Finding("", along, fault, proven=proven)
+    fault = outside(clip)
+    if not fault and has_evidence and given.share < verdict.BAD and given.along < 0.12:
+        fault = "the tracks hardly follow the picture"
+    return Finding("", along, fault)
+
+
+def better_reading(clip: Clip, given: Fit) -> tuple[str, Fit]:
+    """The mistake without which a clip gains clearly more, and that fit; "" if there is none."""
     # Few patches find the best of the other readings, all of them tell how good these are
     rough = {what: fit(other, 100).gain for what, other in readings(clip)}
     best = sorted(rough, key=rough.get)[-8:]
@@ -63,14 +81,8 @@ def check(frames: np.ndarray, tracks: np.ndarray, visible: np.ndarray) -> Findin
     clearly = max(0.03, 2.5 * other.error(given))
     if "beside" in what:  # where all moves in much the same way, and there may be more texture
         clearly = max(0.1, 4 * math.hypot(given.error(), other.error()))
-    if other.gain > max(0.04, given.gain + clearly):
-        return Finding(given.along, f"the tracks do not follow the picture: {what}")
-    fault = outside(clip)
-    if fault or given.moving < 0.1:
-        return Finding(given.along if fault else math.nan, fault)
-    if given.gain + 2 * given.error() < 0.1 * given.moving:
-        return Finding(given.along, doubt="the tracks hardly follow the picture")
-    return Finding(given.along)
+    is_better = other.gain > max(0.04, given.gain + clearly) and other.share >= verdict.BAD
+    return (what, other) if is_better else ("", given)
 
 
 def shrink(frames: np.ndarray, tracks: np.ndarray, visible: np.ndarray) -> Clip:
@@ -98,7 +110,8 @@ def readings(clip: Clip) -> Iterator[tuple[str, Clip]]:
     yield "the frames run backwards", retimed(clip, times[::-1])
     in_text = np.array(sorted(times, key=str))
     yield "the frames are in the order of text: 1, 10, 2", retimed(clip, in_text)
-    yield "the points are numbered anew in each frame", linked(clip)
+    if x.shape[1] >= 10:  # among a few key points the nearest one fits as well as the right one
+        yield "the points are numbered anew in each frame", linked(clip)
     yield "x and y are exchanged", at(y, x)
     yield "y is counted from below", at(x, height - y)
     yield "the frames are mirrored", at(width - x, y)
@@ -157,14 +170,23 @@ def fit(clip: Clip, most: int = 500) -> Fit:
     points, times, later = np.concatenate(pairs, 1)
     count = tracks.shape[1]
     if len(points) < 30:  # too few to say anything
-        return Fit(0.0, 0.0, 0.0, np.zeros(count))
+        return Fit(0.0, 0.0, np.zeros(count))
     start, end = tracks[times, points], tracks[later, points]
     patches = cut(frames, np.array([times, later, later]), np.array([start, end, start]))
     along, in_place = correlate(patches[0], patches[1:])
     gain = along - in_place
-    moving = np.linalg.norm(end - start, axis=-1) >= MOTION
     parts = np.bincount(points, gain - gain.mean(), count) / len(points)
-    return Fit(*map(float, (gain.mean(), along.mean(), moving.mean())), parts)
+    is_moving = np.linalg.norm(end - start, axis=-1) >= MOTION
+    is_plain = np.vecdot(patches[0], patches[0]) < NOISE
+    is_outside = ((start < 0) | (start > frames.shape[2:0:-1])).any(-1)
+    has_patches = patches[:2].any(-1).all(0)  # near the border there are none
+    is_even = np.minimum(along, in_place) > 0.6  # as along an edge, where any place fits
+    counts = is_moving & (is_outside | (has_patches & ~is_plain & ~is_even))
+    pairs_of = np.bincount(points[counts], minlength=count)
+    lead = along - in_place.clip(min=0)  # unlike patches in place are no merit of a track
+    follows = np.bincount(points[counts], lead[counts], count) > FOLLOWS * pairs_of
+    share = pairs_of[follows].sum() / max(1, counts.sum())
+    return Fit(float(gain.mean()), float(along.mean()), parts, int(counts.sum()), float(share))
 
 
 @lru_cache
@@ -187,8 +209,7 @@ def cut(frames: np.ndarray, times: np.ndarray, places: np.ndarray) -> np.ndarray
 
 def correlate(one: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Correlation (...) of patches (..., 121); about 0 where they are plain."""
-    noise = 9 * one.shape[-1]  # 3 grey levels
-    power = (np.vecdot(one, one) + noise) * (np.vecdot(other, other) + noise)
+    power = (np.vecdot(one, one) + NOISE) * (np.vecdot(other, other) + NOISE)
     return np.vecdot(one, other) / np.sqrt(power)
 
 
@@ -213,15 +234,17 @@ def odd_places(clip: Clip) -> str:
         return f"{share:.0%} of the visible points lie at ({x - 0.5:g}, {y - 0.5:g}): {cause}"
     if np.abs(seen).max() < 2:
         return "the tracks are parts of the width and height, not pixels"
-    # Points that stand still on what has changed
-    stays = visible[1:] & visible[:-1] & (tracks[1:] == tracks[:-1]).all(-1)
-    times, points = np.nonzero(stays)
+    # Points that stop dead while the picture goes on. Those that never move are background.
+    steps = np.linalg.norm(tracks[1:] - tracks[:-1], axis=-1)
+    both = visible[1:] & visible[:-1]
+    moves = (both & (steps >= MOTION)).any(0)
+    times, points = np.nonzero(both & (steps == 0) & moves)
     small = np.array(frames.shape[2:0:-1])
     there = (tracks[times, points] * small / size).clip(PATCH // 2, small - PATCH // 2 - 1)
     before, after = cut(frames, times, there), cut(frames, times + 1, there)
     differ = np.square(before - after).mean(1) > 100  # 10 grey levels
     changed = (differ & (correlate(before, after) < 0.7)).sum()
-    if changed > max(4, 0.015 * len(seen)):
+    if changed > max(4, 0.015 * len(seen), 0.2 * len(times)):
         share = changed / len(seen)
         return f"hidden points seem to stay where they were, and to be called visible ({share:.0%})"
     return ""
@@ -239,18 +262,9 @@ def outside(clip: Clip) -> str:
     return ""
 
 
-def verdict(found: dict[str, Finding], remedy: str) -> str:
-    """What to tell of some clips, by their names. ValueError where half of them are wrong."""
-    faults = [f"{name}: {finding.fault}" for name, finding in found.items() if finding.fault]
-    if faults and 2 * len(faults) >= len(found):
-        raise ValueError(f"{faults[0]} ({remedy})")
-    doubts = [f"{name}: {finding.doubt}" for name, finding in found.items() if finding.doubt]
-    return "; ".join([describe(found.values()), *faults, *doubts])
-
-
 def describe(found: Iterable[Finding]) -> str:
     """How well the tracks of some clips follow the picture."""
-    along = [finding.along for finding in found if not math.isnan(finding.along)]
+    along = [finding.fit for finding in found if not math.isnan(finding.fit)]
     if not along:
-        return "too little moves to tell whether the tracks follow the picture"
+        return "cannot tell whether the tracks follow the picture: too little moves"
     return f"patches correlate at {np.mean(along):.2f} along the tracks"

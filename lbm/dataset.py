@@ -10,7 +10,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +18,7 @@ import numpy as np
 from common import data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.log import Logger
+from common.sets import survey, verdict
 
 from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, photometric
@@ -42,8 +43,11 @@ class KubricDataset(EpochDataset):
         min_points: int = 16,
         resize: bool = False,
         check: bool = False,
+        exclude: str | Path | None = None,
     ):
         self.names = list_sequences(root)
+        if exclude:
+            self.names = [self.names[row] for row in survey.kept_rows(self.names, exclude)]
         self.root = Path(root)
         self.seed = seed
         self.size = tuple(size)
@@ -136,25 +140,41 @@ class KubricDataset(EpochDataset):
             raise ValueError(f"{folder}: no point is visible in the first frame")
         return np.flatnonzero(shown)
 
-    def check(self, count: int = 4) -> str:
+    def check(self, count: int = verdict.SCENES) -> str:
         """The result of `follow_some`, to append to a line of the log."""
         return f", {self.follow_some(count)}"
 
-    def follow_some(self, count: int = 4) -> str:
-        """See whether the tracks of some sequences follow the picture, by `agreement.verdict`."""
-        found = {}
-        for name in self.names[:: -(-len(self) // count)]:
-            with suppress(ValueError, OSError):  # the training replaces and counts it
-                found[str(self.root / name)] = self.follow(name)
-        remedy = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
-        return agreement.verdict(found, remedy)
+    def follow_some(self, count: int = verdict.SCENES) -> str:
+        """Whether the tracks of some sequences follow the picture. ValueError on proof that they
+        do not, see `verdict.decide`.
+        """
+        findings = verdict.sample(len(self), partial(self.examine, quick=True), count).values()
+        way_out = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
+        return "; ".join([agreement.describe(findings), *verdict.decide(findings, way_out)])
 
-    def follow(self, name: str) -> agreement.Finding:
+    def examine(self, items: list[int], quick: bool = False) -> list[verdict.Finding]:
+        """`follow` for these sequences. quick: `glance` for all but the first."""
+        findings = []
+        for item in items:
+            name = self.names[item]
+            look = self.glance if quick and item != items[0] else self.follow
+            findings.append(verdict.guard(str(self.root / name), look, name))
+        return findings
+
+    def glance(self, name: str) -> verdict.Finding:
+        """`follow`, but only if the first frames do not settle it. It finds large faults only."""
+        finding = agreement.check(*self.beginning(name, 12), quick=True)
+        return self.follow(name) if finding.fault or np.isnan(finding.fit) else finding
+
+    def follow(self, name: str) -> verdict.Finding:
         """What `agreement.check` says of a sequence."""
+        return agreement.check(*self.beginning(name, agreement.LENGTH))
+
+    def beginning(self, name: str, length: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Frames (T, H, W, 3), tracks (T, N, 2) and visible (T, N), for T up to `length`."""
         coords, hidden, _ = load_tracks(self.root / name)
-        frames = load_frames(self.root / name, coords.shape[1], 0, agreement.LENGTH)
-        length = len(frames)
-        return agreement.check(frames, coords[:, :length].swapaxes(0, 1), ~hidden[:, :length].T)
+        frames = load_frames(self.root / name, coords.shape[1], 0, length)
+        return frames, coords[:, : len(frames)].swapaxes(0, 1), ~hidden[:, : len(frames)].T
 
     def inside(self, tracks: np.ndarray) -> np.ndarray:
         """Tell which points (..., 2) lie in the crop, 0 <= x < W and 0 <= y < H."""
@@ -173,7 +193,8 @@ def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]
         return dataset.read
 
     def other(folder: Path, generated: bool) -> KubricDataset:
-        return open_data(cfg, root=folder / "movi_f" if generated else folder, check=False)
+        root = folder / "movi_f" if generated else folder
+        return open_data(cfg, root=root, check=False, exclude=None)
 
     scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
     return replay.with_replay(dataset.read, cfg, log, "lbm", scenes, other)

@@ -23,7 +23,9 @@ from tqdm import tqdm
 
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.files import storage
 from common.progress import Result
+from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
 
 from . import agreement, baselines
@@ -31,7 +33,7 @@ from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
-from .readers import MEMORY_SIZE, elements, find_files, tapvid
+from .readers import MEMORY_SIZE, elements, find_files, make_sample, tapvid
 from .weights import DEFAULTS, file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -78,12 +80,29 @@ def both_ways(track: Tracker) -> Tracker:
 
 
 def check(root: str, dataset: str, remedy: str) -> str:
-    """See whether the tracks of four videos follow the picture, by `agreement.verdict`."""
-    found = {}
-    for name, sample in tapvid(root, dataset, limit=4):
-        clip = (sample["video"], sample["tracks"], sample["visible"])
-        found[f"{root}: video '{name}'"] = agreement.check(*clip)
-    return agreement.verdict(found, remedy)
+    """Whether the tracks of some videos in a set's first file follow the picture. ValueError on
+    proof that they do not, with the remedy; without one, and for published sets, only warnings.
+    """
+    file = find_files(root, dataset)[0]
+    videos = list(elements([file], sort=False))
+
+    def examine(items: list[int]) -> list[verdict.Finding]:
+        findings = []
+        for item in items:
+            name, video = videos[item]
+            with storage.blame(root, f"video '{name}' has a wrong layout"):  # nor can it be scored
+                sample = make_sample(video)
+            clip = (sample["video"], sample["tracks"], sample["visible"])
+            quick = item != items[0]
+            findings.append(verdict.guard(f"{root}: video '{name}'", agreement.check, *clip, quick))
+        return findings
+
+    findings = verdict.sample(len(videos), examine).values()
+    # `tools/data.py convert` also writes tapvid_davis.pkl, but adds "known"
+    is_converted = any(isinstance(video, dict) and "known" in video for _, video in videos)
+    is_published = not is_converted and (dataset != "davis" or file.name == "tapvid_davis.pkl")
+    warned = verdict.decide(findings, "" if is_published else remedy)
+    return "; ".join([agreement.describe(findings), *warned])
 
 
 def count_videos(root: str, dataset: str) -> int:
@@ -200,7 +219,7 @@ def main() -> None:
     if benchmark:
         benchmark.check_count(count_videos(args.data, args.dataset))
     if not args.unchecked:
-        text = check(args.data, args.dataset, "--unchecked scores them anyway")
+        text = check(args.data, args.dataset, "" if benchmark else "--unchecked scores them anyway")
         if dist.is_main():
             print(f"{args.data}: {text}")
     model = open_model(args, device, args.memory_size or MEMORY_SIZE[args.dataset])

@@ -7,52 +7,86 @@ The sizes of rooms and streets are known, and normals that come with depth must 
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+import cv2
 import numpy as np
 
-from common.files.depth import STRETCHED
+from common.files import storage
 from common.files.disk import safe_join
 from common.sets import consistency as fit
+from common.sets import verdict
+from common.sets.verdict import Finding
 
 from .draw import normals_of, unproject
-from .readers import read_instance
+from .readers import read_instance, read_normal
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
 USUAL = (0.5, 15.0)  # and where that of most lies
 KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
 REACH = 10  # metres that it measures
-REMEDIES = {fit.DISTANCES: ": data.py convert --distance makes depth of them"}
-
-
-def some_of(names: Sequence[str]) -> list[str]:
-    """At most 24 names: six runs of neighbours, as frames of a film tell more together."""
-    starts = np.linspace(0, max(0, len(names) - 4), 6).astype(int)
-    return [names[i] for i in np.unique(starts[:, None] + range(4)) if i < len(names)]
+RUN = 4  # neighbours that are drawn together, as frames of a film tell more than single images
+RUNS = 6
+HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
 
 
 def check_set(
     root: str | Path, names: Sequence[str], depth: str, unit: float | None, way_out: str
 ) -> str:
-    """The line of `check` for a data set. ValueError names faults, and the way out."""
+    """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`."""
+    some = partial(examine, root, names, depth, unit)
+    findings = verdict.sample(len(names), some, RUNS, RUN).values()
+    return "; ".join([figures_of(findings), *verdict.decide(findings, way_out)])
+
+
+def figures_of(findings: Iterable[Finding]) -> str:
+    return next((finding.figures for finding in findings if finding.figures), "no depth")
+
+
+def examine(
+    root: str | Path, names: Sequence[str], depth: str, unit: float | None, items: list[int]
+) -> list[Finding]:
+    """The findings for some instances of a set, looked at together and one by one."""
     instances = []
-    for name in some_of(names):
-        with suppress(OSError, ValueError):  # whoever uses them tells
-            instances.append(read_instance(safe_join(root, name), depth))
-    line, faults = check(instances, unit)
-    if faults:
-        raise ValueError(f"{root}: {'; '.join(faults)} ({way_out} anyway)")
-    return line
+
+    def read(folder: Path) -> Finding:
+        instance = read_instance(folder, depth)
+        if storage.is_file(folder / "normal.png"):
+            instance["normal"] = read_normal(folder / "normal.png")
+        instances.append(instance)
+        return check_alone(view_of(instance))
+
+    singles = []
+    for item in items:
+        singles.append(verdict.guard(f"{root}/{names[item]}", read, safe_join(root, names[item])))
+    return verdict.pooled(verdict.guard("", check, instances, unit), singles)
 
 
-def check(instances: Iterable[dict], unit: float | None = 1.0) -> tuple[str, list[str]]:
-    """A line with figures, and one for each fault, of instances as of `read_instance`, perhaps with
-    a "normal". unit: metres in which depth is stored; None: it is right up to scale.
+def view_of(instance: dict) -> fit.View:
+    depth = np.nan_to_num(instance["depth"], nan=0, posinf=0)
+    image = instance.get("image", np.zeros((*depth.shape, 3), np.uint8))
+    K = instance["intrinsics"] * [[depth.shape[1]], [depth.shape[0]], [1]] - fit.HALF
+    return fit.small(image, depth, K, np.eye(4))
+
+
+def check_alone(view: fit.View) -> Finding:
+    """What one image shows beyond doubt: the edges of its depth fit only if that is turned over."""
+    on_edges = lambda depth: fit.edge_ranks(view._replace(depth=depth), 200)[19:22, 19:22].max()
+    given = on_edges(view.depth)
+    for fault, axis in {fit.MIRRORED: 1, fit.UPSIDE_DOWN: 0}.items():
+        if given < fit.ON_EDGES and on_edges(np.flip(view.depth, axis)) > max(0.68, given + 0.14):
+            return Finding("", fault=fault)
+    return Finding("")
+
+
+def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
+    """Instances together, as of `read_instance`, perhaps with a "normal". unit: metres in which
+    depth is stored; None: it is right up to scale.
     """
     instances = [it for it in instances if (np.nan_to_num(it["depth"], posinf=0) > 0).any()]
     if not instances:
-        return "no depth", []
+        return Finding("")
     maps = [np.nan_to_num(it["depth"], nan=0, posinf=0) for it in instances]
     middle = float(np.median([np.median(depth[depth > 0]) for depth in maps]))
     focal = np.median([it["intrinsics"][0, 0] for it in instances])
@@ -61,22 +95,22 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> tuple[str, lis
     if unit and not METRES[0] < middle * unit < METRES[1]:
         faults.append(f"a median depth of {middle * unit:.3g} metres: depth_unit may be wrong")
     if len(maps) > 1 and {depth.max() for depth in maps} == {1}:
-        faults.append(f"the farthest depth of every map is 1: {STRETCHED}")
+        faults.append("the farthest depth of every map is 1, as if each had been stretched")
     found = Counter(fault for depth in maps for fault in faults_of(depth))
     faults += [fault for fault, times in found.items() if times >= len(maps) / 2]
     if fit.is_resized(maps):
         faults.append(fit.RESIZED)
     if max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
         faults.append("the principal point of the intrinsics is 0, never set: 0.5 is usual")
+    given, proven = math.nan, False
     if not faults:
-        views = []
-        for instance, depth in zip(instances, maps, strict=True):
-            image = instance.get("image", np.zeros((*depth.shape, 3), np.uint8))
-            K = instance["intrinsics"] * [[depth.shape[1]], [depth.shape[0]], [1]] - fit.HALF
-            views.append(fit.small(image, depth, K, np.eye(4)))
-        matches = fit.find_matches(views.__getitem__, len(views), fit.FAR)
-        found, *_ = fit.find_faults(views.__getitem__, len(views), matches)
-        faults += [reading.fault + REMEDIES.get(reading.fault, "") for reading in found]
+        frames = [view_of(instance) for instance in instances].__getitem__
+        matches = fit.find_matches(frames, len(instances), fit.FAR)
+        readings, better, _ = fit.find_faults(frames, len(instances), matches)
+        faults += [reading.fault + HINTS.get(reading.fault, "") for reading in readings]
+        given, points = fit.agreeing(frames, matches, posed=False)
+        if readings and len(matches) > 2:
+            proven = verdict.proves(given, fit.agreeing(better, matches, posed=False)[0], points)
         compared = f"{len(matches)} pairs of neighbours compared"
         line += f", {compared if matches else 'no two show the same'}"
     angles = []
@@ -90,7 +124,7 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> tuple[str, lis
         line += f", {apart}"
         if np.median(angles) > 20:
             faults.append(f"{apart}: the normals are in other axes, or the intrinsics wrong")
-    return line, faults
+    return Finding("", given, "; ".join(faults), proven=proven, figures=line)
 
 
 def faults_of(depth: np.ndarray) -> list[str]:
@@ -102,10 +136,21 @@ def faults_of(depth: np.ndarray) -> list[str]:
     others = np.repeat(codes[:-1], counts[:-1])
     steps = np.repeat(np.diff(codes), counts[:-1])
     if len(codes) <= 256 and np.median(steps) > 30:  # 1.5 %: those of a Kinect are smaller
-        faults.append("depth goes in steps of 8 bits: save it in 16")
-    if counts[-1] > 0.02 * counts.sum() and codes[-1] > np.median(others) + 500:  # 1.3 times
-        faults.append("unknown places hold the largest depth: they must be 0")
+        faults.append("depth goes in steps of 8 bits")
+    is_far = codes[-1] > np.median(others) + 500  # 1.3 times
+    if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
+        faults.append("the largest depth seems to stand for unknown places, instead of 0")
     return faults
+
+
+def are_holes(depth: np.ndarray) -> bool:
+    """Whether the places of a map's largest depth are many patches that no surface leads up to. A
+    wall that faces the camera has few parts, or it meets the floor.
+    """
+    farthest = depth > 0.999 * depth.max()
+    patches, _ = cv2.connectedComponents(np.uint8(farthest))
+    around = (cv2.dilate(np.uint8(farthest), np.ones((3, 3))) > 0) & ~farthest & (depth > 0)
+    return patches > 8 and (depth[around] > 0.9 * depth.max()).sum() < 0.05 * around.sum()
 
 
 def other_units(stored: np.ndarray, scale: float) -> str:

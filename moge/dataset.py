@@ -22,14 +22,16 @@ from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import safe_join
 from common.log import Logger
+from common.sets.survey import kept_rows
 
-from .agreement import check_set, some_of
+from .agreement import check_set
 from .augment import AUGMENTATIONS, training_sample
 from .readers import read_index, read_instance, read_meta, unit_of
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
 OWN = ["name", "path", "label_type", "weight", "index", "depth", "depth_unit", "finite_depth_mask"]
+OWN += ["exclude"]
 SHARED = ["aspect_ratio_range", "center_augmentation", "fov_range_absolute", "fov_range_relative"]
 SHARED += ["roll", "image_augmentation"]
 TRIES = 5  # for a view that shows depth
@@ -61,19 +63,21 @@ class Source:
         alone = {key: entry.get(key) for key in ("depth_unit", "finite_depth_mask")}
         self.options = options | alone
         names = read_index(self.root, entry.get("index", ".index.txt"))
+        if entry.get("exclude"):
+            names = [names[row] for row in kept_rows(names, entry["exclude"])]
         self.names = np.array([name.encode() for name in names])  # one block: workers share it
 
     def check(self) -> str:
-        """A line with figures of some instances; ValueError where their depth cannot be right."""
+        """A line with figures of some instances, and warnings; ValueError on proof of a fault."""
         names = [name.decode() for name in self.names]
         unit = self.options["depth_unit"]
-        line = check_set(self.root, names, self.depth, unit, "--data.check false trains")
+        line = check_set(self.root, names, self.depth, unit, "--data.check false trains anyway")
         return f"{self.name}: {len(names)} images, {line}"
 
     def describe_unit(self) -> str:
         """A line that says whether the set trains the metric scale, judging by some instances."""
         units = []
-        for name in some_of(self.names)[::4]:
+        for name in self.names[:: len(self.names) // 6 + 1]:
             with suppress(OSError, ValueError):  # the training replaces and counts it
                 meta = read_meta(safe_join(self.root, name.decode()) / "meta.json")
                 units.append(unit_of(meta, self.options["depth_unit"]))

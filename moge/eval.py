@@ -46,6 +46,7 @@ from .readers import read_index, read_instance, unit_of
 from .weights import file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
+PUBLISHED = Path(__file__).parent / "configs" / "eval.json"
 # Keys of an evaluation set, in --config and in the training's `val.datasets`, and their defaults.
 KEYS = {
     "path": None,  # root of the data set
@@ -77,7 +78,8 @@ Method = Callable[[np.ndarray, Tensor | None], dict[str, Tensor]]
 
 def open_set(entry: dict, way_out: str = "") -> dict:
     """An evaluation set with all KEYS, and "images", [(number, name)]. way_out: how to score it
-    anyway, for the ValueError if its depth looks wrong; "": do not check.
+    anyway, for the ValueError if its depth is proven wrong; "": do not check. The published
+    benchmarks, which are known by their names, are not checked.
     """
     for key in entry:
         if key not in (*KEYS, *WITHOUT_MEANING):
@@ -89,8 +91,10 @@ def open_set(entry: dict, way_out: str = "") -> dict:
         raise ValueError(f"{entry['path']}: give width and height, or neither")
     entry["name"] = entry["name"] or Path(entry["path"]).name
     names = read_index(entry["path"], entry["split"])[:: entry["subset"]]
-    if way_out:
-        check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out)
+    if way_out and entry["name"] not in config.read(PUBLISHED):
+        line = check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out)
+        if "WARNING" in line and dist.is_main():
+            print(f"{entry['name']}: {line}")
     return entry | {"images": list(enumerate(names))}
 
 
@@ -116,7 +120,7 @@ def open_held_out(cfg, check: bool) -> list[dict]:
         if "path" in entry and entry["path"] is None:
             trained = cfg.data.datasets[0]
             entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
-        sets.append(open_set(entry, "--data.check false scores it" if check else ""))
+        sets.append(open_set(entry, "--data.check false scores it anyway" if check else ""))
     if len({entry["name"] for entry in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
     return sets
@@ -408,7 +412,7 @@ def main() -> None:
         entries = [typed_keys(args) | {"path": args.data}]
         if args.config:
             entries = [{"name": name} | entry for name, entry in config.read(args.config).items()]
-        way_out = "" if args.no_check else "--no_check scores it"
+        way_out = "" if args.no_check else "--no_check scores it anyway"
         sets = [open_set(entry, way_out) for entry in entries]
 
     methods = {}

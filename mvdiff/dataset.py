@@ -10,7 +10,6 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -23,6 +22,8 @@ from torch.utils.data import Subset
 from common import data, replay
 from common.epochs import EpochDataset
 from common.log import Logger
+from common.sets import verdict
+from common.sets.verdict import Finding
 
 from . import agreement
 from .augment import background_color, compose
@@ -136,18 +137,33 @@ class MultiViewDataset(EpochDataset):
         }
 
     def check(self, count: int = 8, override: str = "data.check false trains anyway") -> str:
-        """How well the views of some objects fit. ValueError if badly, which `override` skips."""
-        found, small = [], ""
-        for name in (self.names[i] for i in range(0, len(self), -(-len(self) // count))):
-            with suppress(ValueError, OSError):  # the training replaces and counts it
-                found.append(self.measure(name))
-                small = self.source.too_small(name)
-        line, fault = self.judge(found)
-        if fault:
-            drawn = "`python mvdiff/tools/data.py check` draws it"
-            raise ValueError(f"{self.source.root}: {fault} ({drawn}; {override})")
-        line = f"{self.source.root}: {len(self)} objects, {line}"
-        return f"{line}; {small}" if small else line
+        """How well the views of some objects fit. ValueError on proof of a fault, see
+        `verdict.decide`, which `override` skips.
+        """
+        drawn = verdict.sample(len(self), self.examine, count)
+        way_out = override and f"`python mvdiff/tools/data.py check` draws it; {override}"
+        parts = [f"{self.source.root}: {len(self)} objects, {self.describe(drawn)}"]
+        return "; ".join(parts + verdict.decide(drawn.values(), way_out))
+
+    def describe(self, findings: dict[int, Finding]) -> str:
+        """The figures of objects that were examined, {number: finding}, in words."""
+        readable = [item for item, finding in findings.items() if not finding.error]
+        if not readable:
+            return "none of which could be read"
+        small = self.source.too_small(self.names[readable[0]])
+        return "; ".join(filter(None, [findings[readable[0]].figures, small]))
+
+    def examine(self, items: list[int]) -> list[Finding]:
+        """The findings for some objects, looked at together and one by one."""
+        found = []
+
+        def alone(name: str) -> Finding:
+            found.append(self.measure(name))
+            return self.together(found[-1:])
+
+        names = [self.names[item] for item in items]
+        singles = [verdict.guard(f"{self.source.root}, object {it}", alone, it) for it in names]
+        return verdict.pooled(verdict.guard("", self.together, found), singles)
 
     def measure(self, name: str) -> dict[str, np.ndarray]:
         """What `judge` takes of an object."""
@@ -158,21 +174,27 @@ class MultiViewDataset(EpochDataset):
 
     def judge(self, found: list[dict[str, np.ndarray]]) -> tuple[str, str]:
         """How well the views of some objects fit together, and what is wrong with them, or ""."""
+        finding = self.together(found)
+        return finding.figures, finding.fault
+
+    def together(self, found: list[dict[str, np.ndarray]]) -> Finding:
+        """One finding for what `measure` gives of some objects. Thin ones do not count."""
+        found = [figures for figures in found if figures["points"]]
         if not found:
-            return "none of which could be read", ""
+            return Finding("", figures="cannot tell whether the views of such thin objects fit")
         mean = {key: np.mean([figures[key] for figures in found], 0) for key in found[0]}
-        fault = agreement.judge(mean, self.views, len(found))
+        finding = agreement.judge(mean, self.views, len(found))
         if "axes" not in mean:
             line = f"opposite outlines have {mean['opposite'][0]:.0%} in common"
         else:
             line = f"normals fit the outlines at {mean['axes'][0].trace():.2f}"
             fits = mean["surfaces"] + mean["opposite"]
-            if not fault and (fits > fits[0] - 0.04).sum() > max(2, len(self.views)):
+            if not finding.fault and (fits > fits[0] - 0.04).sum() > max(2, len(self.views)):
                 line += ", the order of the views cannot be checked with such round objects"
         if mean["size"] > 0.85:
             line += f"; WARNING: objects fill {mean['size']:.0%} of their pictures: have they been"
-            line += " cut out one by one? All must be seen by one camera, at one scale"
-        return line, fault
+            line += " cut out one by one, and not seen by one camera at one scale?"
+        return finding._replace(figures=line)
 
     def __getitem__(self, position: int) -> dict[str, Tensor]:
         """A sample in the form of the users' document: nine tensors, the condition picture, colours

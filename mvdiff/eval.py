@@ -298,7 +298,7 @@ def main() -> None:
     clip_size = frozen.image_encoder.image_size
     dataset = MultiViewDataset(args.data, names, **form, clip_size=clip_size)
     if not args.no_check:
-        line = dataset.check(override="--no_check scores them anyway")
+        line = dataset.check(override="" if benchmark else "--no_check scores them anyway")
         if dist.is_main():
             print(line)
     runs = {}

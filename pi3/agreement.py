@@ -7,16 +7,16 @@ is tried, and what is in use must fit best.
 
 import itertools
 from collections.abc import Callable
-from functools import cache
-from typing import NamedTuple
+from functools import cache, partial
 
 import numpy as np
 from scipy.spatial.transform import Rotation
 
 from common.draw import at_height, contact_sheet
-from common.files.depth import STRETCHED
 from common.sets import consistency as fit
+from common.sets import verdict
 from common.sets.consistency import Frames, Match, Reading, View
+from common.sets.verdict import Finding
 
 from .draw import label
 from .formats.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
@@ -24,24 +24,11 @@ from .formats.public import WAI
 from .readers import Reader
 
 SIDE = 168  # pixels, the height of the pictures that are drawn
-NEAR = 0.02  # of the width: so near to its place a point must be moved
-FIT = 0.35  # the share of such points below which a sequence is wrong
-NOTHING_FITS = (
-    "the views do not fit together, whatever the convention of the poses and the unit of depth:"
-    " check that color, depth and pose with the same name are of the same frame, and that the"
-    " intrinsics are for images of this size"
-)
-UNSURE = "the views have too little in common to see whether poses and depth fit"
-
-
-class Finding(NamedTuple):
-    """What came out for a sequence."""
-
-    name: str
-    fit: float  # share of the points that meet their like, 0 to 1
-    change: dict  # {key of data.folder: value} that fits better; empty: nothing does
-    fault: str  # what is wrong, empty: nothing
-    picture: np.ndarray  # see `picture`
+QUICK_SIDE = 200  # pixels, of the views for a `glance`
+FIT = 0.08  # where fewer points agree, things that move do not explain it
+NOTHING_FITS = "the views do not fit together, whatever the pose convention and the unit of depth"
+STRETCHED = "depth covers the whole range of its type in every map, as if each had been stretched"
+UNSURE = "cannot tell whether poses and depth fit: the views have too little in common"
 
 
 # ------------------------------------------------------------------------------ poses
@@ -116,55 +103,67 @@ def forms(reader: Reader) -> list[Reading]:
 # ------------------------------------------------------------------------------ sequences
 
 
-def examine(reader: Reader, item: int) -> Finding | None:
-    """Whether a sequence's cameras and depth fit, and what fits better; None: it cannot be told, as
-    frames are missing or have too little in common.
-    """
-    try:
-        numbers = reader.numbers(item)
-        stored = reader.read(item, numbers[0]).depth
-    except (IndexError, OSError, ValueError):
-        return None
+def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
+    """The frames of a sequence, each read once. One that cannot be read shows nothing."""
+    numbers = reader.numbers(item)
 
     @cache
     def frames(number: int) -> View:
         try:
             frame = reader.read(item, numbers[number])
-        except (OSError, ValueError):  # whoever uses it tells; here nothing is seen in it
+        except (OSError, ValueError):  # whoever uses it tells
+            if number == 0:
+                raise
             first = frames(0)
             return first._replace(image=0 * first.image, depth=0 * first.depth)
-        return fit.small(frame.image, reader.depth(frame.depth), frame.intrinsics, frame.pose)
+        return fit.small(frame.image, reader.depth(frame.depth), frame.intrinsics, frame.pose, side)
 
+    return frames
+
+
+def glance(reader: Reader, item: int) -> Finding:
+    """`examine`, but only if a few small views raise a suspicion. It finds large faults only."""
+    count = len(reader.numbers(item))
+    if count < 2:
+        return Finding("")
+    frames = frames_of(reader, item, QUICK_SIDE)
+    matches = fit.find_matches(frames, count, pairs=2, gaps=(1, 4, 16))
+    given, _ = fit.agreeing(frames, matches, posed=True)
+    if given < FIT:
+        return examine(reader, item)
+    if given < verdict.BAD and fit.search(frames, count, matches, [*forms(reader), *POSES])[0]:
+        return examine(reader, item)
+    return Finding("", given)
+
+
+def examine(reader: Reader, item: int) -> Finding:
+    """Whether a sequence's cameras and depth fit, and what fits better."""
+    numbers = reader.numbers(item)
+    if not numbers:
+        return Finding("")
+    stored = reader.read(item, numbers[0]).depth
+    frames = frames_of(reader, item)
+    poses = [*forms(reader), *POSES]
     matches = fit.find_matches(frames, len(numbers))
-    readings, better, factor = fit.find_faults(
-        frames, len(numbers), matches, [*forms(reader), *POSES]
-    )
-    if not matches and not readings:
-        return None
+    given, points = fit.agreeing(frames, matches, posed=True)
+    readings, better, factor = fit.find_faults(frames, len(numbers), matches, poses)
+    other, _ = fit.agreeing(better, matches, posed=True)
     some = [reader.depth(reader.read(item, n).depth) for n in numbers[:: len(numbers) // 4 + 1]]
     if isinstance(reader, RGBDFolder) and reader.is_stretched(item):
-        readings = [Reading(f"depth covers the whole range of its type in every map: {STRETCHED}")]
-    elif fit.is_resized(some):
-        readings = [Reading(fit.RESIZED)]
-    elif len(matches) > 2 and share(better, matches) < FIT:
-        readings = [Reading(NOTHING_FITS)]
+        readings = [Reading(STRETCHED)]
     elif factor != 1:
         readings.append(other_unit(reader, stored, factor, better, matches))
-    elif not readings and hasattr(reader, "half_pixel"):
+    elif given >= FIT and fit.is_resized(some):
+        readings = [Reading(fit.RESIZED)]
+    elif len(matches) > 2 and other < FIT:
+        readings = [Reading(NOTHING_FITS)]
+    elif not readings and given >= verdict.GOOD:
         readings = other_centres(reader, frames, matches, stored.shape)
     faults = [reading for reading in readings if reading.fault]
-    change = {}
-    if all(reading.options for reading in faults):  # else the files must be mended
-        change = {key: value for reading in faults for key, value in reading.options.items()}
-    drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     fault = ", ".join(reading.fault for reading in faults)
-    return Finding(reader.name(item), share(frames, matches), change, fault, drawn)
-
-
-def share(frames: Frames, matches: list[Match]) -> float:
-    """The share of points that depth and poses move to where they are seen."""
-    errors = fit.misses(fit.see(frames, matches), fit.moves(frames, matches))
-    return float(np.mean(np.append(errors, 0) < np.log(NEAR)))
+    proven = verdict.proves(given, other, points) and fault not in (STRETCHED, fit.RESIZED)
+    drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
+    return Finding("", given, fault, setting_of(reader, faults), proven, picture=drawn)
 
 
 def other_centres(
@@ -177,7 +176,7 @@ def other_centres(
     errors = []
     for K in (0 * half, half, 2 * half):
         moved = fit.each(lambda view, K=K: {"intrinsics": view.intrinsics + K})(frames, 0)
-        errors.append(fit.pose_errors(moved, matches))
+        errors.append(fit.pose_errors(moved, matches, floor=0))
     if len(matches) < 4 or (np.argmin(errors, 0) != 1).any():
         return []
     fault = f"pixel centres lie at {'whole numbers' if reader.half_pixel else 'halves'}"
@@ -202,43 +201,43 @@ def other_unit(
     return Reading(f"depth is {off} beside the poses", options={key: units})
 
 
-def remedy(reader: Reader, finding: Finding) -> str:
-    """A line that says what is wrong with a sequence and what to do."""
-    text = f"{reader.root}, sequence {finding.name}: {finding.fault}"
-    if not finding.change:
-        return text
-    if isinstance(reader, WAI) and finding.change.keys() == {"half_pixel"}:
-        return f"{text}: set data.wai.half_pixel={finding.change['half_pixel']}"
+def setting_of(reader: Reader, faults: list[Reading]) -> str:
+    """The config keys that correct these faults; "" if the files themselves must be corrected."""
+    if not all(reading.options for reading in faults):
+        return ""
+    options = {key: value for reading in faults for key, value in reading.options.items()}
+    if isinstance(reader, WAI) and options.keys() == {"half_pixel"}:
+        return f"data.wai.half_pixel={options['half_pixel']}"
     if not isinstance(reader, RGBDFolder):
-        return f"{text}: these files differ from the published ones"
-    keys = " ".join(f"data.folder.{name}={value}" for name, value in finding.change.items())
-    return f"{text}: set {keys}"
+        return ""
+    return " ".join(f"data.folder.{key}={value}" for key, value in options.items())
 
 
-def examine_some(reader: Reader, count: int = 2) -> list[Finding]:
-    """What comes out for so many sequences of a data set."""
-    items = np.unique(np.linspace(0, len(reader) - 1, count).astype(int))
-    findings = [examine(reader, item) for item in items]
-    return [finding for finding in findings if finding is not None]
+def examine_each(reader: Reader, items: list[int], thorough: int | None = None) -> list[Finding]:
+    """The findings for some sequences. thorough: only so many get more than a `glance`."""
+    findings = []
+    for place, item in enumerate(items):
+        name = f"{reader.root}, sequence {reader.name(item)}"
+        look = examine if thorough is None or place < thorough else glance
+        findings.append(verdict.guard(name, look, reader, item))
+    return findings
 
 
-def check(readers: list[Reader]) -> list[str]:
-    """Examine some sequences of each data set before a training. Returns lines for the log;
-    ValueError where something else than what is in use fits better.
+def check(readers: list[Reader], way_out: str = "data.check=false trains anyway") -> list[str]:
+    """Examine some sequences of each data set. Returns lines for the log; ValueError on proof of a
+    fault, see `verdict.decide`.
     """
     lines = []
     for reader in readers:
         if reader.left_out:
             lines.append(f"WARNING: {reader.left_out}")
-        findings = examine_some(reader)
-        for finding in findings:
-            if finding.fault:
-                raise ValueError(f"{remedy(reader, finding)} (data.check=false trains anyway)")
-        if findings:
-            fit_ = np.mean([finding.fit for finding in findings])
-            lines.append(f"{reader.root}: poses and depth fit, {fit_:.0%}")
-        else:
-            lines.append(f"{reader.root}: {UNSURE}")
+        findings = verdict.sample(len(reader), partial(examine_each, reader, thorough=1)).values()
+        lines += verdict.decide(findings, way_out)
+        if any(finding.fault for finding in findings):
+            continue
+        shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
+        result = f"poses and depth fit, {np.mean(shares):.0%}" if shares else UNSURE
+        lines.append(f"{reader.root}: {result}")
     return lines
 
 

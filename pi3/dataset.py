@@ -26,6 +26,7 @@ from common import data, dist, replay
 from common.epochs import EpochDataset
 from common.files import storage
 from common.log import Logger
+from common.sets.survey import kept_rows
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
 from .formats import sampling
@@ -228,6 +229,7 @@ def open_split(name: str, section: dict, split: str) -> Reader:
     root = options.pop("root")
     test_root = options.pop("test_root", None)
     metres = options.pop("metres", None)
+    exclude = options.pop("exclude", None)
     if split == "test" and test_root:
         root = test_root
     elif split == "test" and name == "folder" and storage.is_dir(Path(root) / "val"):
@@ -235,6 +237,8 @@ def open_split(name: str, section: dict, split: str) -> Reader:
     reader = open_reader(name, root, split, **options)
     if metres is not None:
         reader.metres = metres
+    if exclude and split == "train":
+        reader.keep(kept_rows([reader.name(item) for item in range(len(reader))], exclude))
     return reader
 
 

@@ -41,8 +41,7 @@ from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from . import baselines, metrics, protocol
-from .agreement import examine_some, remedy
+from . import agreement, baselines, metrics, protocol
 from .augment import nearest, scale_intrinsics
 from .dataset import REFERENCE, Mixture, to_float32, unpack
 from .draw import both_depths, top_down
@@ -332,20 +331,20 @@ def draw_sequence(path: Path, out: dict[str, np.ndarray], truth: dict[str, np.nd
 
 
 def open_checked(args: Namespace) -> Reader:
-    """The reader of --data, with warnings where its ground truth looks wrong."""
+    """The reader of --data, after the data check. That never refuses a published data set."""
     options = {"mask_bg": "off"} if args.kind == "co3d" else folder_options(args)
     reader = open_reader(args.kind, args.data, args.split, **options)
+    lines = [reader.left_out]
+    if not args.no_check:
+        is_own = args.kind == "folder" and not args.benchmark
+        lines = agreement.check([reader], "--no_check scores it anyway" if is_own else "")
+    if args.kind == "co3d" and not reader.published_lists():
+        taken = "all frames count, whatever the quality of their cameras"
+        official = "--benchmark co3d takes the official ones"
+        lines.append(f"no CATEGORY_{args.split}.jgz: {taken}; {official}")
     if dist.is_main():
-        if reader.left_out:
-            print(reader.left_out)
-        if args.kind == "co3d" and not reader.published_lists():
-            taken = "all frames count, whatever the quality of their cameras"
-            print(
-                f"no CATEGORY_{args.split}.jgz: {taken}; --benchmark co3d takes the official ones"
-            )
-        for finding in examine_some(reader):
-            if finding.fault:
-                print(f"WARNING: {remedy(reader, finding)}")
+        for line in filter(None, lines):
+            print(line)
     return reader
 
 
@@ -456,11 +455,12 @@ def add_folder_options(parser: ArgumentParser) -> None:
     add("--poses", choices=DIRECTIONS, help=f"default: {DIRECTIONS[0]}")
     add("--axes", choices=list(AXES), help="convention of the camera axes; default: opencv")
     add("--half_pixel", action="store_true", help="the intrinsics have pixel centres at +0.5")
+    add("--camera", metavar="NAME", help="which camera of the camera file, if that has several")
 
 
 def folder_options(args: Namespace) -> dict:
     """The arguments of `RGBDFolder` that a command line gives."""
-    names = ("depth_scale", "pose_scale", "poses", "axes", "half_pixel")
+    names = ("depth_scale", "pose_scale", "poses", "axes", "half_pixel", "camera")
     return {name: getattr(args, name) for name in names if getattr(args, name)}
 
 
@@ -476,6 +476,7 @@ def parse_arguments() -> Namespace:
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each sequence")
     add("--pictures", type=Path, help="folder for pictures of depth, and of cameras from above")
+    add("--no_check", action="store_true", help="score even if poses and depth do not fit")
     add("--permutation", action="store_true", help="also measure what the order of views changes")
     add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")
     add("--refine", action=BooleanOptionalAction, help="bundle adjustment; default: with `base`")

@@ -285,9 +285,10 @@ def main() -> None:
     if args.low_memory and dist.is_main():
         print("--low_memory has no effect; --scale 0.5 needs a quarter of the memory")
     if not args.no_check:
-        for fault in check_pairs(pairs, anyway="--no_check scores it anyway")[2]:
-            if dist.is_main():
-                print(f"WARNING: {fault}")
+        is_published = benchmark or args.dataset not in ("auto", "folder")
+        _, _, warnings = check_pairs(pairs, "" if is_published else "--no_check scores it anyway")
+        if warnings and dist.is_main():
+            print("\n".join(warnings))
     methods = {}
     if args.baselines:
         methods["best constant"] = baselines.constant

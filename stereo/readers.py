@@ -9,9 +9,11 @@ import os
 import re
 import zlib
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import cv2
@@ -21,6 +23,8 @@ from common.files import storage
 from common.files.index import listed
 from common.files.tables import read_names
 from common.images import read_image
+from common.sets import verdict
+from common.sets.verdict import Finding
 
 from .formats.agreement import check
 from .formats.codes import read_disparity, read_values
@@ -168,22 +172,30 @@ MIDDLEBURY = {1500: "value", 750: "div:2", 375: "div:4", 1110: "value", 555: "di
 def with_codes(root: Path, pairs: list[Pair]) -> list[Pair]:
     """The pairs, with codecs that fit their images where the layout's is `match`."""
     unknown = [pair for pair in pairs if pair.codec == "match"]
-    codecs = {matched_codec(below(root, pair)) for pair in spread(unknown, 8)} - {""}
+    codecs = Counter(filter(None, (matched_codec(below(root, it)) for it in spread(unknown, 8))))
     if unknown and not codecs:
         first = below(root, unknown[0])
-        mistake = check(*read_files(first)).fault
-        advice = "cannot tell from the images how it codes disparities: set `codec`, such as div:4"
-        raise ValueError(f"{first.disparity}: {mistake or advice}")
+        left, right, values = read_files(first)
+        if values.dtype.kind != "f":
+            unclear = "cannot tell from the images how it codes disparities"
+            reason = check(left, right, values).fault or f"{unclear}: set `codec`, such as div:4"
+            raise ValueError(f"{first.disparity}: {reason}")
+        codecs["value"] = 1
     own = lambda pair: matched_codec(below(root, pair)) if len(codecs) > 1 else ""
-    matched = lambda pair: pair._replace(codec=own(pair) or min(codecs))
+    matched = lambda pair: pair._replace(codec=own(pair) or codecs.most_common(1)[0][0])
     return [matched(pair) if pair.codec == "match" else pair for pair in pairs]
 
 
 def matched_codec(pair: Pair) -> str:
-    """The codec that fits the images; "" if none is certain."""
+    """The codec that fits the images; "" if none is certain. Floats are pixels unless these fit
+    badly.
+    """
     with suppress(ValueError, OSError):  # reported when the pair is read
-        found = check(*read_files(pair))
-        return "" if found.fault else found.codec
+        left, right, values = read_files(pair)
+        if values.dtype.kind != "f":
+            return check(left, right, values).codec
+        found = check(left, right, values, "value")
+        return "value" if found.share >= verdict.BAD else found.codec
     return ""
 
 
@@ -251,37 +263,54 @@ def read_files(pair: Pair) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
 
 def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[float], list[str]]:
-    """(shares of the disparities that fit the images, the largest disparity, faults) of a few
-    pairs. ValueError where half of them or more are wrong, which tells the way around it, `anyway`.
+    """(shares of the disparities that fit the images, the largest disparities, warnings) of some
+    pairs. ValueError on proof of a fault, which tells the way around it, `anyway`; "": only warn.
     """
-    shares, most, faults = [], [], []
-    for pair in spread(pairs, 4):
+    drawn = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True))
+    findings = drawn.values()
+    largest = []
+    for item, finding in drawn.items():
         with suppress(ValueError, OSError):  # reported when the pair is read
-            share, fault, _ = check(*read_files(pair), codec_of(pair))
-            most.append(0.0 if fault else float(read_truth(pair).max()))
-            shares.append(share)
-            if fault:
-                faults.append(f"{pair.disparity}: {fault}")
-    if faults and 2 * len(faults) >= len(shares):
-        drawn = "`python stereo/tools/data.py check` draws it"
-        raise ValueError(f"{faults[0]}{differing(faults)} ({drawn}; {anyway})")
-    return shares, most, faults
+            largest.append(0.0 if finding.fault else float(read_truth(pairs[item]).max()))
+    way_out = anyway and f"`python stereo/tools/data.py check` draws it; {anyway}"
+    warnings = verdict.decide(findings, way_out)
+    if warnings:
+        warnings[-1] += differing([finding.fault for finding in findings])
+    return [finding.fit for finding in findings], largest, warnings
+
+
+def examine_pairs(pairs: Sequence[Pair], items: list[int], quick: bool = False) -> list[Finding]:
+    """Whether the disparities of these pairs fit their images. quick: all but the first pair pass
+    if they fit well at a low resolution.
+    """
+
+    def examine(item: int) -> Finding:
+        given = (*read_files(pairs[item]), codec_of(pairs[item]))
+        if quick and item != items[0]:
+            result = check(*given, width=400)
+            if result.share >= verdict.GOOD and not result.fault:
+                return Finding("", result.share)
+        result = check(*given)
+        setting = f"codec: {result.codec}" if result.fault and result.codec else ""
+        return Finding("", result.share, result.fault, setting, result.proven)
+
+    return [verdict.guard(pairs[item].disparity, examine, item) for item in items]
 
 
 def mean_fit(shares: Sequence[float]) -> str:
     """The mean of the shares of some pairs, in words."""
     known = [share for share in shares if not np.isnan(share)]
     if not known:
-        return "disparities not compared: too few points look alike in both views"
+        return "cannot tell whether the disparities fit: too few matching points have one"
     return f"{np.mean(known):.0%} of the disparities fit the images"
 
 
 def differing(faults: Sequence[str]) -> str:
     """What follows if files need other factors than each other; "": they do not."""
-    factors = [float(x) for x in re.findall(r"set codec: \w+:([\d.]+)", "\n".join(faults))]
+    factors = [float(x) for x in re.findall(r"fit as \w+:([\d.]+)", "\n".join(faults))]
     if not factors or max(factors) < 1.05 * min(factors):
         return ""
-    return "; no codec fits all files, as if each was stretched to its whole range: save pixels"
+    return "; no codec fits all files, as if each was stretched to its whole range"
 
 
 def check_size(pair: Pair, truth: np.ndarray, image: np.ndarray) -> None:

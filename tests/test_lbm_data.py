@@ -602,7 +602,7 @@ def test_convert_own_tracks(tmp_path):
     for given in (source, source.parent):
         out = tmp_path / given.name
         words = ("convert", given, str(out), "--frames", "8", "--stride", "6")
-        assert call(tools.main, *words) == 1  # such tracks do not follow the picture
+        assert call(tools.main, *words) == 0  # with a warning: such tracks follow nothing
         # 0006 starts unseen
         assert sorted(path.name for path in (out / "kubric").iterdir()) == ["toy_0000", "toy_0012"]
         coords, hidden, _ = load_tracks(out / "kubric" / "toy_0012")
@@ -750,7 +750,7 @@ def held(tracks, visible):
 
 def test_tracks_that_follow_their_points_are_no_fault(moving):
     finding = agreement.check(*moving)
-    assert finding.along > 0.8 and not finding.fault and not finding.doubt
+    assert finding.fit > 0.8 and not finding.fault
 
 
 @pytest.mark.parametrize("what", WRONG)
@@ -775,14 +775,20 @@ def test_points_on_plain_surfaces():
 
 
 def test_blurred_frames_and_rough_labels_are_no_fault(moving):
-    """Real videos have both: one is told, and may go on."""
+    """Real videos have both: they get a warning at most."""
     frames, tracks, visible = moving
     rng = np.random.default_rng(0)
     blurred = np.stack([frames[max(t - 2, 0) : t + 3].mean(0) for t in range(len(frames))])
     rough = tracks + rng.normal(0, 4, tracks.shape)
     finding = agreement.check(blurred.astype(np.uint8), rough, visible)
-    assert not finding.fault and "hardly follow" in finding.doubt
-    assert "'pan': the tracks hardly follow" in agreement.verdict({"'pan'": finding}, "")
+    assert "hardly follow" in finding.fault and not finding.proven
+
+
+def test_tracks_that_fit_in_no_reading_are_a_guess(moving):
+    frames, tracks, visible = moving
+    anywhere = np.random.default_rng(0).uniform(0, 120, tracks.shape)
+    finding = agreement.check(frames, anywhere, visible)
+    assert finding.fault == "the tracks hardly follow the picture" and not finding.proven
 
 
 def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
@@ -793,7 +799,7 @@ def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
         write_image(tmp_path / "in" / "frames" / f"{t}.png", frame)
     names = [f"{t}.png" for t in range(len(frames))]
     np.savez(tmp_path / "in/tracks.npz", frames=names, tracks=tracks, visible=~visible)
-    assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--frames", 20) == 1
+    assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--frames", 20) == 0
     assert "visible and hidden are exchanged" in capsys.readouterr().out
     coords, hidden, _ = load_tracks(tmp_path / "out/kubric/in_0000")
     assert np.array_equal(hidden.T, visible)

@@ -409,12 +409,12 @@ def test_depth_of_another_kind_is_found_out(root):
     for name in readers.read_index(root) + readers.read_index(root, ".val.txt"):
         normal = readers.read_normal(root / name / "normal.png")
         instances.append(readers.read_instance(root / name) | {"normal": normal})
-    line, faults = agreement.check(instances)
-    assert faults == [] and " 0 degrees apart" in line
+    found = agreement.check(instances)
+    assert not found.fault and " 0 degrees apart" in found.figures
 
     def fault(**change) -> str:
         changed = [it | {key: make(it) for key, make in change.items()} for it in instances]
-        return "; ".join(agreement.check(changed)[1])
+        return agreement.check(changed).fault
 
     def distance(it):
         return np.linalg.norm(unproject(it["depth"], it["intrinsics"]), axis=-1)

@@ -71,7 +71,7 @@ def test_depth_that_was_stretched_in_every_map_is_refused(tmp_path, top):
     with pytest.raises(ValueError, match=r"the whole range .* each was stretched .*--depth_scale"):
         call(tools.main, "convert", source, tmp_path / "out")
     instances = [{"depth": np.where(values, values, np.nan) / top, "intrinsics": HALF}] * 2
-    assert "the farthest depth of every map is 1" in agreement.check(instances, None)[1][0]
+    assert "the farthest depth of every map is 1" in agreement.check(instances, None).fault
     camera = np.where(METRES, METRES * 1000, 65535).astype(np.uint16)  # 0 and 65535 are marks
     camera[:, 5] = 0
     assert not is_stretched(camera)
@@ -131,8 +131,8 @@ def test_a_camera_that_looks_straight_down_is_no_mistake():
     K = np.float32([[100 / 160, 0, 0.5], [0, 100 / 120, 0.5], [0, 0, 1]])
     distance = depth * np.sqrt(1 + x**2 + y**2).astype(np.float32)
     for values, fault in ((depth, ""), (distance, "the maps hold distances from the camera")):
-        _, faults = agreement.check([{"depth": values, "intrinsics": K}] * 4)
-        assert " ".join(faults).startswith(fault) and bool(faults) == bool(fault)
+        found = agreement.check([{"depth": values, "intrinsics": K}] * 4).fault
+        assert found.startswith(fault) and bool(found) == bool(fault)
 
 
 def test_depth_in_millimetres_with_fractions_needs_its_scale(tmp_path):
@@ -188,7 +188,7 @@ def test_a_camera_for_another_size_is_named_and_scaled(tmp_path):
     ):
         wrong = np.float32([[1.5, 0, centre], [0, 2, centre], [0, 0, 1]])
         instances = [{"depth": np.full((HEIGHT, WIDTH), 2.0), "intrinsics": wrong}] * 2
-        assert message in agreement.check(instances)[1][0]
+        assert message in agreement.check(instances).fault
 
 
 @pytest.mark.parametrize(

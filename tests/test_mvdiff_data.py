@@ -289,7 +289,7 @@ WRONG = {
 @pytest.mark.parametrize("what", WRONG)
 def test_normals_in_other_axes_are_told(root, what):
     views = make(root, resolution=SIZE).load("aaa0", np.random.default_rng(0))["rgba"][0]
-    judge = lambda: agreement.judge(agreement.measure({"normal": views}, VIEWS), VIEWS, 1)
+    judge = lambda: agreement.judge(agreement.measure({"normal": views}, VIEWS), VIEWS, 1).fault
     assert judge() == ""
     normals = WRONG[what](views[..., :3] / 127.5 - 1)
     views[..., :3] = np.uint8((normals + 1) * 127.5)
@@ -315,7 +315,7 @@ PICTURES = {
     "or the pictures are upside down": lambda color, normal: (color[:, ::-1], normal[:, ::-1]),
     "or the pictures are mirrored": lambda color, normal: (color[:, :, ::-1], normal[:, :, ::-1]),
     "are they inverted": lambda color, normal: (color ^ np.uint8([0, 0, 0, 255]), normal),
-    "one camera must go round it": lambda color, normal: (  # flat normals
+    "do not show one object": lambda color, normal: (  # flat normals
         color,
         np.where(color[..., 3:] > 0, np.uint8([128, 128, 255, 255]), normal),
     ),
@@ -325,7 +325,8 @@ PICTURES = {
 @pytest.mark.parametrize("what", PICTURES)
 def test_views_that_do_not_belong_together_are_told(chair, what):
     color, normal = PICTURES[what](*chair)
-    fault = agreement.judge(agreement.measure({"color": color, "normal": normal}, VIEWS), VIEWS, 8)
+    figures = agreement.measure({"color": color, "normal": normal}, VIEWS)
+    fault = agreement.judge(figures, VIEWS, 8).fault
     assert what in fault and bool(what) == bool(fault)
 
 
@@ -339,7 +340,7 @@ def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     assert "WARNING: renderings of 48 pixels are" in make(home, resolution=64).check()
     for file in home.glob("*/*/normals_*.png"):
         Image.fromarray(np.asarray(Image.open(file))[..., ::-1]).save(file)
-    with pytest.raises(ValueError, match="renders: of the normals, red and blue"):
+    with pytest.raises(ValueError, match=r"renders, object aaa0: of the normals, red and blue"):
         make(home).check()
     assert len(check(make(home), tmp_path / "sheet.png")) == 5
 
@@ -384,13 +385,13 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     assert call(tools.main, *words, "--pred_type", "color") == 0
     for number in range(5):
         (tmp_path / "photos" / "ball" / f"{number}.png").unlink()
-    masks = tmp_path / "photos" / "masks"
+    masks = tmp_path / "photos" / "stencil"
     masks.mkdir()
     for number in range(8):
         Image.fromarray(sphere(0)["mask"]).save(masks / f"{number}.png")
     bad = tools.convert(tmp_path / "photos", tmp_path / "few", 32, clockwise=True)
     assert "ball: 7 pictures, at least 8" in bad[0]
-    assert "masks/0.png: only black and white: a mask" in bad[1]
+    assert "stencil/0.png: only black and white: a mask" in bad[1]
 
 
 def test_photographs_stand_upright(tmp_path):

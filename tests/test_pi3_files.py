@@ -152,7 +152,7 @@ def test_depth_arrays_in_millimetres(frames, tmp_path):
     for number, (_, depth, _) in enumerate(frames):
         (folder / f"depth/{number:03d}.png").unlink()
         np.save(folder / f"depth/{number:03d}.npy", np.float32(1000 * depth))
-    assert agreement.examine(RGBDFolder(folder), 0).change == {"pose_scale": 0.001}
+    assert agreement.examine(RGBDFolder(folder), 0).setting == "data.folder.pose_scale=0.001"
 
 
 def test_scannet_as_downloaded_and_its_frames_25k(tmp_path):
@@ -505,7 +505,7 @@ def test_scores_as_a_table(tmp_path):
     scores = {"room 1": {"ate": 0.25, "acc": 1.0}, "room 2": {"ate": 0.5}}
     evaluation.report(scores, [], tmp_path / "scores.csv")
     table = (tmp_path / "scores.csv").read_text().splitlines()
-    assert table == ["sequence,acc,ate", "room 1,1.0,0.25", "room 2,,0.5"]
+    assert table == ["sequence,acc,ate,refined", "room 1,1.0,0.25,False", "room 2,,0.5,False"]
 
 
 def test_former_tool_commands(tmp_path, monkeypatch, capsys):

@@ -92,7 +92,7 @@ MISTAKES = {
 
 def test_what_is_right_passes(frames, tmp_path):
     finding = agreement.examine(RGBDFolder(write_sequence(tmp_path, frames)), 0)
-    assert (finding.change, finding.fault) == ({}, "") and finding.fit > 0.7
+    assert not finding.fault and finding.fit > 0.7
 
 
 @pytest.mark.parametrize("kind", MISTAKES)
@@ -100,21 +100,23 @@ def test_every_mistake_is_named_with_its_remedy(frames, tmp_path, kind):
     written, keys = MISTAKES[kind]
     folder = write_sequence(tmp_path, frames, **written)
     words = " ".join(f"data.folder.{name}={value}" for name, value in keys.items())
-    with pytest.raises(ValueError, match=f"set {words} "):
-        agreement.check([RGBDFolder(folder)])
+    if kind == "half a pixel":  # the labels fit well either way
+        assert agreement.check([RGBDFolder(folder)])[0].endswith(f"it fits better with {words}")
+    else:
+        with pytest.raises(ValueError, match=f"set {words} "):
+            agreement.check([RGBDFolder(folder)])
     right = agreement.examine(RGBDFolder(folder, **keys), 0)
-    assert (right.change, right.fault) == ({}, "") and right.fit > 0.7
+    assert not right.fault and right.fit > 0.7
 
 
-def test_depth_that_was_stretched_in_every_map_is_refused(frames, tmp_path):
+def test_depth_that_was_stretched_in_every_map_gets_a_warning(frames, tmp_path):
     """No factor helps, and without one some points seem to fit."""
     folder = write_sequence(tmp_path, frames)
     for number, (_, depth, _) in enumerate(frames):
         share = (depth - depth.min()) / np.ptp(depth)
         write_png16(folder / "depth" / f"{number:03d}.png", np.uint16(share * 65535))
-    message = "whole range of its type in every map: each was stretched"
-    with pytest.raises(ValueError, match=message):
-        agreement.check([RGBDFolder(folder)])
+    (line,) = agreement.check([RGBDFolder(folder)])
+    assert line.startswith("WARNING") and "whole range of its type in every map" in line
 
 
 def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys):
@@ -122,7 +124,7 @@ def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys
     write_sequence(tmp_path / "set/b", frames, direction="world_to_camera")
     assert call(tools.main, "check", tmp_path / "set", "--out", tmp_path / "check.png") == 1
     output = capsys.readouterr().out
-    assert "sequence b: the poses are world-to-camera: set data.folder.poses=world_to" in output
+    assert "sequence b: the poses are world-to-camera; it fits better with data.folder" in output
     assert "not all sequences follow one convention" in output and "2 problems" in output
     mixed = [(*shot[:2], other[2]) for shot, other in zip(frames, frames[::-1], strict=True)]
     write_sequence(tmp_path / "mixed/c", mixed)  # with the poses of other frames

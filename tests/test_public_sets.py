@@ -304,8 +304,8 @@ def test_pi3_treats_data_sets_as_published(root):
     change(folder, lambda meta: meta.update(dataset_name="blendedmvs"))
     assert public.WAI(folder).with_normals(0)
     assert not public.WAI(folder, has_normals=False).with_normals(0)
-    halves = agreement.Finding("yard", 0.9, {"half_pixel": True}, "centres lie at halves", None)
-    assert agreement.remedy(reader, halves).endswith("halves: set data.wai.half_pixel=True")
+    halves = agreement.Reading("centres lie at halves", options={"half_pixel": True})
+    assert agreement.setting_of(reader, [halves]) == "data.wai.half_pixel=True"
 
 
 def test_frames_follow_covisibility(root):

@@ -1,5 +1,6 @@
 """Stereo data: readers of every form, augmentations against exactly known scenes, bad input."""
 
+import re
 import shutil
 from unittest import mock
 
@@ -371,10 +372,10 @@ def test_how_a_file_codes_disparities_is_found_out(scene, tmp_path, codec):
     error = np.abs(read_truth(pair) - d)[d > 2]
     assert np.median(error) < (0.3 if "value" in codec else 0.15)
 
-    share, fault, _ = agreement.check(*read_files(pair), pair.codec)
-    assert share > 0.8 and not fault
-    share, fault, _ = agreement.check(*read_files(pair), "div:8")
-    assert share < 0.5 and fault.endswith(f"set codec: {pair.codec}")
+    found = agreement.check(*read_files(pair), pair.codec)
+    assert found.share > 0.8 and not found.fault
+    found = agreement.check(*read_files(pair), "div:8")
+    assert found.share < 0.5 and found.proven and found.codec == pair.codec
 
 
 def turn(image, degrees):
@@ -415,6 +416,8 @@ MISTAKES = {
     "do not show the same scene": lambda s: (s["left"], s["other"], s["truth"]),
     "whatever the codec": lambda s: (s["left"], s["right"], s["noise"]),
 }
+# These stop a training. With the others half of the points still agree, or no reading fits.
+PROVEN = ("left and right images are exchanged", "the pair is mirrored")
 
 
 @pytest.mark.parametrize("what", MISTAKES)
@@ -425,8 +428,12 @@ def test_exchanged_or_turned_files_are_told(scene, tmp_path, what):
     write_image(tmp_path / "im1.png", right)
     (tmp_path / "disp0.pfm").write_bytes(encode_pfm(np.where(d > 0, d, np.inf)))
     assert call(tools.main, "check", tmp_path, "--out", tmp_path / "sheet.png") == 1
-    with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*data.check false"):
-        open_set(tmp_path)[0].check(64)
+    source = open_set(tmp_path)[0]
+    if what in PROVEN:
+        with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*data.check false"):
+            source.check(64)
+    else:
+        assert re.search(rf"WARNING: .*disp0.pfm: .*{what}", source.check(64))
 
 
 def test_a_code_that_images_do_not_tell_must_be_set(tmp_path):

@@ -126,8 +126,9 @@ def test_the_camera_of_the_images_size_is_taken(tmp_path):
     with pytest.raises(ValueError, match=r"images of 2208x1242, 1280x720: name one .*_size"):
         read_camera(path, size=(640, 360))
     path.write_text("[A]\nwidth=320\nheight=240\nfx=285\n[B]\nwidth=320\nheight=240\nfx=300\n")
-    assert read_camera(path, size=(320, 240), baseline=0.1, say=told.append)["fx"] == 285
-    assert "has 2 cameras for such images: the first is taken, A" in told[0]
+    with pytest.raises(ValueError, match=r"has 2 cameras for such images, 'A', 'B': .*--camera"):
+        read_camera(path, size=(320, 240), baseline=0.1)
+    assert read_camera(path, size=(320, 240), baseline=0.1, camera="B")["fx"] == 300
 
 
 def test_a_principal_point_that_was_never_set_is_the_middle(tmp_path):
@@ -185,8 +186,8 @@ def test_marks_for_no_disparity_are_no_disparities(scene, mark, tmp_path):
     (tmp_path / "disp_left.pfm").write_bytes(encode_pfm(np.where(known, truth, mark)))
     (pair,) = list_pairs(tmp_path)
     assert np.array_equal(read_truth(pair), np.where(known, truth, 0))
-    share, fault, _ = agreement.check(*read_files(pair), codec_of(pair))
-    assert share > 0.8 and not fault
+    found = agreement.check(*read_files(pair), codec_of(pair))
+    assert found.share > 0.8 and not found.fault
 
 
 def test_truth_in_tiff_files(scene, tmp_path):
@@ -207,8 +208,8 @@ def test_disparities_of_both_signs_need_an_offset(scene, tmp_path):
     put(tmp_path / "left.png", left)
     put(tmp_path / "right.png", turned)
     np.save(tmp_path / "disp_left.npy", np.where(truth > 0, truth - shift, np.nan))
-    with pytest.raises(ValueError, match=r"disparities from -.* px: set x_offset: \d+"):
-        open_sets([{"path": str(tmp_path)}])[0].check(64)
+    told = open_sets([{"path": str(tmp_path)}])[0].check(64)
+    assert "WARNING" in told and "px: the negative ones are ignored without x_offset: " in told
     (source,) = open_sets([{"path": str(tmp_path), "x_offset": shift}])
     assert "WARNING" not in source.check(64)
     (pair,) = source.pairs
@@ -292,8 +293,8 @@ def test_pairs_that_are_not_rectified_are_told(scene, tmp_path, capsys):
     views = tmp_path / "im0.png", tmp_path / "im1.png"
     assert call(infer.main, *views, "--out", tmp_path, *words) == 0
     assert "matches lie 8.0 rows apart" in capsys.readouterr().out
-    with pytest.raises(ValueError, match=r"disp0.pfm: the pair is not rectified.*--no_check"):
-        call(eval.main, "--data", tmp_path, *words)
+    assert call(eval.main, "--data", tmp_path, *words) == 0
+    assert "disp0.pfm: the pair is not rectified" in capsys.readouterr().out
     out = tmp_path / "scores.csv"
     assert call(eval.main, "--data", tmp_path, "--no_check", "--out", out, *words) == 0
     header, row = out.read_text().splitlines()

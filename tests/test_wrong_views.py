@@ -136,13 +136,13 @@ def instances(depth) -> list[dict]:
     [
         (lambda depth: depth, ""),
         (lambda depth: np.floor(depth / 0.3) * 0.3, "depth goes in steps of 8 bits"),
-        (lambda depth: np.where(RAYS[..., 0] % 16 < 3, 60, depth), "unknown places hold the large"),
+        (lambda depth: np.where(RAYS[..., 0] % 16 < 3, 60, depth), "the largest depth seems to s"),
     ],
 )
 def test_what_the_maps_alone_show(depth, fault):
-    line, faults = moge.check(instances(depth))
-    assert "; ".join(faults).startswith(fault) and bool(faults) == bool(fault)
-    assert fault or "pairs of neighbours compared" in line
+    found = moge.check(instances(depth))
+    assert found.fault.startswith(fault) and bool(found.fault) == bool(fault)
+    assert fault or "pairs of neighbours compared" in found.figures
 
 
 def test_depth_resized_with_interpolation():

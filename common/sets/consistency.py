@@ -14,7 +14,9 @@ from typing import Any, NamedTuple
 import cv2
 import numpy as np
 
-SIDE = 384  # pixels, the longer side of the images in which points are found
+from . import verdict
+
+SIDE = 320  # pixels, the longer side of the images in which points are found
 EDGES = 160  # pixels, the width at which edges and planes are looked at
 POINTS = 1000  # of an image
 PAIRS = 12  # of images that are compared
@@ -22,7 +24,15 @@ GAPS = (1, 2, 4, 8, 16)  # frames from one image of a pair to the other
 NEAR = 0.08  # of the width: how far the points of a pair should have moved. Errors of poses grow,
 FAR = 0.25  # but without poses only large moves show what is wrong with depth and camera
 LEAST = 25  # points that two images must have in common
-CHANCE = 0.0003  # of the width: how exact their places are
+MOST = 200  # and that are used
+CELLS = 40  # across the width; one point of each is kept, so that things count by their area
+WIDE = 0.3  # of the width: points closer together may all lie on one thing that moves
+CHANCE = 0.0003  # of the width: how exact their places are at best
+FLOOR = 0.4  # pixels: smaller errors are no reason for another reading
+AGREES = 0.03  # of the width: so near to its place a point must be moved
+ENOUGH = 100  # points with depth that it takes to name a reading
+ON_EDGES = 0.62  # a mean rank up to this is chance; right depth has 0.65 to 0.85
+SURE = 0.7  # the share of points that must agree for their reading to be named
 CLEAR = 0.1  # by how much the logarithms of errors must fall in another reading
 CLEAR_UNIT = 1.0  # and for another unit of depth, which hardly shows where a camera moves little
 POSED = 0.2  # how much errors with given poses count, as these vary more
@@ -32,10 +42,7 @@ OFF = 0.1  # how much the logarithms of lengths may differ in right data
 HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])  # of a pixel
 UNITS = (0.001, 0.01, 0.1, 1, 10, 100, 256, 1000, 4000, 5000, 10000)  # a metre, that people use
 DISTANCES = "the maps hold distances from the camera, not depth along z"
-RESIZED = (
-    "depth was resized with interpolation, which puts points between surfaces, at their edges:"
-    " take the nearest value"
-)
+RESIZED = "depth was resized with interpolation, which puts points between surfaces at their edges"
 
 
 class View(NamedTuple):
@@ -47,6 +54,7 @@ class View(NamedTuple):
     pose: np.ndarray  # (4, 4) camera to world, OpenCV's axes
     ranks: np.ndarray  # (h, EDGES) how strongly the image changes there, from 0 to 1
     bend: float = 0.0  # see `lens`
+    is_scattered: bool = False  # depth was measured at single points, as by a lidar
 
 
 Frames = Callable[[int], View]  # the frame of a number
@@ -70,27 +78,33 @@ class Reading(NamedTuple):
     errors: tuple[str, ...] = ()  # which of ERRORS it changes
 
 
-def small(image: np.ndarray, depth: np.ndarray, K: np.ndarray, pose: np.ndarray) -> View:
-    """A view of a frame of any size."""
+def small(
+    image: np.ndarray, depth: np.ndarray, K: np.ndarray, pose: np.ndarray, side: int = SIDE
+) -> View:
+    """A view of a frame of any size, at most `side` pixels large."""
     height, width = depth.shape
-    scale = min(1, SIDE / max(height, width))
+    scale = min(1, side / max(height, width))
     size = round(scale * width), round(scale * height)
     K = np.diag([size[0] / width, size[1] / height, 1]) @ (K + HALF) - HALF
     image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
     depth = cv2.resize(depth.astype(np.float32), size, interpolation=cv2.INTER_NEAREST)
     depth = np.where(np.isfinite(depth), depth, np.float32(0))
+    measured = np.count_nonzero(depth)
     depth = np.where(depth > 0, depth, cv2.dilate(depth, np.ones((5, 5))))  # scattered depth
+    is_scattered = measured < 0.5 * np.count_nonzero(depth)
     tiny = cv2.resize(image, (EDGES, round(EDGES * height / width)), interpolation=cv2.INTER_AREA)
     tiny = cv2.GaussianBlur(tiny.astype(np.float32), (0, 0), 0.8)
     change = np.hypot(cv2.Sobel(tiny, cv2.CV_32F, 1, 0), cv2.Sobel(tiny, cv2.CV_32F, 0, 1))
     ranks = cv2.equalizeHist(cv2.convertScaleAbs(change.max(2))) / np.float32(255)
-    return View(image, depth, K, pose, ranks)
+    return View(image, depth, K, pose, ranks, is_scattered=bool(is_scattered))
 
 
 # ------------------------------------------------------------------------------ points in common
 
 
-def find_matches(frames: Frames, count: int, far: float = NEAR) -> list[Match]:
+def find_matches(
+    frames: Frames, count: int, far: float = NEAR, pairs: int = PAIRS, gaps: Sequence[int] = GAPS
+) -> list[Match]:
     """Pairs of frames, spread over all, that show enough of the same things, and in which these
     have moved by the part `far` of the width if they can.
     """
@@ -103,10 +117,10 @@ def find_matches(frames: Frames, count: int, far: float = NEAR) -> list[Match]:
         return np.array(cv2.KeyPoint.convert(points)), features
 
     matches, least = [], 1
-    for start in np.unique(np.linspace(0, count - 2, PAIRS).astype(int)).tolist():
+    for start in np.unique(np.linspace(0, max(0, count - 2), pairs).astype(int)).tolist():
         best = None
         width = frames(start).image.shape[1]
-        for gap in (gap for gap in GAPS if gap >= least):
+        for gap in (gap for gap in gaps if gap >= least):
             other = start + gap if start + gap < count else start - gap
             common = common_points(*found(start), *found(other), width) if other >= 0 else None
             if common is None:
@@ -122,7 +136,9 @@ def find_matches(frames: Frames, count: int, far: float = NEAR) -> list[Match]:
 def common_points(
     p: np.ndarray, p_features: np.ndarray, q: np.ndarray, q_features: np.ndarray, width: int
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """Places (n, 2) in two images of what both show of one rigid scene; None where it is little."""
+    """Places (n, 2) in two images of what both show, moving things included. None where that is
+    no evidence of how the camera moved.
+    """
     if min(len(p), len(q)) < LEAST:
         return None
     likeness = p_features @ q_features.T / 512**2  # the square of their lengths
@@ -131,17 +147,33 @@ def common_points(
     is_mutual = likeness.argmax(0)[best] == np.arange(len(best))
     sure = is_mutual & (1 - first < 0.8**2 * (1 - second))
     p, q = p[sure], q[best[sure]]
-    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width  # what the camera carries along
-    p, q = p[~is_still], q[~is_still]
+    _, first_in_cell = np.unique(p // (width / CELLS), axis=0, return_index=True)
+    p, q = p[first_in_cell], q[first_in_cell]
     if len(p) < LEAST:
         return None
-    try:
-        F, fits = cv2.findFundamentalMat(p, q, cv2.USAC_MAGSAC, 0.003 * width, 0.999, 2000)
-    except cv2.error:  # of points on one line
+    is_right = (neighbours(p) & neighbours(q)).sum(1) >= 5  # wrong matches land among strangers
+    p, q = p[is_right], q[is_right]
+    is_still = np.linalg.norm(p - q, axis=1) < 0.005 * width  # or the camera carries it along
+    still = p[is_still]
+    p, q = p[~is_still], q[~is_still]
+    if len(p) < LEAST or extent(p)[0] < WIDE * width:
         return None
-    if F is None or fits.mean() < 0.4 or fits.sum() < LEAST:
+    if len(still) > len(p) / 4 and extent(still).prod() > extent(p).prod():  # a fixed camera
         return None
-    return p[fits[:, 0] > 0], q[fits[:, 0] > 0]
+    step = len(p) // MOST + 1
+    return p[::step], q[::step]
+
+
+def neighbours(places: np.ndarray) -> np.ndarray:
+    """(n, n) bool: the nine of places (n, 2) that are nearest to each, itself included."""
+    distances = np.linalg.norm(places[:, None] - places, axis=-1)
+    return distances <= np.partition(distances, 8, 1)[:, 8:9]
+
+
+def extent(places: np.ndarray) -> np.ndarray:
+    """The width and height over which most of places (n, 2) lie."""
+    low, high = np.quantile(places, (0.1, 0.9), axis=0)
+    return high - low
 
 
 def lens(view: View) -> np.ndarray | None:
@@ -180,18 +212,20 @@ class Seen(NamedTuple):
     rays: np.ndarray  # (n, 3) on which the second one sees them, at depth 1
     focal: np.ndarray  # (n, 2) its focal lengths, in widths
     pair: np.ndarray  # (n,) the number of the match
+    pixel: np.ndarray  # (n,) the size of a pixel, in widths
 
 
 def see(frames: Frames, matches: Sequence[Match]) -> Seen:
     """The points of pairs that have enough."""
-    parts = [(np.zeros((0, 3)), np.zeros((0, 3)), np.zeros((0, 2)), np.zeros(0, int))]
+    parts = [(np.zeros((0, 3)), np.zeros((0, 3)), np.zeros((0, 2)), np.zeros(0, int), np.zeros(0))]
     for number, match in enumerate(matches):
         points, q = points_of(frames(match.a), match)
         if len(q) < LEAST / 2:
             continue
         b = frames(match.b)
         focal = np.broadcast_to(b.intrinsics.diagonal()[:2] / b.depth.shape[1], q.shape)
-        parts.append((points, rays(b, q), focal, np.full(len(q), number)))
+        pixel = np.full(len(q), 1 / b.depth.shape[1])
+        parts.append((points, rays(b, q), focal, np.full(len(q), number), pixel))
     return Seen(*map(np.concatenate, zip(*parts, strict=True)))
 
 
@@ -202,15 +236,15 @@ def moves(frames: Frames, matches: Sequence[Match]) -> np.ndarray:
     return np.linalg.inv(b) @ a
 
 
-def misses(seen: Seen, way: np.ndarray) -> np.ndarray:
+def misses(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
     """How far from their places depth and `moves` bring points, (n,) logarithms of parts of the
-    width.
+    width; at least `floor` pixels.
     """
     there = np.einsum("nij,nj->ni", way[seen.pair, :3, :3], seen.points)
     there += way[seen.pair, :3, 3]
     depth = np.where(there[:, 2:] > 0, there[:, 2:], np.nan)
     error = np.linalg.norm((there / depth - seen.rays)[:, :2] * seen.focal, axis=1)
-    return np.log(np.nan_to_num(error, nan=1).clip(CHANCE, 1))
+    return np.log(np.nan_to_num(error, nan=1).clip(np.maximum(CHANCE, floor * seen.pixel), 1))
 
 
 def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
@@ -232,8 +266,30 @@ def misses_at_best(frames: Frames, match: Match) -> np.ndarray:
             near = error <= np.median(error) + np.log(2)
             turn, shift = cv2.solvePnPRefineLM(points[near], q[near], *camera, turn, shift)
     except cv2.error:  # no pose explains them
-        return np.zeros(1)
-    return error
+        return np.zeros(len(q))
+    return error.clip(min=np.log(FLOOR / b.depth.shape[1]))
+
+
+def agreeing(frames: Frames, matches: Sequence[Match], posed: bool) -> tuple[float, int]:
+    """The share of points that are moved to their places, NaN if too few have depth, and their
+    number. posed: by the given poses; else by the best ones, within a third of the tolerance.
+    """
+    agreed, points = 0, 0
+    for match in matches:
+        _, places = points_of(frames(match.a), match)
+        if len(places) < LEAST / 2:
+            continue
+        width = frames(match.b).depth.shape[1]
+        if posed:
+            errors = misses(see(frames, [match]), moves(frames, [match]))
+            agrees = errors < np.log(max(AGREES, 2 / width))
+        else:
+            agrees = misses_at_best(frames, match) < np.log(max(AGREES / 3, 2 / width))
+            if agrees.any() and extent(places[agrees])[0] < WIDE * width:
+                agrees[:] = False  # the pose may be that of a thing that moves
+        agreed += int(agrees.sum())
+        points += len(places)
+    return agreed / points if points >= verdict.POINTS else np.nan, points
 
 
 def seen_from(a: View, b: View) -> np.ndarray:
@@ -250,15 +306,26 @@ def seen_from(a: View, b: View) -> np.ndarray:
 # ------------------------------------------------------------------------------ edges and planes
 
 
-def edge_ranks(view: View) -> np.ndarray:
-    """(41, 41): the mean rank at edges of depth, if depth is moved by -20 to 20 pixels down and
-    right. NaN where depth is scattered or has too few edges.
-    """
-    depth = cv2.resize(view.depth, view.ranks.shape[::-1], interpolation=cv2.INTER_NEAREST)
+def depth_edges(view: View) -> np.ndarray:
+    """(h, EDGES) float32: 1 where depth jumps. On a slope, however steep, 1 / depth is linear."""
+    size = view.ranks.shape[::-1]
+    depth = view.depth
+    if depth.shape[1] > EDGES:
+        depth = cv2.resize(depth, size, interpolation=cv2.INTER_NEAREST)
     low, high = cv2.erode(depth, np.ones((3, 3))), cv2.dilate(depth, np.ones((3, 3)))
     edges = (low > 0) & (high > 1.08 * low)
-    edges = edges[2:-2, 2:-2].astype(np.float32)  # many images have a frame
-    if (depth > 0).mean() < 0.3 or not 40 < edges.sum() < 0.2 * edges.size:
+    near, here, far = 1 / low[edges], 1 / depth[edges], 1 / high[edges]
+    edges[edges.copy()] = np.abs(near + far - 2 * here) > 0.5 * (near - far)
+    return cv2.resize(edges.astype(np.float32), size, interpolation=cv2.INTER_NEAREST)
+
+
+def edge_ranks(view: View, least: int = 40) -> np.ndarray:
+    """(41, 41): the mean rank at edges of depth, if depth is moved by -20 to 20 pixels down and
+    right. NaN where depth is scattered or has no more than `least` pixels of edges.
+    """
+    edges = depth_edges(view)[2:-2, 2:-2]  # many images have a frame
+    is_dense = not view.is_scattered and (view.depth > 0).mean() >= 0.3
+    if not is_dense or not least < edges.sum() < 0.2 * edges.size:
         return np.full((41, 41), np.nan)
     around = np.pad(view.ranks[2:-2, 2:-2], 20, constant_values=0.5)
     return cv2.matchTemplate(around, edges, cv2.TM_CCORR) / edges.sum()
@@ -269,15 +336,18 @@ def edge_errors(views: Sequence[View]) -> np.ndarray:
     at the full weight, 9 of 91 correct photographs were refused when checked alone.
     """
     weight = 6 if len(views) > 2 else 2.5
-    return np.array([-weight * edge_ranks(view)[19:22, 19:22].max() for view in views])
+    ranks = np.array([edge_ranks(view)[19:22, 19:22].max() for view in views])
+    return -weight * ranks.clip(min=ON_EDGES)
 
 
-def in_rows(depth: np.ndarray, step: int) -> np.ndarray:
-    """(3, n): the depths of every three places that are in a row, so many pixels apart."""
+def in_rows(depth: np.ndarray, *steps: int) -> np.ndarray:
+    """(1 + len(steps), n): the depths of all places that are in a row, so many pixels apart."""
+    offsets = np.cumsum([0, *steps])
     found = []
     for rows in (depth, depth.T):
-        three = np.stack([rows[:, : -2 * step], rows[:, step:-step], rows[:, 2 * step :]])
-        found.append(three[:, (three > 0).all(0)])
+        length = max(0, rows.shape[1] - offsets[-1])
+        some = np.stack([rows[:, offset : offset + length] for offset in offsets])
+        found.append(some[:, (some > 0).all(0)])
     return np.concatenate(found, 1)
 
 
@@ -286,12 +356,12 @@ def bumps(views: Sequence[View]) -> np.ndarray:
     1 / depth is linear in the place; as logarithms, NaN where there are none.
     """
     step = max(1, round(views[0].depth.shape[1] / EDGES))
-    found = [in_rows(view.depth[::step, ::step], EDGES // 8) for view in views]
+    found = [in_rows(view.depth[::step, ::step], EDGES // 8, EDGES // 8) for view in views]
     one, middle, other = np.concatenate(found, 1)
     bump = np.abs(middle / one + middle / other - 2)
     parts = bump, bump[np.abs(np.log(one / other)) > 0.1]
     flattest = np.array([np.quantile(it, 0.1) if len(it) > 1000 else np.nan for it in parts])
-    return np.log(np.where(flattest < 0.15, flattest + 0.001, np.nan))  # else these are edges
+    return np.log(np.where(flattest < 0.15, flattest.clip(max=0.05) + 0.001, np.nan))  # else edges
 
 
 def is_resized(depths: Sequence[np.ndarray]) -> bool:
@@ -300,9 +370,11 @@ def is_resized(depths: Sequence[np.ndarray]) -> bool:
     """
     shares = []
     for depth in depths:
-        one, middle, other = np.log(in_rows(depth, 4))
-        edge = np.abs(other - one) > 0.3
-        between = np.abs((middle - one)[edge] / (other - one)[edge] - 0.5)
+        before, one, middle, other, after = 1 / in_rows(depth, 8, 4, 4, 8)
+        # On a plane, such as the ground near the horizon, 1 / depth goes on with the same slope
+        levels_off = np.maximum(abs(one - before), abs(after - other)) < 0.7 * abs(other - one)
+        edge = levels_off & (np.abs(np.log(other / one)) > 0.3)
+        between = np.abs(np.log(middle / one)[edge] / np.log(other / one)[edge] - 0.5)
         if len(between) > 200 and (depth > 0).mean() > 0.5:
             shares.append((between < 0.3).mean())
     return bool(shares) and float(np.median(shares)) > 0.66
@@ -322,7 +394,14 @@ def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
     def read(order: Callable[[np.ndarray], np.ndarray]) -> Callable[[Frames, int], Frames]:
         def other(frames: Frames, count: int) -> Frames:
             numbers = order(np.arange(count)).clip(0, count - 1).tolist()
-            return lambda n: frames(n)._replace(**{part: getattr(frames(numbers[n]), part)})
+
+            def frame(number: int) -> View:
+                view, source = frames(number), frames(numbers[number])
+                if source.depth.shape != view.depth.shape:  # not a frame of the same video
+                    return view
+                return view._replace(**{part: getattr(source, part)})
+
+            return frame
 
         return other
 
@@ -332,7 +411,7 @@ def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
         orders[f"of {frames} {'later' if by > 0 else 'earlier'}"] = partial(np.add, -by)
     orders["in reverse order"] = np.flip
     orders["in the order of text, 1, 10, 2"] = lambda n: n.astype(str).argsort().argsort()
-    words = f"{what} {{}}: files of one name must be of the same frame"
+    words = f"{what} {{}}: files of one name are not of the same frame"
     return [Reading(words.format(it), read(by), errors=errors) for it, by in orders.items()]
 
 
@@ -415,11 +494,14 @@ def centred(view: View) -> dict:
     return {"intrinsics": K}
 
 
+MIRRORED = "depth is mirrored"
+UPSIDE_DOWN = "depth is upside down"
 BESIDE = "depth is not aligned with the image, but beside it"
 OTHER = "depth is not aligned: another camera took it"
-SIZE = "the intrinsics are for images of about {size:.3g} times this size: divide them by that"
+SIZE = "the intrinsics are for images of about {size:.3g} times this size"
 CUT = "the principal point is that of images from which these were cut out"
-DEPTH, CAMERA = ("pairs", "edges"), ("pairs",)
+DEPTH = ("edges", "pairs")  # the cheaper one first
+CAMERA = ("pairs",)
 READINGS = [  # of depth and camera
     Reading(DISTANCES, each(as_depth), errors=("pairs", "planes")),
     Reading(
@@ -427,9 +509,9 @@ READINGS = [  # of depth and camera
         each(lambda view: {"depth": inverse(view.depth)}),
         errors=("pairs", "planes"),
     ),
-    Reading("depth is mirrored", warped(x=-1), errors=DEPTH),
+    Reading(MIRRORED, warped(x=-1), errors=DEPTH),
     Reading(BESIDE, beside, errors=DEPTH),
-    Reading("depth is upside down", warped(y=-1), errors=DEPTH),
+    Reading(UPSIDE_DOWN, warped(y=-1), errors=DEPTH),
     *others("depth", "depth is that", DEPTH),
     *[Reading(OTHER, warped(by, by), errors=DEPTH) for by in (0.9, 1.1)],
     Reading("cx and cy are exchanged", camera(0, 1, 3, 2), errors=("pairs", "middle")),
@@ -454,15 +536,15 @@ READINGS = [  # of depth and camera
 # ------------------------------------------------------------------------------ the search
 
 
-def pose_errors(frames: Frames, matches: Sequence[Match]) -> np.ndarray:
+def pose_errors(frames: Frames, matches: Sequence[Match], floor: float = FLOOR) -> np.ndarray:
     """The mean of `misses` in each pair, (N,); NaN where it has no points."""
-    return in_pairs(see(frames, matches), moves(frames, matches))
+    return in_pairs(see(frames, matches), moves(frames, matches), floor)
 
 
-def in_pairs(seen: Seen, way: np.ndarray) -> np.ndarray:
+def in_pairs(seen: Seen, way: np.ndarray, floor: float = FLOOR) -> np.ndarray:
     """The same by other `moves`."""
     counts = np.bincount(seen.pair, minlength=len(way))
-    sums = np.bincount(seen.pair, misses(seen, way), len(way))
+    sums = np.bincount(seen.pair, misses(seen, way, floor), len(way))
     return sums / np.where(counts, counts, np.nan)
 
 
@@ -519,6 +601,15 @@ def fit_unit(
     return frames, now, 1.0
 
 
+def gives_up(seen: Seen, way: np.ndarray, other: np.ndarray) -> bool:
+    """Whether `other` moves lose the points that agree with `way`. Then these are the background,
+    and what `other` explains is a thing that moves.
+    """
+    agreed = misses(seen, way) < np.log(AGREES)
+    kept = agreed & (misses(seen, other) < np.log(AGREES))
+    return bool(agreed.sum() > 0.1 * len(agreed) and kept.sum() < 0.5 * agreed.sum())
+
+
 def find_faults(
     frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading] = ()
 ) -> tuple[list[Reading], Frames, float]:
@@ -526,6 +617,19 @@ def find_faults(
     factor by which their depth was too small for the poses. poses: readings of these, the first of
     them as they are.
     """
+    if len(matches) > (0 if poses else 2):  # the best poses of one or two pairs suit many readings
+        found, better, factor = search(frames, count, matches, poses)
+        share, points = agreeing(better, matches, bool(poses))
+        if not found or (share >= SURE and points >= ENOUGH):
+            return found, better, factor
+    # The points are too few, or some belong to things that move: only the maps are evidence
+    return search(frames, count, [], ())
+
+
+def search(
+    frames: Frames, count: int, matches: Sequence[Match], poses: Sequence[Reading]
+) -> tuple[list[Reading], Frames, float]:
+    """`find_faults`, however few points agree in the end."""
     numbers = [match.a for match in matches]
     numbers = numbers or np.linspace(0, count - 1, min(count, 8)).astype(int).tolist()
     fits = lambda errors: (errors > np.log(0.01)).sum() <= len(errors) / 2
@@ -549,8 +653,12 @@ def find_faults(
                         new = see(other, matches)
                     other, errors, by = fit_unit(other, matches, new)
                     total = POSED * gain(posed, errors)
+                    if total > 0 and gives_up(seen, moves(frames, matches), moves(other, matches)):
+                        continue
                 for name in reading.errors:
-                    if total > -CLEAR:  # else the others do not make up for it
+                    if name == "middle" and matches and total <= 0:
+                        break  # the points do not confirm it: images may be cropped
+                    if total > -CLEAR / 4:  # the right reading makes no error clearly worse
                         total += gain(now[name], ERRORS[name](other, matches, numbers))
             except ValueError:
                 continue  # numbers that mean nothing in this reading

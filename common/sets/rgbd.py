@@ -72,6 +72,12 @@ class Reader:
     def __len__(self) -> int:
         return len(self.sequences)
 
+    def keep(self, items: list[int]) -> None:
+        """Leave out all sequences but these."""
+        self.rows = [self.rows[item] for item in items]
+        self.sequences = [self.sequences[item] for item in items]
+        self.parsed = (-1, [])
+
     def usable(self, item: int) -> list:
         """The usable frames of a sequence, as `frames_in` gives them."""
         parsed = self.parsed

@@ -3,6 +3,7 @@
 
 data:
   root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy
+  exclude: null                      # file with sequences to leave out, as `tools/data.py check --exclude` writes it
   frames: 24                         # in a clip
   points: 256                        # tracks in a clip
   min_points: 16                     # minimum number of points visible in a crop's first frame, if the clip has that many

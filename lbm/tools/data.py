@@ -35,6 +35,7 @@ from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
 from common.images import read_image, write_image
+from common.sets import survey, verdict
 
 from .. import agreement
 from ..dataset import KubricDataset, open_data
@@ -44,33 +45,34 @@ from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS
 
 
-def check(dataset: KubricDataset, out: str | Path = "check.png") -> list[str]:
-    """Read all sequences; of twelve, test the tracks and draw a sample. Returns the faults."""
+def check(
+    dataset: KubricDataset, out: str | Path = "check.png", scope: survey.Scope = survey.SAMPLE
+) -> list[str]:
+    """Read all sequences, test the tracks of those in `scope`, draw twelve. Returns the faults."""
     if not cv2.haveImageWriter(str(out)):
         raise ValueError(f"{out}: OpenCV cannot write this format: use .png or .jpg")
-    bad, drawn, found = [], [], []
+    unusable, drawn = {}, []
     wanted = set(dataset.names[:: -(-len(dataset) // 12)])
-    for name in tqdm(dataset.names, desc="check", unit="seq"):
+    for item, name in enumerate(tqdm(dataset.names, desc="check", unit="seq")):
         folder = dataset.root / name
-        with noting(bad):
+        try:
             coords, hidden, _ = load_tracks(folder)
             load_frames(folder, coords.shape[1])
             dataset.starts(folder, hidden)
             if name not in wanted:
                 continue
-            finding = dataset.follow(name)
             sample = dataset.sample(name, np.random.default_rng(0))
-            found.append(finding)
-            if finding.fault or finding.doubt:
-                bad.append(f"{folder}: {finding.fault or finding.doubt}")
             half = len(sample["video"]) // 2 + 1
             points = sample["valid"] & (np.arange(dataset.points) < 100)
             tracks, visible = (sample[key][:half, points] for key in ("tracks", "visible"))
             drawn.append(draw_tracks(sample["video"][:half], tracks, visible)[-1])
+        except (OSError, ValueError) as error:
+            unusable[item] = str(error)
+    findings = survey.examine(len(dataset), dataset.examine, scope)
     if drawn:
         write_image(out, contact_sheet(drawn))
-        print(f"{agreement.describe(found)}, see {out}")
-    return bad
+        print(f"{agreement.describe(findings.values())}, see {out}")
+    return survey.report(findings, unusable, scope, lambda item: dataset.names[item])
 
 
 def prepare(
@@ -126,7 +128,7 @@ def convert(
         raise FileNotFoundError(f"{source}: no tracks.npz in it or the folders under it")
     if val and len(folders) > 1 and val >= len(folders):
         raise ValueError(f"--val {val}: there are only {len(folders)} videos")
-    clips, faults, unread = [], [], []
+    clips, faults, unread, findings = [], [], [], []
 
     def videos() -> Iterator[tuple[str, dict]]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -138,9 +140,7 @@ def convert(
                 if len(unread) == len(folders):
                     raise
                 continue
-            finding = agreement.check(video, tracks, visible)
-            if finding.fault or finding.doubt:
-                faults.append(f"{folder}: {finding.fault or finding.doubt}")
+            findings.append(verdict.guard(str(folder), agreement.check, video, tracks, visible))
             trained = len(video)  # so many frames, from the first one
             if val and len(folders) == 1:
                 trained = len(video) * 2 // 3
@@ -168,7 +168,7 @@ def convert(
     first = next(parts, b"")  # an error now leaves nothing behind
     header = pickle.PROTO + b"\4" + pickle.EMPTY_DICT
     write_whole(path, chain([header], kept(path, names), [first], parts, [pickle.STOP]))
-    return clips, unread + faults
+    return clips, unread + faults + verdict.after_converting(findings)
 
 
 def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:
@@ -250,7 +250,9 @@ def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     positive = config.number(int, 1)
-    add = commands.add_parser("check", help="list bad sequences, draw others").add_argument
+    checking = commands.add_parser("check", help="list bad sequences, draw others")
+    survey.add_options(checking, "data.exclude")
+    add = checking.add_argument
     add("root")
     add("--out", default="check.png", help="output picture")
     add = commands.add_parser("prepare", help="write copies that load faster").add_argument
@@ -283,7 +285,7 @@ def main() -> None:
         cfg = config.parse(rest, __doc__, DEFAULTS)
         resize = cfg.data.resize is not False  # null: as in a new training
         dataset = open_data(cfg, root=args.root, check=False, resize=resize)
-        bad = check(dataset, args.out)
+        bad = check(dataset, args.out, survey.scope_of(args))
         print(f"{len(bad)} faults in {len(dataset)} sequences")
     else:
         bad = prepare(args.root, args.out, args.quality, args.workers)

@@ -7,6 +7,7 @@ data:
   # unit; by default as meta.json says, where `convert` notes metres);
   # finite_depth_mask: only_known for sensors, whose pixels without depth do not train the mask (else they count as valid); and own
   # values of the options marked *.
+  # exclude: a file with instances to leave out, as `tools/data.py check --exclude` writes it.
   datasets: []
   aspect_ratio_range: [0.5, 2.0]     # * width / height of a step's images, drawn uniformly
   area_range: [250000, 1000000]      # and their pixels

@@ -23,6 +23,7 @@ import argparse
 import math
 import sys
 from collections.abc import Iterable
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -38,40 +39,58 @@ from common import config, dist
 from common.draw import contact_sheet
 from common.files import storage
 from common.files.disk import safe_join
-from common.files.faults import noting
 from common.images import write_image
+from common.sets import survey, verdict
 from common.sets.held_out import split
 
 from .. import agreement
 from ..draw import instance_row
-from ..readers import read_index, read_instance, read_normal
+from ..readers import read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
 
-def check(root: str, index: str, depth: str, out: str, depth_unit: float) -> list[str]:
-    """Read every instance, draw twelve, and test their depth. Prints and returns the problems."""
+def check(
+    root: str,
+    index: str,
+    depth: str,
+    out: str,
+    depth_unit: float,
+    scope: survey.Scope = survey.SAMPLE,
+) -> list[str]:
+    """Read every instance, draw twelve, and test the depth of those in `scope`. Prints and returns
+    the problems.
+    """
     names = read_index(root, index)
     drawn = set(names[:: math.ceil(len(names) / 12)])
-    compared = set(agreement.some_of(names))
-    bad, pictures, examined = [], [], []
-    for name in tqdm(names, "check", unit="instance"):
-        with noting(bad):
+    unusable, pictures = {}, []
+    for item, name in enumerate(tqdm(names, "check", unit="instance")):
+        try:
             instance = read_instance(safe_join(root, name), depth)
             check_instance(instance, name)
             if name in drawn:
                 pictures += instance_row(instance, name)
-            if name in compared:
-                normal = safe_join(root, name) / "normal.png"
-                if storage.is_file(normal):
-                    instance["normal"] = read_normal(normal)
-                examined.append(instance)
+        except (OSError, ValueError) as error:
+            unusable[item] = str(error)
     if pictures:
         write_image(out, contact_sheet(pictures, columns=6, height=240))
-    line, faults = agreement.check(examined, depth_unit)
-    bad += [f"{root}: {fault}" for fault in faults]
-    print("\n".join([line, *bad, f"{len(names)} instances, {len(bad)} problems"]))
+    examine = partial(agreement.examine, root, names, depth, depth_unit)
+    findings = survey.examine(len(names), examine, scope, agreement.RUN, together=32)
+    bad = survey.report(findings, unusable, scope, names.__getitem__)
+    figures = agreement.figures_of(findings.values())
+    print("\n".join([figures, *bad, f"{len(names)} instances, {len(bad)} problems"]))
     return bad
+
+
+def check_converted(out: Path, names: list[str]) -> list[str]:
+    """Test the depth of some new instances and print the result. Returns a proven fault."""
+    examine = partial(agreement.examine, out, names, "depth.png", None)  # the unit was looked at
+    findings = verdict.sample(len(names), examine, agreement.RUNS, agreement.RUN).values()
+    print(agreement.figures_of(findings))
+    proven = verdict.after_converting(findings)
+    for line in proven:
+        print(line)
+    return proven
 
 
 def check_instance(instance: dict, name: str) -> None:
@@ -162,7 +181,9 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
 def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    add = commands.add_parser("check", help="list unusable instances and draw others").add_argument
+    command = commands.add_parser("check", help="list unusable instances and draw others")
+    survey.add_options(command, "exclude")
+    add = command.add_argument
     add("root")
     add("--index", default=".index.txt", help="index file of the data set")
     add("--depth", default="depth.png", help="name of the depth maps")
@@ -196,11 +217,11 @@ def main() -> None:
     elif chosen == "convert":
         names, problems = convert(**args)
         print(f"{len(names)} instances in {args['out']}")
-        some = [read_instance(args["out"] / name) for name in agreement.some_of(names)]
-        line, faults = agreement.check(some, None)  # convert has looked at the unit itself
-        print("\n".join([line, *(f"WARNING: {fault}" for fault in faults)]))
+        problems += check_converted(args["out"], names)
     else:
-        problems = check(**args)
+        scope = survey.scope_of(argparse.Namespace(**args))
+        given = [args[key] for key in ("root", "index", "depth", "out", "depth_unit")]
+        problems = check(*given, scope)
     sys.exit(int(bool(problems)))
 
 

@@ -22,7 +22,7 @@ from common.files.depth import (
 )
 from common.files.faults import noting
 from common.files.frames import in_order
-from common.files.storage import list_folders
+from common.files.storage import list_folders, tell_once
 from common.files.tables import Camera, normalised
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame
@@ -132,8 +132,11 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
     height, width = shape[:2]
     x, y = normalised(K, shape)[:2, 2]
     factor = None if has_size else other_size(normalised(K, shape))
-    if factor:
-        other = (round(factor * width), round(factor * height))
+    other = (round((factor or 1) * width), round((factor or 1) * height))
+    if factor and 0.6 < factor < 1.4:  # a crop on two sides moves the principal point as far
+        guess = f"the images are cropped, or the intrinsics are for {other[0]} x {other[1]}"
+        tell_once(f"WARNING: {folder}: {guess} (see --camera_size)")
+    elif factor:
         raise ValueError(
             f"{folder}: the intrinsics are for images of another size, {other[0]} x {other[1]} and"
             f" not {width} x {height}: if so, --camera_size {other[0]} {other[1]}"

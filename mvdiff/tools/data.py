@@ -32,6 +32,7 @@ from common.files.faults import noting
 from common.files.npy import write_arrays
 from common.files.photographs import MAP_NAME
 from common.images import write_image
+from common.sets import survey
 from common.sets.folders import COLOUR, part_of
 
 from ..augment import compose
@@ -45,31 +46,25 @@ from ..train import parse
 from ..weights import load_frozen, weights_folders
 
 
-def check(dataset: MultiViewDataset, picture: str | Path, shown: int = 8) -> list[str]:
+def check(
+    dataset: MultiViewDataset, picture: str | Path, shown: int = 8, scope: survey.Scope = survey.ALL
+) -> list[str]:
     """Read all objects; return a line for each that is unreadable or does not fit, draw others."""
-    bad, faults, rows, found, small = [], {}, [], [], ""
-    for name in tqdm(dataset.names, "check", unit="object"):
-        with noting(bad):
+    unusable, rows = {}, []
+    for item, name in enumerate(tqdm(dataset.names, "check", unit="object")):
+        try:
             sample = dataset.load(name, np.random.default_rng(0))
-            figures = dataset.measure(name)
-            small = dataset.source.too_small(name)
-            faults[name] = dataset.judge([figures])[1]
-            if len(found) < 32:
-                found.append(figures)
             if len(rows) < shown:
                 pictures = compose(data.stack([sample]), clean_normals=True)
                 condition = pictures["condition"][0] / 2 + 0.5
                 rows.append(draw_object(condition, pictures["targets"][0] / 2 + 0.5))
+        except (OSError, ValueError) as error:
+            unusable[item] = str(error)
+    findings = survey.examine(len(dataset), dataset.examine, scope, together=16)
     if rows:
         write_image(picture, np.concatenate(rows))
-        line, fault = dataset.judge(found)
-        print(f"{line}, see {picture}")
-        if fault:  # the verdict on many counts more than those on each
-            faults = dict.fromkeys(faults, fault)
-    if small:
-        print(small)
-    root = dataset.source.root
-    return bad + [f"{root}, object {name}: {fault}" for name, fault in faults.items() if fault]
+        print(f"{dataset.describe(findings)}; see {picture}")
+    return survey.report(findings, unusable, scope, dataset.names.__getitem__, as_json=True)
 
 
 def convert(source: Path, out: Path, resolution: int, clockwise: bool) -> list[str]:
@@ -214,7 +209,9 @@ def main() -> None:
     form.add_argument("--crop", choices=["center"], help="crop files that are not square")
     parser = config.parser(__doc__)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    add = command("check", parents=[form], help="list bad objects, draw others").add_argument
+    checking = command("check", parents=[form], help="list bad objects, draw others")
+    survey.add_options(checking, "data.invalid_list", is_all=True)
+    add = checking.add_argument
     add("root")
     add("--out", default="check.png", help="output picture")
     add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
@@ -247,8 +244,10 @@ def main() -> None:
         form = {"num_views": args.num_views, "resolution": args.resolution, "crop": args.crop}
         form |= {"pred_type": getattr(args, "pred_type", "joint"), "background": "white"}
         dataset = MultiViewDataset(args.root, list_objects(args.root), **form)
-        work = check if args.command == "check" else prepare
-        bad = work(dataset, args.out)
+        if args.command == "check":
+            bad = check(dataset, args.out, scope=survey.scope_of(args))
+        else:
+            bad = prepare(dataset, args.out)
         print(f"{len(bad)} of {len(dataset)} objects cannot be used")
     if dist.is_main():
         for line in bad:

@@ -21,15 +21,19 @@ data:
     folder: 0.0
   tartanair:                         # ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}
     root: null
+    exclude: null                    # file with sequences not to train on, as `tools/data.py check --exclude` writes it
     test_root: null                  # sequences to validate on; null: those of root
   scannet:                           # scene0000_00/{color,depth,pose,intrinsic}; scenes above 660 are the test split
     root: null
+    exclude: null
   co3d:                              # CATEGORY_{train,test}.jgz and CATEGORY/SEQUENCE/{images,depths,masks}
     root: null
+    exclude: null
     mask_bg: rand                    # mask the background: on | off | rand: in half of the samples
     metres: false
   wai:                               # SCENE/scene_meta.json, or SET/SCENE/...: 15 public sets, by map-anything's converters
     root: null
+    exclude: null
     test_root: null                  # scenes to validate on; null: those of root
     scenes: null                     # file with the names of the scenes to use, one a line; null: all
     test_scenes: null                # the same for validation; null: as `scenes`
@@ -41,6 +45,7 @@ data:
     metres: null                     # lengths are metres, from which Pi3X learns its scale; null: as scene_meta.json says
   vggt_omega:                        # SCENE/{image_names.json,cam_from_worlds.npy,intrinsics.npy,images,depths}, or SET/SCENE/...
     root: null
+    exclude: null
     test_root: null
     scenes: null
     test_scenes: null
@@ -51,20 +56,26 @@ data:
     metres: false
   sintel:                            # training/{final,depth,camdata_left}/; this and the next four as in docs/benchmarks.md
     root: null
+    exclude: null
     test_root: null
   seven_scenes:                      # SCENE/seq-01/; TrainSplit.txt and TestSplit.txt give the splits
     root: null
+    exclude: null
   nrgbd:                             # SCENE/{images,depth,poses.txt}
     root: null
+    exclude: null
     test_root: null
   dtu:                               # scan1/{images,depths,binary_masks,cams}
     root: null
+    exclude: null
     test_root: null
   eth3d:                             # SCENE/{images,ground_truth_depth,dslr_calibration_jpg}
     root: null
+    exclude: null
     test_root: null
   folder:                            # your own: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
     root: null
+    exclude: null
     test_root: null                  # sequences to validate on; null: those of root
     depth_scale: 1000.0              # depth units per metre in 16-bit files
     pose_scale: 1.0                  # units of the poses per metre

@@ -34,10 +34,11 @@ from common.files.frames import in_order
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
+from common.sets import survey, verdict
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
 
-from ..agreement import UNSURE, examine, remedy
+from ..agreement import UNSURE, examine_each
 from ..dataset import Mixture, unpack
 from ..draw import overlap_picture
 from ..eval import add_folder_options, folder_options
@@ -92,29 +93,30 @@ def check(reader: Reader, stride: int = 1) -> list[str]:
     return problems
 
 
-def check_agreement(reader: Reader, drawn: int) -> tuple[list[str], list[np.ndarray]]:
+def check_agreement(
+    reader: Reader, drawn: int, scope: survey.Scope = survey.ALL
+) -> tuple[list[str], list[np.ndarray]]:
     """A line for each sequence whose poses and depth do not fit; pictures of it, and of others."""
-    problems, pictures, fits = [], [], {}
-    changes = set()
-    for item in tqdm(range(len(reader)), desc="poses and depth", unit="sequence"):
-        finding = examine(reader, item)
-        if finding is None:
-            tqdm.write(f"{reader.name(item)}: {UNSURE}")
-            continue
-        if finding.fault:
-            problems.append(remedy(reader, finding))
-        changes.add(str(finding.change))
-        if finding.fault or len(fits) < drawn:
-            pictures.append(finding.picture)
-        fits[finding.name] = finding.fit
+
+    def examine(items: list[int]) -> list[verdict.Finding]:
+        (finding,) = examine_each(reader, items)
+        return [finding if finding.fault or items[0] < drawn else finding._replace(picture=None)]
+
+    findings = survey.examine(len(reader), examine, scope)
+    fits = {}
+    for item, finding in findings.items():
+        if not np.isnan(finding.fit):
+            fits[reader.name(item)] = finding.fit
+        elif not finding.error:
+            print(f"{reader.name(item)}: {UNSURE}")
     if fits:
         worst = min(fits, key=fits.get)
         share = f"{np.median(list(fits.values())):.0%}, at least {fits[worst]:.0%}, in {worst},"
         print(f"poses and depth: {share} of the points land where another view shows them")
-    if len(changes) > 1:
-        way_out = "convert the others with `data.py convert`"
-        problems.append(f"not all sequences follow one convention: {way_out}")
-    return problems, pictures
+    problems = survey.report(findings, {}, scope, reader.name)
+    if len({it.setting for it in findings.values() if not np.isnan(it.fit)}) > 1:
+        problems.append("not all sequences follow one convention: `data.py convert` converts them")
+    return problems, [it.picture for it in findings.values() if it.picture is not None]
 
 
 def draw_samples(reader: Reader, count: int, views: int) -> list[np.ndarray]:
@@ -200,7 +202,7 @@ def convert(
         if target.exists():
             raise ValueError(f"{target} already exists: remove it or choose another folder")
     options = form | ({"images": images} if images else {})
-    problems, errors = [], []
+    problems, errors, findings = [], [], []
     for name, folder in found.items():
         target = targets[name]
         try:
@@ -238,19 +240,17 @@ def convert(
         if read == colmap.colmap or not is_metric(folder):
             (target / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
             reach = "in a unit of its own"
-        written = RGBDFolder(target)
-        finding = examine(written, 0)
-        fit = f"; poses and depth fit, {finding.fit:.0%}" if finding else ""
+        (finding,) = examine_each(RGBDFolder(target), [0])
+        findings.append(finding._replace(name=str(target), picture=None))
+        fit = "" if np.isnan(finding.fit) else f"; poses and depth fit, {finding.fit:.0%}"
         frames = f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels"
         if not share.any():
             frames = f"{len(covered)} frames"
             reach = "no depth: it trains the cameras alone"
         print(f"{target}: {frames}, {reach}{fit}")
-        if finding and finding.fault:
-            print(f"WARNING: {remedy(written, finding)}")
     if len(errors) == len(found):
         raise errors[0]
-    return [*map(str, errors), *problems]
+    return [*map(str, errors), *problems, *verdict.after_converting(findings)]
 
 
 def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float, float, float]:
@@ -293,6 +293,7 @@ def main() -> None:
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
     add("--invalid_list", help=argparse.SUPPRESS)  # of earlier versions
     add_folder_options(command)
+    survey.add_options(command, "data.SET.exclude", is_all=True)
     command = commands.add_parser("convert", help="convert captures to folders for training")
     add = command.add_argument
     add("source", type=Path, help="a capture, or a folder of captures")
@@ -329,11 +330,13 @@ def main() -> None:
         print("--invalid_list has no effect any more: frames without a pose are found and left out")
     problems, pictures = [], []
     readers = find_readers(args.root, form)
+    scope = survey.scope_of(args)
     for reader in readers.values():
         if reader.left_out:
             print(reader.left_out)
         problems += check(reader, args.stride)
-        faults, pairs = check_agreement(reader, args.samples)
+        faults, pairs = check_agreement(reader, args.samples, scope)
+        scope = scope._replace(exclude=None)  # the list is of the first split, which is trained on
         problems += faults
         pictures += [*pairs, *draw_samples(reader, args.samples, args.views)]
     problems = list(dict.fromkeys(problems))  # a sequence may have one fault in every frame

@@ -9,11 +9,16 @@ import cv2
 import numpy as np
 from scipy.optimize import least_squares
 
+from common.sets import verdict
+
 from .codes import COLOURS, decode, is_known
 
-SHARE = 0.6  # of the points, at least, agree where all is right
+SHARE = 0.25  # of the points, at least, agree where all is right, even behind a pane of glass
 SURE = 0.75  # and this share for a mistake to be named
+PIXELS = 2  # a disparity agrees within this many pixels,
+RELATIVE = 0.05  # or within this part of itself, as sensors are noisy
 CLOSE = 0.04  # shares that differ by less are as good
+WIDTH = 800  # pixels, at which points are found
 FEWEST = 25  # matching points for a verdict
 ROWS = 1.2  # by which a pair may be off its rows
 BENT = 0.1  # right images: below 0.01, those of a wide lens: 0.3
@@ -63,14 +68,19 @@ class Points(NamedTuple):
 
 
 class Result(NamedTuple):
-    share: float  # of the points that agree; NaN if too few points match
-    fault: str  # what is wrong; "": nothing
-    codec: str  # that fits; "": none
+    """A reading of a file of disparities."""
+
+    share: float = np.nan  # of the labelled points that agree; NaN if there are too few
+    fault: str = ""  # what is wrong; "": nothing
+    codec: str = ""  # that fits; "": none
+    exact: float = 0.0  # the share that agrees within `Points.precision`, which ranks readings
+    points: int = 0  # that have a label
+    proven: bool = False  # see `verdict.proves`
 
 
-def find_points(left: np.ndarray, right: np.ndarray) -> Points:
+def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Points:
     """Points that SIFT finds in both of two images (H, W, 3) uint8; none where these are few."""
-    scale = min(800 / left.shape[1], 2)  # small images have few
+    scale = min(width / left.shape[1], 2)  # small images have few
     finder = cv2.SIFT.create(2000, contrastThreshold=0.02, enable_precise_upscale=True)
     places, features = [], []
     for image in (left, right):
@@ -85,7 +95,8 @@ def find_points(left: np.ndarray, right: np.ndarray) -> Points:
     if len(pairs) < max(FEWEST, 0.03 * count):  # any two images have as many
         pairs = pairs[:0]
     there = places[0][pairs[:, 0]], places[1][pairs[:, 1]]
-    return Points(*there, max(1.0, 1 / scale), *off_rows(*there, left.shape[:2]))
+    precision = max(1.0, 1 / scale)
+    return Points(*there, precision, *off_rows(*there, left.shape[:2], precision))
 
 
 def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
@@ -98,8 +109,12 @@ def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     return np.column_stack([rows, nearest])[least < 0.7**2 * squares.min(1)]
 
 
-def off_rows(left: np.ndarray, right: np.ndarray, size: tuple[int, int]) -> tuple[float, float]:
-    """`rows` and `bend` of matches (N, 2) in images (height, width); wrong matches count little."""
+def off_rows(
+    left: np.ndarray, right: np.ndarray, size: tuple[int, int], precision: float = 1.0
+) -> tuple[float, float]:
+    """`rows` and `bend` of matches (N, 2) in images (height, width). Wrong matches do not count,
+    and both are 0 unless they explain a good part of the differences between rows.
+    """
     if not len(left):
         return 0.0, 0.0
     height, width = size
@@ -110,60 +125,76 @@ def off_rows(left: np.ndarray, right: np.ndarray, size: tuple[int, int]) -> tupl
     rows = right[:, 1] - left[:, 1]
     wrong = lambda by: causes @ by - rows
     by = least_squares(wrong, np.zeros(4), loss="soft_l1", f_scale=0.2).x
-    total, bend = np.percentile(np.abs([causes @ by, bent * by[3]]), 90, axis=1)
-    return float(total), float(-by[3] / width) if bend > 0.3 else 0.0
+    residuals = np.abs(wrong(by))
+    limit = 2 * precision
+    if residuals.clip(max=limit).mean() > 0.7 * np.abs(rows).clip(max=limit).mean():
+        return 0.0, 0.0
+    near = residuals < limit
+    total, bend = np.percentile(np.abs([causes @ by, bent * by[3]])[:, near], 90, axis=1)
+    scatter = np.percentile(residuals[near], 75)
+    return float(total), float(-by[3] / width) if bend > max(0.3, 2 * scatter) else 0.0
 
 
-def check(left: np.ndarray, right: np.ndarray, values: np.ndarray, codec: str = "") -> Result:
-    """Compare images (H, W, 3) with what a file of disparities holds. codec "": as it fits best."""
-    points = find_points(left, right)
+def check(
+    left: np.ndarray, right: np.ndarray, values: np.ndarray, codec: str = "", width: int = WIDTH
+) -> Result:
+    """Compare images (H, W, 3) with what a file of disparities holds. codec "": as it fits best.
+    The result has a codec if all is right, or if that codec is the only thing to correct.
+    """
+    points = find_points(left, right, width)
     if not len(points.left):
-        return Result(np.nan, unlike(left, right), "")
+        return Result(fault=unlike(left, right))
     if abs(points.bend) > BENT:
-        return Result(0.0, "lens distortion is left in the images: undistort and rectify them", "")
+        return Result(fault="lens distortion is left in the images")
     if not points.are_rectified():
-        fault = f"the pair is not rectified: matches lie {points.rows:.1f} rows apart"
-        return Result(0.0, fault, "")
+        return Result(fault=f"the pair is not rectified: matches lie {points.rows:.1f} rows apart")
     signs = both_signs(values, codec)
     if signs:
-        return Result(0.0, signs, "")
+        return Result(fault=signs)
 
     fitted = fitted_codecs(points, values)
     codecs = dict.fromkeys([codec, *USUAL[values.ndim], *fitted])  # the simplest first
     results = readings(points, values, list(filter(None, codecs)))
-    own = results[0] if codec else Result(0.0, "", "")
-    most = max(result.share for result in results)
-    # As the file is, if that comes close, by the simplest codec
-    close = (result for result in results if result.share >= most - CLOSE and not result.fault)
-    # With some pixels to choose from, shifts always gain a little
-    gain = lambda result: result.share - CLOSE / 2 * result.fault.startswith(BESIDE)
-    best = next(close, max(results, key=gain))
-    if best.fault and best.share < SURE:
-        best = own
-    if own.share >= SHARE and (most < own.share + CLOSE or 1 - most > (1 - own.share) / 2):
-        # Whole pixels that were rounded down still agree
-        rounded = [other for other in fitted if other.startswith((f"{codec}+", f"{codec}-"))]
-        best = own._replace(codec=rounded[0]) if rounded else own
-    if best.share < SHARE:
-        fault = f"only {own.share:.0%} of the disparities fit the images, whatever the codec"
-        return own._replace(fault=fault)
-    if codec and best.codec != codec and not best.fault:
-        looks = f"disparities fit as {best.codec}, not as {codec}"
-        advice = f"set codec: {best.codec}"
+    own = results[0] if codec else best_of([result for result in results if not result.fault])
+    if own.points < FEWEST:
+        return Result()
+    best = best_of(results)
+    # Another codec must gain beyond a sensor's tolerance; another place shows in exact values
+    now, then = (own.exact, best.exact) if best.fault else (own.share, best.share)
+    chance = 2.5 * np.sqrt((1 - now) / max(1, min(own.points, best.points)))
+    if then - now > max(CLOSE, chance, (1 - now) / 2) and best.share >= SURE:
+        proven = verdict.proves(own.share, best.share, min(own.points, best.points))
+        if best.fault:
+            return Result(own.share, best.fault, proven=proven)
+        fault = f"disparities fit as {best.codec}, not as {codec}"
         lowest, _ = points.reach()
         if lowest < 0:
-            advice += f", set x_offset: {2 - int(1.2 * lowest)}"
-        return own._replace(fault=f"{looks}: {advice}")
-    return best
+            fault += f" (negative ones need x_offset: {2 - int(1.2 * lowest)})"
+        return Result(own.share, fault, best.codec, proven=proven)
+    if own.share < SHARE:
+        return Result(own.share, "few disparities fit the images, whatever the codec")
+    return own
+
+
+def best_of(results: list[Result]) -> Result:
+    """The file as it is, by the simplest codec, if that comes close; else the reading that wins."""
+    most = max(result.exact for result in results)
+    close = (result for result in results if result.exact >= most - CLOSE and not result.fault)
+    # With some pixels to choose from, shifts always gain a little
+    gain = lambda result: result.exact - CLOSE / 2 * result.fault.startswith(BESIDE)
+    return next(close, max(results, key=gain))
 
 
 def unlike(left: np.ndarray, right: np.ndarray) -> str:
-    """Why two images have no point in common; "": they may have too little texture."""
+    """Why two images have no point in common; "": they may be too dark, blurred or plain."""
     if len(find_points(left, np.ascontiguousarray(right[:, ::-1])).left):
         return "one of the images is mirrored"
-    if len(find_points(left, left).left) and len(find_points(right, right).left):
-        return "the images do not show the same scene"
-    return ""
+    # Thumbnails keep what noise and blur leave of a scene
+    one, other = (cv2.resize(it, (48, 32), interpolation=cv2.INTER_AREA) for it in (left, right))
+    if min(one.std((0, 1)).max(), other.std((0, 1)).max()) < 5:
+        return ""
+    likeness = cv2.matchTemplate(other, one[:, 20:-4], cv2.TM_CCOEFF_NORMED).max()
+    return "the images do not show the same scene" if likeness < 0.4 else ""
 
 
 # ------------------------------------------------------------------------------ readings
@@ -190,19 +221,24 @@ def readings(points: Points, values: np.ndarray, codecs: list[str]) -> list[Resu
         wanted.append(disparities)
     wanted = np.array(wanted)
     held, known = values_at(values, np.array(places))
-    known &= wanted > 0  # what converging cameras see to the right, is `both_signs`'
-    counts = known.sum(1).clip(max(1, 0.3 * len(left)))
-    shares = {}
+    # The few points that converging cameras see to the right are left to `both_signs`
+    known &= (wanted > 0) | (np.median(wanted, 1, keepdims=True) <= 0)
+    counts = known.sum(1)
+    tolerance = np.maximum(max(PIXELS, points.precision), RELATIVE * wanted)
+    shares, exact = {}, {}
     for codec in codecs:
         try:
             found = decode(held, codec)
         except ValueError:  # the codec is for another kind of file
             found = 0 * known
-        agree = known & (found > 0) & (np.abs(found - wanted) < points.precision)
-        shares[codec] = agree.sum(1) / counts
-    shifts = {unshifted + share[unshifted:].argmax() for share in shares.values()}
-    cases = product([*range(unshifted), *sorted(shifts)], codecs)
-    return [Result(float(shares[codec][k]), faults[k], codec) for k, codec in cases]
+        error = np.where(known & (found > 0), np.abs(found - wanted), np.inf)
+        shares[codec] = (error < tolerance).sum(1) / counts.clip(FEWEST)
+        exact[codec] = (error < points.precision).sum(1) / counts.clip(FEWEST)
+    shifts = {unshifted + share[unshifted:].argmax() for share in exact.values()}
+    return [
+        Result(float(shares[codec][k]), faults[k], codec, float(exact[codec][k]), int(counts[k]))
+        for k, codec in product([*range(unshifted), *sorted(shifts)], codecs)
+    ]
 
 
 def values_at(values: np.ndarray, places: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -248,6 +284,11 @@ def fitted_codecs(points: Points, values: np.ndarray) -> list[str]:
         errors = [np.abs(a * codes + b - found).mean() for a, b in lines]
         pairs = zip(lines, errors, strict=True)
         factor, offset = next(line for line, error in pairs if error < 1.2 * min(errors))
+        # Less than a pixel is the sensor's calibration, unless whole numbers were rounded down
+        is_rounded = values.dtype.kind in "iu" and whole >= 0.5 and shift == 0.5
+        is_whole = kind == "div" and np.median(np.abs(whole * codes - found)) < 1
+        if is_whole and abs(shift) >= 0.5 and not is_rounded:
+            continue
         number = np.format_float_positional(
             1 / factor if kind == "div" else factor, 3, unique=False, fractional=False, trim="-"
         )
@@ -271,7 +312,7 @@ def robust_line(x: np.ndarray, y: np.ndarray) -> tuple[float, float]:
 
 
 def both_signs(values: np.ndarray, codec: str) -> str:
-    """What to set where a part of the disparities is negative and would not count; "": nothing."""
+    """A note if a part of the disparities is negative and would not count; "": none is."""
     if codec != "value" or values.ndim == 3:
         return ""
     disparities = values[is_known(values)].astype(np.float32)
@@ -279,4 +320,4 @@ def both_signs(values: np.ndarray, codec: str) -> str:
         return ""
     lowest, highest = disparities.min(), disparities.max()
     span = f"disparities from {lowest:.1f} to {highest:.1f} px"
-    return f"{span}: set x_offset: {int(np.ceil(1 - lowest))}"
+    return f"{span}: the negative ones are ignored without x_offset: {int(np.ceil(1 - lowest))}"

@@ -14,6 +14,7 @@ right/disparity/NAME.png. docs/data-formats.md lists the formats that are read.
 import argparse
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -34,28 +35,25 @@ from common.files.disk import write_bytes
 from common.files.faults import noting
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
+from common.sets import survey
 from common.sets.held_out import split
 
 from ..draw import draw_disparity, move_right
-from ..formats import agreement
 from ..formats.codes import encode_pfm, read_disparity
 from ..formats.layouts import FORMATS, Pair
-from ..readers import check_size, codec_of, differing, list_pairs, mean_fit
-from ..readers import read_files, read_truth, read_views, spread
+from ..readers import check_size, differing, examine_pairs, list_pairs, mean_fit
+from ..readers import read_truth, read_views, spread
 
 
-def check(pairs: Sequence[Pair], out: str = "check.png") -> list[str]:
-    """Read all pairs, and compare and draw some. Returns the faults."""
+def check(
+    pairs: Sequence[Pair], out: str = "check.png", scope: survey.Scope = survey.SAMPLE
+) -> list[str]:
+    """Read all pairs, compare those in `scope` with their images, draw some. Returns the faults."""
     drawn = {pair.name for pair in spread(pairs, 12)}
-    bad, pictures, shares = [], [], []
-    for pair in tqdm(pairs, desc="check", unit="pair"):
-        fault = ""
+    unusable, pictures = {}, []
+    for item, pair in enumerate(tqdm(pairs, desc="check", unit="pair")):
         try:
             left, right = read_views(pair)
-            if pair.name in drawn:
-                share, fault, _ = agreement.check(*read_files(pair), codec_of(pair))
-                shares.append(share)
-                fault = fault and f"{pair.disparity}: {fault}"
             truth = read_truth(pair)
             check_size(pair, truth, left)
             if (truth > 0).mean() < 0.001:
@@ -64,15 +62,15 @@ def check(pairs: Sequence[Pair], out: str = "check.png") -> list[str]:
                 row = [left, move_right(right, truth), draw_disparity(truth)]
                 pictures.append(contact_sheet(row, columns=3, height=240))
         except (ValueError, OSError) as error:
-            fault = fault or str(error)
-        if fault:
-            bad.append(fault)
+            unusable[item] = str(error)
+    findings = survey.examine(len(pairs), partial(examine_pairs, pairs), scope)
     if pictures:
         write_image(out, contact_sheet(pictures))
-    if shares:
-        codecs = " or ".join(dict.fromkeys(pair.codec for pair in pairs))
-        print(f"{mean_fit(shares)}, read as {codecs}; see {out}{differing(bad)}")
-    return bad
+    codecs = " or ".join(dict.fromkeys(pair.codec for pair in pairs))
+    shares = [finding.fit for finding in findings.values()]
+    faults = [finding.fault for finding in findings.values()]
+    print(f"{mean_fit(shares)}, read as {codecs}; see {out}{differing(faults)}")
+    return survey.report(findings, unusable, scope, lambda item: pairs[item].name)
 
 
 def write_pair(out: Path, name: str, views: list[np.ndarray], truths: list[np.ndarray]) -> None:
@@ -167,8 +165,9 @@ def main() -> None:
     words = "pixels by which disparities may be negative: the right images are shifted by it"
     form.add_argument("--x_offset", type=natural, default=0, help=words)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    add = command("check", parents=[form], help="list bad pairs, draw others").add_argument
-    add("--out", default="check.png", help="output picture")
+    checking = command("check", parents=[form], help="list bad pairs, draw others")
+    checking.add_argument("--out", default="check.png", help="output picture")
+    survey.add_options(checking, "exclude")
     add = command("convert", parents=[form], help="convert to the format above").add_argument
     add("out")
     words = "hold out N pairs, as whole scenes from the end: OUT/val, the others in OUT/train"
@@ -206,7 +205,10 @@ def main() -> None:
     if args.command == "index":
         print(f"{len(pairs)} pairs")
         return
-    bad = check(pairs, args.out) if args.command == "check" else convert(pairs, args.out, args.val)
+    if args.command == "check":
+        bad = check(pairs, args.out, survey.scope_of(args))
+    else:
+        bad = convert(pairs, args.out, args.val)
     bad += pairs.incomplete()
     for line in bad:
         print(line)

@@ -1,0 +1,134 @@
+"""What the five `tools/data.py check` share: examine every scene on all cores, and list the bad
+ones in a file that training can exclude. The rule for stopping a run is in verdict.py.
+"""
+
+import argparse
+import json
+import os
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from typing import NamedTuple
+
+import cv2
+from tqdm import tqdm
+
+from .. import config
+from ..files.storage import tell_once
+from ..files.tables import read_names
+from . import verdict
+from .verdict import Examine, Finding
+
+SCENES = 12  # in the sample
+
+_examine: Examine  # of a worker process
+
+
+class Scope(NamedTuple):
+    """How much `check` compares, and where it lists the bad scenes."""
+
+    all: bool = False  # every scene, not a sample
+    workers: int | None = None  # None: one for each core
+    exclude: Path | None = None
+
+
+SAMPLE = Scope()
+ALL = Scope(all=True)
+
+
+def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False) -> None:
+    """The options of `Scope`. key: the config key that takes the list. is_all: --all is implied."""
+    add = command.add_argument
+    words = "compare labels and images in every scene" + (" (the default)" if is_all else "")
+    add("--all", action="store_true", default=is_all, help=words)
+    words = f"write the names of bad scenes to FILE, for `{key}` in training; implies --all"
+    add("--exclude", type=Path, metavar="FILE", help=words)
+    add("--workers", type=config.number(int, 1), help="processes for --all; default: all cores")
+
+
+def scope_of(args: argparse.Namespace) -> Scope:
+    return Scope(args.all or bool(args.exclude), args.workers, args.exclude)
+
+
+def examine(
+    count: int, some: Examine, scope: Scope, run: int = 1, together: int = 1
+) -> dict[int, Finding]:
+    """{number: finding} of all `count` scenes, or of a sample. some: examines some of them.
+    run: see `verdict.sample`. together: so many of all scenes go into one call.
+    """
+    if not scope.all:
+        return verdict.sample(count, some, SCENES, run)
+    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
+    workers = min(scope.workers or cores(), len(parts))
+    if workers <= 1:
+        return collect(map(some, parts), count)
+    # Forked workers inherit the function and its data set, so neither has to be pickled
+    with ProcessPoolExecutor(workers, get_context("fork"), start_worker, (some,)) as pool:
+        return collect(pool.map(work, parts), count)
+
+
+def cores() -> int:
+    """The number of cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def start_worker(some: Examine) -> None:
+    global _examine
+    _examine = some
+    cv2.setNumThreads(0)
+
+
+def work(items: list[int]) -> list[Finding]:
+    return _examine(items)
+
+
+def collect(parts: Iterable[list[Finding]], count: int) -> dict[int, Finding]:
+    findings: list[Finding] = []
+    with tqdm(total=count, desc="compare", unit="scene") as bar:
+        for part in parts:
+            findings += part
+            bar.update(len(part))
+    return dict(enumerate(findings))
+
+
+def report(
+    findings: dict[int, Finding],
+    unusable: dict[int, str],
+    scope: Scope,
+    name_of: Callable[[int], str],
+    as_json: bool = False,
+) -> list[str]:
+    """A line for each bad scene, and their names in the file of `scope`. unusable: {number: why it
+    cannot be trained on}. A line gives an order only where the whole set proves the fault.
+    """
+    for line in verdict.failures(it for item, it in findings.items() if item not in unusable):
+        print(line)
+    proven = {finding.name for finding in verdict.proof(findings.values())}
+    lines = dict(unusable)
+    for item, finding in findings.items():
+        if finding.fault:
+            lines[item] = f"{finding.name}: {finding.describe(order=finding.name in proven)}"
+    if scope.exclude:
+        write_names(scope.exclude, [name_of(item) for item in sorted(lines)], as_json)
+    return [lines[item] for item in sorted(lines)]
+
+
+def write_names(path: Path, names: list[str], as_json: bool) -> None:
+    """Write the names of bad scenes, one a line or as a JSON list."""
+    text = json.dumps(names) if as_json else "".join(f"{name}\n" for name in names)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, encoding="utf-8")
+    print(f"{path}: {len(names)} names to exclude")
+
+
+def kept_rows(names: Sequence[str], exclude: str | Path) -> list[int]:
+    """The positions of the names that the file `exclude` does not list. ValueError for none."""
+    excluded = set(read_names(exclude))
+    rows = [row for row, name in enumerate(names) if name not in excluded]
+    if not rows:
+        raise ValueError(f"{exclude} excludes all {len(names)} scenes: correct the data instead")
+    tell_once(f"{exclude}: {len(names) - len(rows)} of {len(names)} scenes excluded")
+    return rows

@@ -1,0 +1,161 @@
+"""When the data check stops a run and when it only warns: one rule for all five systems.
+
+A run is stopped only on proof:
+
+1. the labels as given fit badly, on enough labelled points,
+2. one named other reading of the same files fits well, and
+3. further scenes, drawn after the first suspicion, show the same fault with the same remedy.
+
+Any other fault is a warning that names the scenes and gives no order, and so is an exception inside
+the check. Each system's agreement.py does the measuring.
+"""
+
+import math
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+BAD = 0.5  # labels fit badly if less than this share of the points agrees with them,
+GOOD = 0.8  # and well from this share on
+POINTS = 25  # labelled points that a share needs to count as evidence
+SCENES = 8  # drawn at first, and again after a suspicion
+MOST = 0.75  # share of the scenes with evidence that must show the same fault
+NAMED = 5  # scenes that a warning lists for each fault
+NUMBER = re.compile(r"\d+\.?\d*")
+
+
+class Finding(NamedTuple):
+    """The result for one scene: a sequence, pair, clip, image or object."""
+
+    name: str
+    fit: float = math.nan  # how well the labels fit, by the system's own measure; NaN: cannot tell
+    fault: str = ""  # what seems to be wrong, as a statement
+    setting: str = ""  # the config keys that would correct it, if there are any
+    proven: bool = False  # see `proves`
+    error: str = ""  # why the scene could not be checked
+    figures: str = ""  # what else was measured, for the log
+    picture: np.ndarray | None = None  # (H, W, 3) uint8, for `tools/data.py check`
+
+    def describe(self, order: bool = False) -> str:
+        """The fault and its setting. order: tell the user to apply it."""
+        if not self.setting:
+            return self.fault
+        if order:
+            return f"{self.fault}: set {self.setting}"
+        return f"{self.fault}; it fits better with {self.setting}"
+
+
+Examine = Callable[[list[int]], list[Finding]]  # the findings for the scenes with these numbers
+
+
+def proves(given: float, other: float, points: int) -> bool:
+    """Conditions 1 and 2, from the shares of `points` that fit as given and in another reading."""
+    return bool(points >= POINTS and given < BAD and other >= GOOD)
+
+
+def guard(name: str, examine: Callable[..., Finding], *arguments: object) -> Finding:
+    """`examine(*arguments)` under the scene's name. An exception becomes the finding's error."""
+    try:
+        return examine(*arguments)._replace(name=name)
+    except Exception as error:
+        return Finding(name, error=str(error).strip().split("\n")[0] or type(error).__name__)
+
+
+def pooled(whole: Finding, singles: list[Finding]) -> list[Finding]:
+    """Findings for scenes that were measured together, which shows smaller faults, and one by one.
+    A fault of the whole counts for each scene, unless enough single ones are bad to account for it.
+    """
+    bad = sum(bool(single.fault) for single in singles)
+    if whole.proven or whole.error or (whole.fault and 4 * bad < len(singles)):
+        return [it if it.error else whole._replace(name=it.name) for it in singles]
+    return [single._replace(figures=whole.figures) for single in singles]
+
+
+def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> dict[int, Finding]:
+    """{number: finding} of some of `count` scenes, one from each part of the set, and of as many
+    again after a suspicion. run: take that many neighbours each time. All ranks draw the same.
+    """
+    rng = np.random.default_rng(0)
+    remaining = np.arange(0, count, run)
+    findings: dict[int, Finding] = {}
+    for size in (scenes, max(scenes, SCENES)):
+        starts = [int(rng.choice(part)) for part in np.array_split(remaining, size) if len(part)]
+        remaining = np.delete(remaining, np.searchsorted(remaining, starts))
+        items = [item for start in starts for item in range(start, min(start + run, count))]
+        findings |= zip(items, examine(items), strict=True)
+        if not len(remaining) or not any(finding.fault for finding in findings.values()):
+            break
+    return findings
+
+
+def are_alike(one: Finding, other: Finding) -> bool:
+    """Whether two scenes have the same fault and remedy. Fitted numbers may differ by a tenth."""
+    texts = [one.describe(), other.describe()]
+    if NUMBER.sub("", texts[0]) != NUMBER.sub("", texts[1]):
+        return False
+    numbers = zip(*map(NUMBER.findall, texts), strict=False)
+    return all(math.isclose(float(a), float(b), rel_tol=0.1) for a, b in numbers)
+
+
+def groups(findings: Iterable[Finding]) -> list[list[Finding]]:
+    """The findings with a fault, grouped by it, the largest group first."""
+    found: list[list[Finding]] = []
+    for finding in findings:
+        if not finding.fault:
+            continue
+        group = next((group for group in found if are_alike(group[0], finding)), None)
+        if group is None:
+            found.append([finding])
+        else:
+            group.append(finding)
+    return sorted(found, key=len, reverse=True)
+
+
+def proof(findings: Collection[Finding]) -> list[Finding]:
+    """Condition 3: the findings that prove a fault of the whole set; empty if there is no proof."""
+    alike = next(iter(groups(findings)), [])
+    with_evidence = sum(bool(it.fault) or not math.isnan(it.fit) for it in findings)
+    is_general = len(alike) >= MOST * with_evidence and 2 * len(alike) >= len(findings)
+    is_proven = 2 * sum(finding.proven for finding in alike) >= len(alike)
+    return alike if is_general and is_proven else []
+
+
+def decide(findings: Collection[Finding], way_out: str) -> list[str]:
+    """Warnings for the log, or ValueError on proof. way_out: how to run anyway, for the error.
+    Without one nothing is refused and no setting is suggested, as befits a published benchmark.
+    """
+    alike = proof(findings)
+    if alike and way_out:
+        first = next(finding for finding in alike if finding.proven)
+        count = f"; found in {len(alike)} of {len(findings)} checked" if len(alike) > 1 else ""
+        raise ValueError(f"{first.name}: {first.describe(order=True)} ({way_out}{count})")
+    lines = []
+    for group in groups(findings):
+        fault = group[0].describe() if way_out else group[0].fault
+        count = f"{len(group)} of {len(findings)} checked"
+        lines.append(f"WARNING: {count} may be wrong: {names_of(group)}: {fault}")
+    return lines + failures(findings)
+
+
+def after_converting(findings: Collection[Finding]) -> list[str]:
+    """The rule for `convert`, whose output is written: a proven fault, or else print warnings."""
+    try:
+        warnings = decide(findings, "the files were written nevertheless")
+    except ValueError as proven:
+        return [str(proven)]
+    for line in warnings:
+        print(line)
+    return []
+
+
+def failures(findings: Iterable[Finding]) -> list[str]:
+    """A warning if the check itself failed for some scenes."""
+    failed = [finding for finding in findings if finding.error]
+    return [f"WARNING: could not check {names_of(failed)}: {failed[0].error}"] if failed else []
+
+
+def names_of(findings: Sequence[Finding]) -> str:
+    names = ", ".join(finding.name for finding in findings[:NAMED])
+    return names if len(findings) <= NAMED else f"{names} and {len(findings) - NAMED} more"
