@@ -289,6 +289,8 @@ def variables(gpu: str | None) -> dict[str, str]:
 def connect(gpu: str | None = None) -> socket.socket:
     """To the server, which the first that asks for it starts."""
     env = os.environ | variables(gpu)
+    if gpu:  # Triton is imported there, and can only interpret kernels if it knew so then
+        env["TRITON_INTERPRET"] = "1"
     address = env["FORK_SERVER"]
     connection = socket.socket(socket.AF_UNIX)
     with open(f"{address}.lock", "w") as lock:

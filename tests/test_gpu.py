@@ -1,0 +1,374 @@
+"""The scripts and `infer` on the pretended GPU, with 16 bits and the default kernels.
+
+`make test` runs each kind of test on one card or for some systems, `make test-long` all the others.
+"""
+
+import json
+import math
+import shutil
+from functools import partial
+from importlib import import_module
+
+import forks
+import numpy as np
+import pytest
+import runs
+import test_fine_tuning
+import test_notebook
+import test_plain
+import test_readme
+import test_small
+import torch
+from gpu_programs import assert_near
+from pretended_gpu import CARDS
+from runs import checkpoint, difference, metrics, run
+from systems import NAMES, SYSTEMS, tiny_data
+from test_export import list_files, picture
+
+from common.images import write_image
+from pi3.nets.segformer import SegFormer
+
+slow = pytest.mark.slow
+PRECISION = {"h100": "bfloat16", "t4": "float16"}
+
+
+def cases(names=NAMES, **short: str):
+    """Parametrize by `name` and `card`. short: the card of the names that `make test` runs."""
+    values = [
+        pytest.param(name, card, marks=() if short.get(name) == card else slow)
+        for name in names
+        for card in CARDS
+    ]
+    return pytest.mark.parametrize("name, card", values)
+
+
+def program(*words, card: str = "h100", **options) -> str:
+    return run("tests/gpu_programs.py", *words, gpu=card, **options)
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    """train(name, card, options, ...): two steps of the tiny network in 16 bits, into `workspace`
+    below tmp_path. Returns the output.
+    """
+
+    def train(name: str, card: str, *options: dict, workspace="run", ranks=0, **env: str) -> str:
+        short = {"amp": "on", "max_steps": 2, "workers": 0}
+        short |= {"compile": "off"} if name == "lbm" else {}
+        data = tiny_data(tmp_path_factory, name)
+        words = SYSTEMS[name].words(data, tmp_path / workspace, short, *options)
+        output = run(*words, gpu=card, ranks=ranks, timeout=800, **env)
+        assert "cuda:0" in output and PRECISION[card] in output.replace(",", " ").split()
+        rows = metrics(tmp_path / workspace).values()
+        losses = [row["loss/loss"] for row in rows if "loss/loss" in row]
+        assert losses and all(map(math.isfinite, losses))
+        return output
+
+    return train
+
+
+# ------------------------------------------------------------------------------ the GPU itself
+
+
+def test_it_refuses_what_a_gpu_refuses():
+    program("refuses_what_a_gpu_refuses")
+
+
+@pytest.mark.parametrize("card", CARDS)
+def test_it_has_its_own_autocast_and_generator(card):
+    program("has_its_own_autocast_and_generator", card == "h100", card=card)
+
+
+def test_it_computes_what_a_cpu_does():
+    program("computes_what_a_cpu_does", ranks=2)
+
+
+@slow
+def test_its_command_line():
+    code = "import torch; print(torch.cuda.get_device_name(), torch.ones(2, device='cuda') + 1)"
+    output = run("tests/pretended_gpu.py", "--card", "t4", "-c", code)
+    assert output == "imagined T4 tensor([2., 2.], device='cuda:0')\n"
+
+
+# ------------------------------------------------------------------------------ train.py
+
+
+@cases(lbm="h100", stereo="h100", moge="h100", pi3="t4", mvdiff="h100")
+def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
+    """In float16 the first steps only search for the scale of the loss."""
+    last = 2 if card == "h100" else 16
+    options = {"max_steps": last, "save_every": last - 1, "workers": 1}
+    options |= {"validate_every": last, "vis_every": last}
+    train(name, card, SYSTEMS[name].validate, options)
+    folder = tmp_path / "run"
+    assert difference(checkpoint(folder, last - 1)["model"], checkpoint(folder, last)["model"])
+    assert metrics(folder)[last]["train/skipped"] < last - 1
+    assert any(key.startswith("val/") for key in metrics(folder)[last])
+    assert (folder / "checkpoint" / "best.pt").exists()
+    assert (folder / "vis" / f"step_{last:08d}" / "val_samples.png").exists()
+
+    shutil.copytree(folder, tmp_path / "again")
+    again = {"checkpoint": last - 1, "workers": 0}
+    output = train(name, card, SYSTEMS[name].validate, options, again, workspace="again")
+    assert f"resumed at step {last - 1}" in output
+    runs.same_end(tmp_path / "again", folder, last, but=(".started_from",))
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "stereo" else slow) for name in NAMES]
+)
+def test_two_ranks(name, train):
+    """They share the card. stereo's batch statistics are those of both."""
+    assert "x 2 processes" in train(name, "h100", {"max_steps": 1}, ranks=2)
+
+
+@cases(moge="t4", mvdiff="h100")
+def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    words = [f"{name}/train.py", "--config", f"{name}/configs/own.yaml", "--init", "small"]
+    words += test_fine_tuning.DATA[name].replace("{}", str(data)).split()
+    words += test_fine_tuning.SHORT.split()
+    words += ["accumulation=1", "max_steps=2", "amp=on", "lora=2", "data.replay=0.5"]
+    words += ["compile=off"] if name == "lbm" else []
+    shutil.copytree(data, tmp_path / "replay")  # as if generated before
+    (tmp_path / "replay" / "done").touch()
+    output = run(*words, f"workspace={tmp_path}", gpu=card, timeout=800)
+    assert "cuda:0" in output and "LoRA" in output and "generated scenes to mix in" in output
+    scores = json.loads((tmp_path / "progress.json").read_text())["scores"]
+    assert scores["0"]["own"] and scores["0"]["own"].keys() == scores["2"]["own"].keys()
+    if card == "h100":  # in float16 both steps may be skipped
+        assert scores["0"]["own"] != scores["2"]["own"]
+
+
+PI3X = {"model.network": "pi3x", "model.metric_dim": 48, "model.metric_heads": 3}
+PI3X |= {"model.conv_widths": "[16,16,16]", "model.train_conf": "true", "model.dec_depth": 4}
+PI3X |= {"conf_freeze": "false", "sky.ckpt": "null", "conditions.plain": 0}
+PI3X |= {"conditions.poses": 1, "conditions.depths": 1}
+
+
+@pytest.mark.parametrize(
+    "parallel, ranks, card",
+    [
+        ("ddp", 0, "h100"),
+        pytest.param("ddp", 2, "t4", marks=slow),
+        pytest.param("fsdp", 2, "h100", marks=slow),  # which refuses float16
+    ],
+)
+def test_pi3x(parallel, ranks, card, train, tmp_path, tmp_path_factory):
+    """With known cameras and depth; then it is scored with them."""
+    train("pi3", card, SYSTEMS["pi3"].validate, PI3X, {"parallel": parallel}, ranks=ranks)
+    first = metrics(tmp_path / "run")[1]
+    assert first["loss/given_depth"] > 0 and first["loss/given_rotation"] > 0
+    words = ["--checkpoint", tmp_path / "run", "--data", tiny_data(tmp_path_factory, "pi3")]
+    words += "--kind tartanair --limit 1 --metrics depth --conditions depths rays poses".split()
+    assert "metric_abs_rel" in run("pi3/eval.py", *words, gpu=card)
+
+
+@cases(["pi3"], pi3="h100")
+def test_third_stage(name, card, train, tmp_path):
+    """The confidence head is trained alone, with the network that finds the sky."""
+    train(name, card, {"max_steps": 1}, workspace="second")
+    torch.save({"state_dict": SegFormer().state_dict()}, tmp_path / "sky.pth")
+    stage = {"init": tmp_path / "second", "model.train_conf": "true"}
+    stage |= {"sky.ckpt": tmp_path / "sky.pth", "data.resolution": "[56,42]"}
+    train(name, card, SYSTEMS[name].validate, stage)
+    assert metrics(tmp_path / "run")[2]["val/loss/confidence"] > 0
+    before = checkpoint(tmp_path / "second", 1)["model"]
+    after = checkpoint(tmp_path / "run", 2)["model"]
+    assert difference(before, {key: after[key] for key in before}) == []
+
+
+@cases(["lbm"], lbm="h100")
+def test_lbm_is_compiled_by_default(name, card, train):
+    """By Dynamo and AOTAutograd, without Inductor."""
+    assert "compile: on" in train(name, card, {"compile": "auto", "max_steps": 1})
+
+
+@slow
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "lbm"])
+def test_the_others_can_be_compiled(name, train):
+    train(name, "h100", {"compile": "true", "max_steps": 1})
+
+
+# ------------------------------------------------------------------------------ lbm's kernels
+
+
+def test_lbm_trains_in_any_loop_and_warns_of_the_slow_kernel():
+    output = program("lbm_trains_in_any_loop", "torch")
+    assert output.count("UserWarning: attention kernel: torch, the slowest; not mmcv (") == 1
+
+
+@slow
+def test_lbm_trains_in_any_loop_with_triton():
+    assert "Warning" not in program("lbm_trains_in_any_loop", "triton", TRITON_INTERPRET="1")
+
+
+# Triton's interpreter is slow
+ONE_POINT = {"max_steps": 1, "data.points": 1, "data.min_points": 1}
+ONE_POINT |= {"model.num_heads": 1, "model.top_k_regions": 1}
+NO_MMCV = "not mmcv (ModuleNotFoundError: No module named 'mmcv')"
+
+
+@pytest.mark.parametrize(
+    "options, interpret, line",
+    [
+        ({}, "0", f"torch, the slowest; {NO_MMCV}; not triton ("),
+        ({"deterministic": "true"}, "1", "torch; mmcv and triton are not deterministic"),
+        pytest.param({}, "1", f"triton; {NO_MMCV}", marks=slow),
+        pytest.param({"compile": "auto"}, "1", f"triton; {NO_MMCV}", marks=slow),
+        pytest.param({"model.msda": "torch"}, "1", "torch, set by msda", marks=slow),
+    ],
+    ids=["fall-back", "deterministic", "triton", "triton-compiled", "set"],
+)
+def test_one_line_names_the_kernel(options, interpret, line, train, tmp_path):
+    output = train("lbm", "h100", ONE_POINT, options, TRITON_INTERPRET=interpret)
+    assert output.count("attention kernel") == 1
+    assert ("does not make runs bit-identical" in output) == ("deterministic" in options)
+    assert f"attention kernel: {line}" in (tmp_path / "run" / "log.txt").read_text()
+
+
+# ------------------------------------------------------------------------------ the other scripts
+
+
+@cases(lbm="h100", pi3="t4")
+def test_plain_training(name, card, tmp_path, tmp_path_factory):
+    data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
+    samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")
+    run(f"{name}/plain.py", samples, tmp_path, "--tiny", "--steps", 1, gpu=card, timeout=800)
+    weights = tmp_path if name == "mvdiff" else tmp_path / "model.pt"
+    model = import_module(f"{name}.weights").load_model(weights)
+    network = model.unet if name == "mvdiff" else model
+    assert all(parameter.isfinite().all() for parameter in network.parameters())
+
+
+INFER = {
+    "lbm": "demo/clip --grid 3 --max_frames 3",
+    "stereo": "demo/left.jpg demo/right.jpg --iters 2 --scale 0.25 --format npz",
+    "moge": "demo/cup.jpg --num_tokens 50 --resize 100",
+    "pi3": "demo/shelf/color --interval 7 --pixel_limit 5000",
+    "mvdiff": "demo/object.png --steps 1",
+}
+
+
+def assert_same_results(found, expected) -> None:
+    """Two folders of infer.py have the same files, whose arrays are near each other."""
+    files = list_files(expected)
+    assert files and list_files(found) == files
+    for file in files:
+        if file.suffix == ".npy":
+            assert_near(np.load(found / file), np.load(expected / file))
+        if file.suffix == ".npz":
+            for key, values in np.load(expected / file).items():
+                if values.dtype.kind == "f":
+                    assert_near(np.load(found / file)[key], values)
+
+
+@cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
+def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
+    words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
+    runs.script(*words, tmp_path / "cpu")
+    output = run(*words, tmp_path / "gpu", gpu=card)
+    assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
+    assert output.count("attention kernel") == (name == "lbm")
+
+
+@cases(pi3="t4")
+def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
+    """By the measures of test_small.py."""
+
+    def evaluate(system: str) -> dict:
+        synth, options = test_small.UNSEEN[system]
+        runs.script("-m", "synth", system, tmp_path / "data", "--seed", 99, *synth.split())
+        words = [*options.format(tmp_path / "data").split(), "--amp", "on"]
+        run(f"{system}/eval.py", *words, "--out", tmp_path / "scores.json", gpu=card, timeout=800)
+        return json.loads((tmp_path / "scores.json").read_text())
+
+    getattr(test_small, f"test_{name}")(evaluate)
+
+
+@cases(lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
+def test_infer_of_a_loaded_model(name, card):
+    program("infers_as_on_a_cpu", name, card=card)
+
+
+EXPORT = {"stereo": "--size 120 160 --iters 2"}
+
+
+@slow
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "mvdiff"])
+def test_exports(name, tmp_path):
+    """On a machine with a GPU, onnxruntime may still compute on the CPU."""
+    file = tmp_path / "model.onnx"
+    words = ["--checkpoint", "small", "--out", file, *EXPORT.get(name, "").split()]
+    run(f"{name}/export.py", *words, gpu="h100", timeout=800)
+    words = [f"{name}/infer.py", *INFER[name].split(), "--onnx", file, "--out"]
+    runs.script(*words, tmp_path / "cpu")
+    for card in CARDS:
+        run(*words, tmp_path / card, gpu=card)
+        assert_same_results(tmp_path / card, tmp_path / "cpu")
+
+
+@slow
+@pytest.mark.parametrize("card", CARDS)
+def test_mvdiff_trains_from_a_cache(card, train, tmp_path, tmp_path_factory):
+    _, *words = SYSTEMS["mvdiff"].words(tiny_data(tmp_path_factory, "mvdiff"), tmp_path / "run")
+    run("mvdiff/tools/data.py", "cache", tmp_path / "cache", *words, "amp=on", gpu=card)
+    train("mvdiff", card, {"data.cache": tmp_path / "cache"})
+
+
+@slow
+def test_a_panorama(tmp_path):
+    write_image(tmp_path / "around.png", picture(32, 64))
+    words = ["moge/infer.py", tmp_path / "around.png", "--panorama", "--checkpoint", "small"]
+    words += ["--num_tokens", 20, "--out"]
+    runs.script(*words, tmp_path / "cpu")
+    run(*words, tmp_path / "gpu", gpu="h100", timeout=800)
+    assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
+
+
+@slow
+def test_pi3_benchmark_of_fixed_frames(tmp_path):
+    scene = tmp_path / "scene"
+    (scene / "depths").mkdir(parents=True)
+    (scene / "frames.txt").write_text("0.png\n1.png\n")
+    cameras = np.stack([np.eye(4)[:3]] * 2)
+    cameras[1, 0, 3] = 1
+    np.savez(scene / "cameras.npz", extrinsics=cameras)
+    for number in range(2):
+        write_image(scene / f"images/{number}.png", picture(60, 80, number))
+        np.savez(scene / f"depths/{number}.npz", depth=np.full((60, 80), 2.0))
+    (tmp_path / "frames.json").write_text('{"scene": [0, 1]}')
+    words = ["pi3/tools/benchmark.py", "--checkpoint", "small", "--data", tmp_path, "--side", 56]
+    words += ["--frames", tmp_path / "frames.json", "--out"]
+    runs.script(*words, tmp_path / "cpu.json")
+    run(*words, tmp_path / "gpu.json", gpu="h100")
+    cpu, gpu = (json.loads((tmp_path / f"{it}.json").read_text())["all"] for it in ("cpu", "gpu"))
+    assert gpu["AbsRel"] == pytest.approx(cpu["AbsRel"], abs=0.02)
+
+
+@slow
+def test_moge_aligns_as_on_a_cpu():
+    """By the test that is otherwise left to a real GPU."""
+    output = run("-m", "pytest", "tests/test_moge_alignment.py", "-m", "gpu", gpu="h100")
+    assert "1 passed" in output
+
+
+# ------------------------------------------------------------------------------ demo and notebook
+
+
+@pytest.fixture
+def every_script_has_a_gpu(monkeypatch):
+    monkeypatch.setattr(forks, "start", partial(forks.start, gpu="h100"))
+
+
+@slow
+def test_the_demo(every_script_has_a_gpu, tmp_path, monkeypatch, capsys, fetch):
+    test_readme.test_demo_small(tmp_path, monkeypatch, capsys, fetch)
+    assert "cuda:0" in (tmp_path / "my demo" / "training_1" / "log.txt").read_text()
+
+
+@slow
+def test_the_notebook(every_script_has_a_gpu, tmp_path, monkeypatch, fetch):
+    """From `base`, as on a CPU: the official weights that it takes on a GPU are a download."""
+    test_notebook.test_notebook(tmp_path, monkeypatch, fetch)
+    assert "cuda:0" in (tmp_path / "run" / "log.txt").read_text()
