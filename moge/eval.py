@@ -156,8 +156,10 @@ def open_benchmark(benchmark: Benchmark) -> list[dict]:
 
 def is_complete(entry: dict, image: str) -> bool:
     """Whether an image of a set has all the files that are needed to score it."""
-    files = storage.list_files(safe_join(entry["path"], image))
-    return {"image.jpg", entry["depth"], "meta.json"} <= set(files)
+    needed = {"image.jpg", entry["depth"], "meta.json"}
+    if entry["include_segmentation"]:
+        needed.add("segmentation.png")
+    return needed <= set(storage.list_files(safe_join(entry["path"], image)))
 
 
 def typed_keys(args: argparse.Namespace) -> dict:

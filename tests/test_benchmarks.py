@@ -353,7 +353,8 @@ def test_the_first_command_of_the_manual(ten_sets, tmp_path):
 
 def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
     predict_scaled(monkeypatch, {})
-    write_moge(tmp_path / "iBims-1", count=2)
+    write_moge(tmp_path / "iBims-1", count=3)
+    (tmp_path / "iBims-1/scene/2/segmentation.png").unlink()
     write_moge(tmp_path / "GSO", count=3)
     (tmp_path / "GSO/scene/1/depth.png").unlink()
     (tmp_path / "GSO/scene/2/image.jpg").write_bytes(b"cut")
