@@ -58,7 +58,7 @@ def evaluate(download, tmp_path, monkeypatch, capsys):
 
         monkeypatch.setattr(evaluation, "predict_scene", predict_scene)
         monkeypatch.setattr(evaluation, "load_model", lambda *arguments: None)
-        monkeypatch.setattr(evaluation, "examine_some", None)  # never called
+        monkeypatch.setattr(evaluation.agreement, "check", None)  # never called
         out = tmp_path / "scores.json"
         words = ["--benchmark", name, "--data", data or download(name), "--out", out, *words]
         assert call(evaluation.main, *words) == code
@@ -104,13 +104,12 @@ def test_angles(name, evaluate):
     assert scores["auc@30"] == pytest.approx(100 - 20 * 20 / 30)
 
 
-def test_co3d_without_the_published_lists(evaluate, tmp_path, monkeypatch, capsys):
+def test_co3d_without_the_published_lists(evaluate, tmp_path, capsys):
     world.co3d_raw(tmp_path / "raw")
     result = evaluate("co3d", data=tmp_path / "raw")
     assert list(result.sequences) == ["apple/good"] and result.scores["auc@30"] == 100
     assert result.passes == [[5 + n for n in draws(55)[0]]]
-    monkeypatch.setattr(evaluation, "examine_some", lambda reader: [])
-    args = SimpleNamespace(kind="co3d", data=tmp_path / "raw", split="test")
+    args = SimpleNamespace(kind="co3d", data=tmp_path / "raw", split="test", no_check=True)
     assert len(evaluation.open_checked(args)) == 2
     assert "no CATEGORY_test.jgz: all frames count" in capsys.readouterr().out
 

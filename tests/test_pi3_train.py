@@ -382,7 +382,7 @@ def sequences(tmp_path, monkeypatch):
     network = Pi3(**WIDTHS, train_conf=True).eval()
     for script in (evaluation, inference):
         monkeypatch.setattr(script, "load_model", lambda path, device: network)
-    monkeypatch.setattr(evaluation, "examine_some", lambda reader: [])  # has tests of its own
+    monkeypatch.setattr(evaluation.agreement, "check", lambda *_: [])  # has tests of its own
     for name in "abc":
         write_folder(tmp_path / "data" / name)
     return tmp_path / "data"

@@ -83,7 +83,6 @@ def place(tmp_path_factory):
 
 def test_every_command_runs(place, monkeypatch):
     monkeypatch.chdir(place)
-    monkeypatch.setattr(evaluation, "examine_some", lambda reader: [])  # train.py does it here
     for text in manual_commands("pi3"):
         text = text.replace("model.safetensors", "model.pt")  # of small networks
         text = text.replace("checkpoint x ", "checkpoint x.pt ")
@@ -106,6 +105,7 @@ def test_every_command_runs(place, monkeypatch):
         elif script == "pi3/eval.py":
             words += ["--width", "56", "--max_points", "500", "--min_frames", "2"]
             words += ["--align", "median"]  # the default takes a thousand steps
+            words += ["--no_check"]  # train.py does it here
         elif script == "pi3/infer.py":
             words += ["--pixel_limit", "3000", "--chunk", "2", "--overlap", "1"]
             if "demo/" in text:  # the first command; three of its photographs
