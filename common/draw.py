@@ -20,8 +20,8 @@ def colorize(values: np.ndarray, lo: float, hi: float) -> np.ndarray:
     """(H, W) numbers as (H, W, 3) uint8 RGB, turbo from lo to hi; those not finite are black."""
     finite = np.isfinite(values)
     level = np.clip((np.where(finite, values, lo) - lo) / max(hi - lo, 1e-12), 0, 1)
-    bgr = cv2.applyColorMap(np.uint8(np.rint(255 * level)), cv2.COLORMAP_TURBO)
-    return bgr[..., ::-1] * np.uint8(finite)[..., None]
+    bgr = cv2.applyColorMap(np.rint(255 * level).astype(np.uint8), cv2.COLORMAP_TURBO)
+    return bgr[..., ::-1] * finite[..., None]
 
 
 def at_height(image: np.ndarray, height: int) -> np.ndarray:

@@ -24,6 +24,7 @@ from tqdm import tqdm
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.files import storage
+from common.gpu import DEVICES
 from common.progress import Result
 from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
@@ -171,6 +172,7 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
     words = "place points more exactly by Lucas-Kanade (OpenCV); default: with base alone"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
+    add("--device", help=DEVICES)
     add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=f"default: {amp}")
 
 
@@ -214,7 +216,7 @@ def main() -> None:
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each video")
     args = parse_with_benchmark(parser, BENCHMARKS)
 
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     if benchmark:
         benchmark.check_count(count_videos(args.data, args.dataset))

@@ -148,7 +148,7 @@ def main() -> None:
     if (args.video is None) == (args.named is None):
         parser.error("give one video file or folder of frames")
 
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     # The picture of an earlier call may lie among the frames
     video = Video(args.video or args.named, args.max_frames, but=args.out / "tracks.png")
     labels = args.labels and args.labels / video.path.resolve().stem

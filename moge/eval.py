@@ -29,6 +29,7 @@ from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write
 from common.draw import contact_sheet
 from common.files import storage
 from common.files.disk import safe_join
+from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
 from common.progress import Result
@@ -210,6 +211,8 @@ def score(
 
     crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image.
     """
+    if device.type != "cuda":  # the alignments need float64, which Apple's GPUs lack
+        device = torch.device("cpu")
     rows = []
     mine = entry["images"][dist.rank() :: dist.world_size()]
     for number, image in tqdm(mine, entry["name"], unit="image", disable=not dist.is_main()):
@@ -335,7 +338,7 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     level = config.number(float, 0, 9)
     add("--resolution_level", type=level, default=9, help="of the network: 0, fast, to 9, fine")
     add("--num_tokens", type=config.number(int, 4), help="image patches; or --resolution_level")
-    add("--device", help="cpu, cuda:1 ...; default: a GPU if there is one")
+    add("--device", help=DEVICES)
     words = f"precision of the network on a GPU; default: {amp}"
     add("--amp", choices=["off", "on", "bf16", "fp16"], default=amp, help=words)
     for flag, value in (("--fp16", "fp16"), ("--fp32", "off")):
@@ -405,8 +408,7 @@ def save(
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
-    device = torch.device(args.device or device)
+    device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     if benchmark:
         sets = open_benchmark(benchmark)

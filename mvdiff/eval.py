@@ -26,6 +26,7 @@ from tqdm import tqdm
 
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
 from common.state import TrainState
@@ -163,6 +164,10 @@ def score_object(
     is_normal: of the domains; seen: the view that was the input picture. Without a mask the normals
     of a view are not judged: empty_masks counts these.
     """
+    device = images.device
+    images = images.cpu()  # the scores need float64, which Apple's GPUs lack
+    truth = truth.cpu()
+    masks = masks.cpu()
     figures, found = {}, {}
     for d, normal in enumerate(is_normal):
         domain = "normal" if normal else "color"
@@ -184,7 +189,7 @@ def score_object(
                 figures["psnr_unseen"] = others.mean().item()
             figures["ssim"] = ssim(images[d], truth[d]).mean().item()
             if lpips:
-                figures["lpips"] = lpips(images[d], truth[d]).mean().item()
+                figures["lpips"] = lpips(images[d].to(device), truth[d].to(device)).mean().item()
     if len(found) == 2:
         figures["agreement"] = mask_iou(found["normal"], found["color"]).mean().item()
     return figures
@@ -227,6 +232,7 @@ def add_network_options(add: Callable) -> None:
     add("--eta", type=float, default=1.0, help="0: deterministic sampler")
     add("--seed", type=int, default=42)
     add("--batch", type=count, default=4, help="objects that are sampled together")
+    add("--device", help=DEVICES)
     add("--amp", choices=["off", "on", "bf16", "fp16"], help="default: on, if there is a GPU")
 
 
@@ -284,7 +290,7 @@ def main() -> None:
     for path in files:
         path.parent.mkdir(parents=True, exist_ok=True)  # not possible: an error now, not later
 
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     (unet, frozen), size, dtype = open_networks(args, device)
     lpips = open_lpips(device, benchmark) if args.lpips else None

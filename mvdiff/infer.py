@@ -117,7 +117,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     (unet, frozen), size, dtype = open_networks(args, device)
     usual = None if args.published else unet.object_size
     crop_size = args.crop_size or usual or round(0.75 * size)

@@ -6,6 +6,7 @@ import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.depth import fit_depth
 from common.files.disk import tell_once
 from common.files.frames import list_frames
 from common.files.images import read_rgba
@@ -62,7 +63,7 @@ def read_mask(path: Path, shape: tuple[int, ...]) -> np.ndarray:
     if border_of(mask).mean() > 0.9 and not mask.all():
         tell_once(f"{path.parent}: the masks are white at the border: black is the object")
         mask = ~mask
-    return cv2.resize(np.uint8(mask) * 255, shape[::-1], interpolation=cv2.INTER_LINEAR)
+    return cv2.resize(mask.astype(np.uint8) * 255, shape[::-1], interpolation=cv2.INTER_LINEAR)
 
 
 def border_of(image: np.ndarray) -> np.ndarray:
@@ -85,7 +86,7 @@ def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
     shadow &= lab[..., 0] < background[0]
     if shadow.sum() <= 0.05 * mask.sum():
         return 255 * mask, ""
-    rest = np.uint8((mask > 0) & ~shadow)
+    rest = mask * ~shadow
     if not rest.any() or has_other_hue[rest > 0].mean() < 0.5:  # a grey object looks the same
         return 255 * mask, "a shadow on the background may count as the object"
     rest = cv2.morphologyEx(rest, cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
@@ -107,7 +108,8 @@ def smooth_from_border(lightness: np.ndarray, barrier: np.ndarray) -> np.ndarray
     size = (WIDTH, max(1, round(WIDTH * height / width))) if width > WIDTH else (width, height)
     small = cv2.resize(lightness, size, interpolation=cv2.INTER_AREA)
     steps = np.hypot(*np.gradient(small))
-    blocked = cv2.resize(np.uint8(barrier), size, interpolation=cv2.INTER_NEAREST) > 0
-    _, parts = cv2.connectedComponents(np.uint8((steps < SOFT) & ~blocked), connectivity=4)
+    blocked = fit_depth(barrier, small.shape)
+    passable = (steps < SOFT) & ~blocked
+    _, parts = cv2.connectedComponents(passable.astype(np.uint8), connectivity=4)
     reached = np.isin(parts, border_of(parts)) & (parts > 0)
-    return cv2.resize(np.uint8(reached), (width, height), interpolation=cv2.INTER_NEAREST) > 0
+    return fit_depth(reached, (height, width))

@@ -23,6 +23,7 @@ from tqdm import tqdm
 
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.gpu import DEVICES
 from common.memory import free_memory
 from common.progress import Result
 from common.validation import chosen
@@ -219,6 +220,7 @@ def add_network_options(add: Callable) -> None:
     add("--max_disp", type=int, help="largest disparity to search; default: that of the weights")
     words = "take the disparities of OpenCV's SGBM where it is certain; default: with base alone"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
+    add("--device", help=DEVICES)
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
     add("--low_memory", type=int, default=0, help=argparse.SUPPRESS)
 
@@ -264,7 +266,7 @@ def score_benchmark(
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     format, mask, number = PROTOCOLS[args.dataset]
     mask = args.mask or mask
@@ -338,7 +340,8 @@ def main() -> None:
     if args.exclude:
         bad = [row["pair"] for row in last["per_pair"] if not row["bp2"] <= args.exclude_above]
         args.exclude.parent.mkdir(parents=True, exist_ok=True)
-        args.exclude.write_text("".join(f"{name}\n" for name in [*bad, *last["unreadable"]]))
+        lines = [f"{name}\n" for name in [*bad, *last["unreadable"]]]
+        args.exclude.write_text("".join(lines), encoding="utf-8")
         print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
         print(f"left out: {reason}")

@@ -119,7 +119,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     pairs = [pair._replace(x_offset=args.x_offset) for pair in find_pairs(*args.images)]
     if args.low_memory:
         print("--low_memory has no effect: pairs that are too large run at a smaller size")

@@ -92,7 +92,7 @@ class Reader:
     def name(self, item: int) -> str:
         """What a sequence is called in messages and pictures."""
         folder = self.sequences[item]
-        return folder.name if folder == self.root else str(folder.relative_to(self.root))
+        return folder.name if folder == self.root else folder.relative_to(self.root).as_posix()
 
     def depth(self, stored: np.ndarray) -> np.ndarray:
         """Stored depth in metres, float32, 0 where there is none or it is too far."""
@@ -116,7 +116,8 @@ class Reader:
 def line_of(root: Path, folder: Path, usable: list, faults: Sequence[str] = ()) -> str:
     """A line of `index.listed`: a sequence, its usable frames, what is wrong with others."""
     summary = [len(faults), len(usable) + len(faults), "".join(faults[:1])]
-    return f"{folder.relative_to(root)}\t{json.dumps(usable)}\t{json.dumps(summary)}"
+    name = folder.relative_to(root).as_posix()
+    return f"{name}\t{json.dumps(usable)}\t{json.dumps(summary)}"
 
 
 @cache  # a request for each sequence, where it is far away

@@ -156,7 +156,7 @@ def update_index(out: Path, names: list[str], val: int) -> None:
 
 
 def write_lines(path: Path, lines: Iterable[str]) -> None:
-    path.write_text("".join(f"{line}\n" for line in lines))
+    path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
 
 
 def add_convert_options(command: argparse.ArgumentParser) -> None:

@@ -94,7 +94,7 @@ def convert_folder(
     source = "/".join(folder.resolve().parts[-2:])
     target = out / folder.resolve().name
     for path in list(target.glob("*/meta.json"))[:1]:
-        before = json.loads(path.read_text()).get("source", source)
+        before = json.loads(path.read_text(encoding="utf-8")).get("source", source)
         if before != source:
             raise ValueError(f"{target} holds the frames of {before}: rename one of the folders")
     lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)

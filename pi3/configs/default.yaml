@@ -82,6 +82,7 @@ data:
     poses: camera_to_world           # or world_to_camera
     axes: opencv                     # of the cameras: opencv | opengl (also ARKit, Blender, NeRF) | ros | ned
     half_pixel: false                # intrinsics: the first pixel's centre is at (0.5, 0.5), as in COLMAP, not at (0, 0)
+    camera: null                     # its name, where the camera file describes several that fit the images
     z_far: null                      # ignore depth from this many metres on; null: use all
     has_normals: true                # the depth is smooth enough to train normals
     metres: null                     # as of `wai`; null: unless `convert` has made the sequence of photographs alone

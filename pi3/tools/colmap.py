@@ -151,8 +151,8 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         camera = opencv_camera(*model.cameras[image.camera])
         photo, K = read_view(safe_join(folder, image.name), camera)
         # Better the geometric map, which other images confirm
-        kinds = ("geometric", "photometric") if project.depth_maps else ()
-        maps = [safe_join(project.depth_maps, f"{image.name}.{kind}.bin") for kind in kinds]
+        names = [f"{image.name}.{kind}.bin" for kind in ("geometric", "photometric")]
+        maps = [safe_join(project.depth_maps, name) for name in names] if project.depth_maps else []
         found = [path for path in maps if path.is_file()]
         points = depths_of(image, model.points)
         depth = read_dense(found[0]) if found else sparse_depth(points, K, photo.shape[:2])

@@ -66,7 +66,7 @@ def read_camera(
     if not metres:
         remedy = "write it behind K, in metres, or give --baseline"
         raise ValueError(f"{path}: K without a baseline: {remedy}")
-    if metres < 0 and any(section.fields.get("p", [0] * 4)[3:4] > [0] for section in sections):
+    if metres < 0 and any("p" in section.fields for section in sections):
         rule = "of the right camera it must be -fx * baseline"
         remedy = f"check that left and right are not exchanged, and give --baseline {-metres:g}"
         raise ValueError(f"{path}: the sign of P[0, 3] is positive, but {rule}: {remedy}")
