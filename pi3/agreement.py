@@ -18,6 +18,7 @@ from common.sets import verdict
 from common.sets.consistency import Frames, Match, Reading, View
 from common.sets.verdict import Finding
 
+from . import epipolar
 from .draw import label
 from .formats.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
 from .formats.public import WAI
@@ -27,6 +28,7 @@ SIDE = 168  # pixels, the height of the pictures that are drawn
 QUICK_SIDE = 200  # pixels, of the views for a `glance`
 FIT = 0.08  # where fewer points agree, things that move do not explain it
 NOTHING_FITS = "the views do not fit together, whatever the pose convention and the unit of depth"
+POSES_MISFIT = "the poses do not fit the images, whatever their convention"
 STRETCHED = "depth covers the whole range of its type in every map, as if each had been stretched"
 UNSURE = "cannot tell whether poses and depth fit: the views have too little in common"
 
@@ -126,6 +128,8 @@ def glance(reader: Reader, item: int) -> Finding:
     count = len(reader.numbers(item))
     if count < 2:
         return Finding("")
+    if not reader.has_depth(item):
+        return examine_poses(reader, item)
     frames = frames_of(reader, item, QUICK_SIDE)
     matches = fit.find_matches(frames, count, pairs=2, gaps=(1, 4, 16))
     given, _ = fit.agreeing(frames, matches, posed=True)
@@ -141,6 +145,8 @@ def examine(reader: Reader, item: int) -> Finding:
     numbers = reader.numbers(item)
     if not numbers:
         return Finding("")
+    if not reader.has_depth(item):
+        return examine_poses(reader, item)
     stored = reader.read(item, numbers[0]).depth
     frames = frames_of(reader, item)
     poses = [*forms(reader), *POSES]
@@ -164,6 +170,25 @@ def examine(reader: Reader, item: int) -> Finding:
     proven = verdict.proves(given, other, points) and fault not in (STRETCHED, fit.RESIZED)
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     return Finding("", given, fault, setting_of(reader, faults), proven, picture=drawn)
+
+
+def examine_poses(reader: Reader, item: int) -> Finding:
+    """`examine` for a sequence without depth, by the epipolar lines of its poses."""
+    count = len(reader.numbers(item))
+    frames = frames_of(reader, item)
+    matches = fit.find_matches(frames, count, far=0.1)  # small motions fit any poses
+    if not matches:
+        return Finding("")
+    given = epipolar.agreeing(frames, matches)
+    if given >= verdict.GOOD:
+        return Finding("", given)
+    readings = [*forms(reader), *POSES[:3]]  # and the usual slips in writing a pose
+    shares = [epipolar.agreeing(reading.frames(frames, count), matches) for reading in readings]
+    best = readings[int(np.argmax(shares))]
+    if max(shares) < max(verdict.BAD, 1.5 * given):
+        return Finding("", given, POSES_MISFIT if given < FIT else "")
+    proven = verdict.proves(given, max(shares), sum(len(match.p) for match in matches))
+    return Finding("", given, best.fault, setting_of(reader, [best]), proven)
 
 
 def other_centres(
@@ -231,12 +256,17 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
     for reader in readers:
         if reader.left_out:
             lines.append(f"WARNING: {reader.left_out}")
+        alone = sum(not reader.has_depth(item) for item in range(len(reader)))
+        if alone:
+            counts = f"{alone} of {len(reader)} sequences"
+            lines.append(f"{reader.root}: {counts} have no depth, and train the cameras alone")
         findings = verdict.sample(len(reader), partial(examine_each, reader, thorough=1)).values()
         lines += verdict.decide(findings, way_out)
         if any(finding.fault for finding in findings):
             continue
         shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
-        result = f"poses and depth fit, {np.mean(shares):.0%}" if shares else UNSURE
+        other = "images" if alone == len(reader) else "depth"
+        result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else UNSURE
         lines.append(f"{reader.root}: {result}")
     return lines
 

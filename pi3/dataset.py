@@ -92,7 +92,8 @@ class Mixture(EpochDataset):
     def sample(self, reader: Reader, item: int, views: int, size: Size, rng: Generator) -> dict:
         """Views of a sequence in random order: images (N, H, W, 3) uint8 RGB, depth (N, H, W)
         float32 in metres, 0 where unknown, intrinsics (N, 3, 3), poses (N, 4, 4) camera-to-world,
-        has_normals, in_metres, sequence and frames. ValueError or OSError if it cannot be used.
+        has_normals, has_depth, in_metres, sequence and frames. ValueError or OSError if it cannot
+        be used.
         """
         usable = reader.numbers(item)
         if len(usable) < 2:
@@ -107,6 +108,7 @@ class Mixture(EpochDataset):
         sparse = (sample["depth"] > 0).mean() < 0.1  # points, such as COLMAP's, make no surface
         return sample | {
             "has_normals": np.bool_(reader.with_normals(item) and not sparse),
+            "has_depth": np.bool_(reader.has_depth(item)),
             "in_metres": np.bool_(reader.in_metres(item)),
             "sequence": reader.name(item),
             "frames": frames,
@@ -128,7 +130,7 @@ class Mixture(EpochDataset):
         depth = reader.depth(crop_map(frame.depth, crop))
         if masked:
             depth = depth * crop_map(frame.foreground, crop)
-        if not depth.any():
+        if not depth.any() and reader.has_depth(item):
             raise ValueError(f"{reader.sequences[item]}, frame {number}: no depth in the view")
         return {"images": image, "depth": depth, "intrinsics": crop.intrinsics, "poses": frame.pose}
 
@@ -173,9 +175,10 @@ def plan(cfg, first_step: int, last_step: int) -> Iterator[list[tuple[int, int, 
 def unpack(batch: dict) -> dict[str, Tensor]:
     """What network and losses take of a collated batch: images (B, N, 3, H, W) in [0, 1],
     local_points (B, N, H, W, 3) in metres, mask (B, N, H, W) of the pixels with depth, intrinsics
-    (B, N, 3, 3), poses (B, N, 4, 4) and has_normals (B,).
+    (B, N, 3, 3), poses (B, N, 4, 4), has_normals (B,) and, if the batch has it, has_depth (B,).
     """
-    return {
+    optional = {"has_depth": batch["has_depth"]} if "has_depth" in batch else {}
+    return optional | {
         "images": batch["images"].permute(0, 1, 4, 2, 3).float() / 255,
         "local_points": unproject(batch["depth"], batch["intrinsics"]),
         "mask": batch["depth"] > 0,

@@ -270,6 +270,9 @@ def score_sequence(
             for name, errors in zip(PAIRS, metrics.motion_errors(found, true), strict=True):
                 scores[f"sift_{name}"] = errors.tolist()
     parts = [part for part in METRICS[1:] if part in args.metrics]
+    if not reader.has_depth(item) and {"points", "depth"} & set(parts):
+        tqdm.write(f"{reader.name(item)}: it has no depth, so only its cameras are scored")
+        parts = [part for part in parts if part == "trajectory"]
     if parts or args.pictures:
         out, truth = find_scene(model, reader, item, frames, args, dtype)
         in_metres = "metric" in out and reader.in_metres(item)
@@ -324,7 +327,11 @@ def draw_sequence(path: Path, out: dict[str, np.ndarray], truth: dict[str, np.nd
     maps = both_depths(truth["depth"][shown], out["local_points"][shown, ..., 2])
     write_image(f"{path}_depth.png", contact_sheet([*images[shown], *maps], columns=len(shown)))
 
-    scale, R, t = metrics.umeyama(out["points"][mask], truth["points"][mask])
+    pairs = out["points"][mask], truth["points"][mask]
+    if not mask.any():  # without depth the cameras' places give the alignment
+        pairs = out["camera_poses"][:, :3, 3], truth["poses"][:, :3, 3]
+        mask = ~mask
+    scale, R, t = metrics.umeyama(*pairs)
     points = scale * out["points"][mask] @ R.T + t
     poses = metrics.align_poses(out["camera_poses"], scale, R, t)
     write_image(f"{path}_map.png", top_down(poses, points, images[mask], truth=truth["poses"]))

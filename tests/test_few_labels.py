@@ -17,7 +17,8 @@ from moge import labels as moge_labels
 from moge.readers import read_index, read_instance
 from stereo import labels as stereo_labels
 
-BLOCKS = re.findall(r"```bash\n(.*?)```", (ROOT / "docs" / "few-labels.md").read_text(), re.S)
+PAGE = (ROOT / "docs" / "few-labels.md").read_text().split("## pi3")[0]  # see test_pi3_poses.py
+BLOCKS = re.findall(r"```bash\n(.*?)```", PAGE, re.S)
 TRAIN = "max_steps=1 workers=0 batch_size=1 accumulation=1 data.replay=0 val.keep=off val.drawn=0"
 SHORT = {  # `small` stands in for the teacher, which saves most of the time
     "lbm/infer.py": "--checkpoint small --grid 4",
@@ -25,7 +26,7 @@ SHORT = {  # `small` stands in for the teacher, which saves most of the time
     "moge/infer.py": "--checkpoint small --no_ply --no_maps --threshold 0.2",
     "lbm/train.py": "data.root={0}/kubric val.root={0}/tapvid_davis.pkl data.points=8 " + TRAIN,
     "stereo/train.py": "data.datasets.0.path={0}/train train_iters=1 val.iters=1 " + TRAIN,
-    "moge/train.py": "data.datasets.0.path={0} data.check=false " + TRAIN,
+    "moge/train.py": "data.datasets.0.path={0} " + TRAIN,
 }
 
 

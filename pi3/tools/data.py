@@ -112,7 +112,8 @@ def check_agreement(
     if fits:
         worst = min(fits, key=fits.get)
         share = f"{np.median(list(fits.values())):.0%}, at least {fits[worst]:.0%}, in {worst},"
-        print(f"poses and depth: {share} of the points land where another view shows them")
+        labels = "poses and depth" if any(map(reader.has_depth, findings)) else "poses"
+        print(f"{labels}: {share} of the points land where another view shows them")
     problems = survey.report(findings, {}, scope, reader.name)
     if len({it.setting for it in findings.values() if not np.isnan(it.fit)}) > 1:
         problems.append("not all sequences follow one convention: `data.py convert` converts them")
@@ -242,7 +243,8 @@ def convert(
             reach = "in a unit of its own"
         (finding,) = examine_each(RGBDFolder(target), [0])
         findings.append(finding._replace(name=str(target), picture=None))
-        fit = "" if np.isnan(finding.fit) else f"; poses and depth fit, {finding.fit:.0%}"
+        other = "depth" if share.any() else "images"
+        fit = "" if np.isnan(finding.fit) else f"; poses and {other} fit, {finding.fit:.0%}"
         frames = f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels"
         if not share.any():
             frames = f"{len(covered)} frames"

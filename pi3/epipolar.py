@@ -1,0 +1,35 @@
+"""Do the poses of a sequence without depth fit its images? A point of one view must appear in
+another on the epipolar line, and on that part of it which lies in front of both cameras.
+"""
+
+import numpy as np
+
+from common.sets.consistency import Frames, Match
+
+NEAR = 0.01  # of the image's width: how far from that line a point may be
+
+
+def misses(frames: Frames, match: Match) -> np.ndarray:
+    """Distances (n,), in image widths, from each matched point to where the poses allow it."""
+    first = frames(match.a)
+    second = frames(match.b)
+    motion = np.linalg.inv(second.pose) @ first.pose
+    shift = motion[:3, 3]
+    far = rays(match.p, first.intrinsics) @ motion[:3, :3].T  # the points, if infinitely far
+    seen = rays(match.q, second.intrinsics)
+    # The inverse depth for which far + inverse_depth * shift is most nearly parallel to `seen`
+    slope = np.cross(seen, shift)
+    inverse_depth = -np.vecdot(np.cross(seen, far), slope) / (np.vecdot(slope, slope) + 1e-30)
+    points = (far + inverse_depth.clip(min=0)[:, None] * shift) @ second.intrinsics.T
+    pixels = points[:, :2] / points[:, 2:].clip(min=1e-9)
+    return np.linalg.norm(pixels - match.q, axis=1) / second.image.shape[1]
+
+
+def rays(pixels: np.ndarray, intrinsics: np.ndarray) -> np.ndarray:
+    """Directions (n, 3) with z = 1 of pixels (n, 2)."""
+    return np.column_stack([pixels, np.ones(len(pixels))]) @ np.linalg.inv(intrinsics).T
+
+
+def agreeing(frames: Frames, matches: list[Match]) -> float:
+    """The share of the matched points that fit the poses."""
+    return float(np.mean(np.concatenate([misses(frames, match) for match in matches]) < NEAR))
