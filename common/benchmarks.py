@@ -58,8 +58,8 @@ class Benchmark:
         self.deviations: list[str] = []
         self.notes: list[str] = [self.protocol.note] if "note" in self.protocol else []
         precision = self.protocol.options.get("amp", "off")
-        if precision != "off" and not torch.cuda.is_available():
-            self.notes.append(f"Computed in float32 on a CPU; the protocol uses {precision}.")
+        if precision != "off" and not runs_on_cuda(args):
+            self.notes.append(f"Without CUDA this ran in float32; the protocol uses {precision}.")
         for option, wanted in self.protocol.options.items():
             typed = getattr(args, option)
             if typed != wanted:
@@ -106,6 +106,11 @@ class Benchmark:
             "published": published,
             "notes": self.notes,
         }
+
+
+def runs_on_cuda(args: Namespace) -> bool:
+    """Whether --device, or its default, is a CUDA GPU."""
+    return str(args.device).startswith("cuda") if args.device else torch.cuda.is_available()
 
 
 def in_words(value: Any) -> str:

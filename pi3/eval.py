@@ -33,6 +33,7 @@ from tqdm import tqdm
 
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.gpu import DEVICES
 from common.draw import contact_sheet
 from common.files.faults import noting
 from common.images import write_image
@@ -46,7 +47,7 @@ from .augment import nearest, scale_intrinsics
 from .dataset import REFERENCE, Mixture, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats.folder import AXES, DIRECTIONS
-from .model import PATCH, Pi3, Pi3X, as_arrays
+from .model import Pi3, Pi3X, as_arrays
 from .nets.given import Given, known_views
 from .nets.geometry import inference_size, transform
 from .readers import KINDS, Reader, open_reader
@@ -198,10 +199,8 @@ def read_views(
         depth = reader.depth(np.asarray(frame.depth))
         maps.append(depth)
         source = depth.shape[::-1]
-        size = inference_size(source, pixel_limit)
-        if width:
-            rows = round(source[1] * width / source[0] / PATCH)  # of the width before it is cut
-            size = (max(1, width // PATCH) * PATCH, max(1, rows) * PATCH)
+        if not views:  # the first frame sets the size of all
+            size = protocol.size_at(source, width) if width else inference_size(source, pixel_limit)
         intrinsics = scale_intrinsics(frame.intrinsics, *np.divide(size, source))
         columns, rows = map(nearest, source, size)
         view = {
@@ -371,7 +370,7 @@ def choose_frames(reader: Reader, args: Namespace) -> dict[int, tuple[list[int],
 
 def main() -> None:
     args = parse_arguments()
-    device = dist.start()
+    device = dist.start(chosen=args.device)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     options = folder_options(args)
     if options and args.kind != "folder":
@@ -490,6 +489,7 @@ def parse_arguments() -> Namespace:
     known = ["depths", "rays", "poses"]
     add("--conditions", nargs="+", choices=known, help="true values that Pi3X gets with the images")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
+    add("--device", help=DEVICES)
     words = "of the images; default: 0, as in infer.py; officially 518 for points, otherwise 512"
     add("--width", type=config.number(int, 0), default=0, help=words)
     add("--limit", type=count, help="score only the first LIMIT sequences")

@@ -109,8 +109,7 @@ def read_views(
         source = depth.shape[::-1]
         if not views:
             width = args.width or source[0]
-            height = max(1, round(source[1] * width / source[0] / PATCH)) * PATCH
-            size = (max(1, width // PATCH) * PATCH, height)
+            size = size_at(source, width)
         columns, rows = map(nearest, source, size)
         factor = float(np.divide(size, source).max())  # one for both axes, as published
         view = {
@@ -124,6 +123,12 @@ def read_views(
             maps.append(depth)
     scene = {name: np.stack([view[name] for view in views]) for name in views[0]}
     return scene | {"poses": to_float32(scene["poses"])}, maps
+
+
+def size_at(source: tuple[int, ...], width: int) -> tuple[int, int]:
+    """(width, height) in whole patches; the height is that of `width` before it is cut."""
+    rows = round(source[1] * width / source[0] / PATCH)
+    return max(1, width // PATCH) * PATCH, max(1, rows) * PATCH
 
 
 def resize_twice(image: np.ndarray, width: int, size: tuple[int, int]) -> np.ndarray:

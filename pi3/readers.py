@@ -20,7 +20,7 @@ from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F4
 from .formats.public import CO3D, ScanNet  # noqa: F401
 
 KINDS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega")
-KINDS += ("sintel", "seven_scenes", "nrgbd", "dtu", "eth3d", "folder")
+KINDS += ("sintel", "seven_scenes", "nrgbd", "dtu", "eth3d", "re10k", "folder")
 
 
 def find_reader(root: str | Path) -> Reader:

@@ -511,5 +511,5 @@ def test_on_the_pretended_gpu(system, pairs, ten_sets, gso, tmp_path):
     words += ["--benchmark", name, "--data", data, "--checkpoint", "small", "--out", out]
     screen = run(tmp_path / "start.py", f"{system}/eval.py", *words, gpu="h100")
     scores, *_ = json.loads(out.read_text())["benchmark"]["scores"].values()
-    assert scores and np.isfinite(list(scores.values())).all() and "on a CPU" not in screen
+    assert scores and np.isfinite(list(scores.values())).all() and "Without CUDA" not in screen
     assert system != "mvdiff" or scores["lpips"] > 0

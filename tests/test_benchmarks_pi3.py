@@ -224,6 +224,13 @@ def test_image_sizes(name, download):
         assert np.diag(scene["intrinsics"][0])[:2] == pytest.approx(world.FOCAL[name] * 392 / 48)
 
 
+def test_frames_of_unequal_shapes_without_a_benchmark(tmp_path):
+    world.re10k(tmp_path)
+    world.put(tmp_path / "a/images/0001.png", world.image(1, (48, 96)))
+    scene = evaluation.read_views(open_reader("re10k", tmp_path, "test"), 0, [0, 1], 56)
+    assert scene["images"].shape == (2, 42, 56, 3)
+
+
 def test_missing_and_damaged_files_are_reported(evaluate, download, tmp_path):
     data = shutil.copytree(download("dtu"), tmp_path / "data")
     for scan in ("scan4", "scan9"):
@@ -277,7 +284,7 @@ def test_on_the_pretended_gpu(download, tmp_path):
     screen = run("pi3/eval.py", *words, "--out", tmp_path / "scores.json", gpu="h100")
     scores = json.loads((tmp_path / "scores.json").read_text())["benchmark"]["scores"]["this run"]
     assert len(scores) == 5 and np.isfinite(list(scores.values())).all()
-    assert "on a CPU" not in screen
+    assert "Without CUDA" not in screen
 
 
 def test_results_say_that_they_were_refined(download, tmp_path, monkeypatch):
@@ -290,14 +297,30 @@ def test_results_say_that_they_were_refined(download, tmp_path, monkeypatch):
     assert (tmp_path / "scan1_map.png").exists()
 
 
-@pytest.mark.parametrize("name", ["sintel", "7scenes", "nrgbd", "dtu", "eth3d"])
-def test_training_takes_the_same_readers(name, download):
-    kind = PROTOCOLS[name].options.kind
+def training_sample(kind: str, root) -> dict:
     words = [f"data.weights.{other}=0" for other in ("tartanair", "scannet", "co3d")]
     words += ["val.samples.scannet=0", "val.samples.co3d=0", "load_vggt=false"]
-    words += [f"data.weights.{kind}=1", f"data.{kind}.root={download(name)}", "data.augment=false"]
+    words += [f"data.weights.{kind}=1", f"data.{kind}.root={root}", "data.augment=false"]
     samples, _ = open_data(config.parse(words, "", DEFAULTS))
-    sample = samples.read((0, 2, 56, 42))
+    return samples.read((0, 2, 56, 42))
+
+
+def test_training_takes_the_training_split_of_re10k(download, tmp_path):
+    data = shutil.copytree(download("re10k"), tmp_path / "data")
+    (data / "train").mkdir()
+    for name in "bd":  # b has no images
+        (data / f"test/{name}.txt").rename(data / f"train/{name}.txt")
+    sample = training_sample("re10k", data)
+    assert sample["sequence"] == "d" and not sample["has_depth"] and not sample["in_metres"]
+    poses = [world.pose(n, world.LONG_CIRCLE) for n in sample["frames"]]
+    assert np.allclose(sample["poses"], poses, atol=1e-5)
+    camera = open_reader("re10k", data).read(0, 0).intrinsics
+    assert camera.tolist() == [[32, 0, 31.5], [0, 36, 23.5], [0, 0, 1]]
+
+
+@pytest.mark.parametrize("name", ["sintel", "7scenes", "nrgbd", "dtu", "eth3d"])
+def test_training_takes_the_same_readers(name, download):
+    sample = training_sample(PROTOCOLS[name].options.kind, download(name))
     for n, pose, depth in zip(sample["frames"], sample["poses"], sample["depth"], strict=True):
         assert np.allclose(pose, world.pose(n), atol=1e-5)
         assert np.median(depth[depth > 0]) == pytest.approx(world.distance(n), abs=1e-3)

@@ -18,6 +18,7 @@ data:
     nrgbd: 0.0
     dtu: 0.0
     eth3d: 0.0
+    re10k: 0.0
     folder: 0.0
   tartanair:                         # ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}
     root: null
@@ -54,7 +55,7 @@ data:
     z_far: null                      # null: all depth is used; uCO3D: 256
     has_normals: false
     metres: false
-  sintel:                            # training/{final,depth,camdata_left}/; this and the next four as in docs/benchmarks.md
+  sintel:                            # training/{final,depth,camdata_left}/; this and the next five as in docs/benchmarks.md
     root: null
     exclude: null
     test_root: null
@@ -73,6 +74,8 @@ data:
     root: null
     exclude: null
     test_root: null
+  re10k:                             # {train,test}/SEQUENCE.txt and SEQUENCE/images; poses without depth
+    root: null
   folder:                            # your own: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
     root: null
     exclude: null
@@ -110,6 +113,7 @@ val:
     nrgbd: 0
     dtu: 0
     eth3d: 0
+    re10k: 0
     folder: 0
   image_num: 8                       # views of a sample
   resolution: []                     # width and height; []: those of data.resolution, or 518 x 336
