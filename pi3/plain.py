@@ -7,8 +7,9 @@ python pi3/infer.py IMAGES --checkpoint OUT
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, the
-full augmentation (JPEG, blur), weighted mixtures of data sets in more layouts, checks of the data,
-replacing unreadable samples, validation, numbered checkpoints, LoRA, FSDP and torch.compile.
+full augmentation (JPEG, blur), weighted mixtures of data sets in more layouts, sequences without
+depth, checks of the data, replacing unreadable samples, validation, numbered checkpoints, LoRA,
+FSDP and torch.compile.
 """
 
 import argparse

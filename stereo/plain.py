@@ -256,7 +256,9 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
         weights, _ = read_weights(find_file(recipe["cnn_checkpoint"]))
         pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
         load_weights(pyramid, weights, recipe["cnn_checkpoint"], optional=["head.*"])
-    else:  # the cost volume begins with the correlation alone, which random features would drown
+    else:
+        # The cost volume begins with the correlation alone, without the concatenated features.
+        # Loss of --tiny at step 120: 37 with 2 pairs a step; without this, 49 even with 4
         nn.init.zeros_(model.proj_cmb.weight)
         nn.init.zeros_(model.get_parameter("proj_cmb.bias"))
     return model, recipe
