@@ -46,10 +46,12 @@ def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
 def download(repository: str, files: Sequence[str]) -> Path:
     """The first of `files` that a model on Hugging Face has, in this machine's cache."""
-    from huggingface_hub import errors, hf_hub_download  # slow to import
+    from huggingface_hub import errors, hf_hub_download, try_to_load_from_cache  # slow to import
 
+    # Cached files first: behind a firewall, asking for another one takes minutes
+    is_cached = lambda file: isinstance(try_to_load_from_cache(repository, file), str)
     reason = ""
-    for file in files:
+    for file in sorted(files, key=is_cached, reverse=True):
         try:
             return Path(hf_hub_download(repository, file))
         except Exception as error:  # whatever the HTTP library raises

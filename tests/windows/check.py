@@ -20,6 +20,7 @@ from systems import SYSTEMS
 DATA = Path("my data", "ü")
 RUNS = Path("my runs", "照片")
 PARTS = {"lbm": "movi_f", "stereo": "train"}  # of the generated folder: what is trained on
+SCENES = {"lbm": "--frames=24 --scenes=2", "moge": "--workers=2"}  # check wants whole clips
 CHECK = {"mvdiff": "--resolution 32"}
 INFERENCE = {
     "lbm": "demo/clip --grid 2 --max_frames 3",
@@ -71,13 +72,14 @@ def training(name: str, data: str, steps: int) -> list[str]:
 def from_nothing(name: str) -> list[list]:
     """What a user of one system does, from generating scenes to inference."""
     scenes = [f"--{key}={value}" for key, value in SYSTEMS[name].synth.items()]
+    scenes += SCENES.get(name, "").split()
     tools = f"{name}/tools/data.py"
     trained = DATA / name / PARTS.get(name, "")
     scored, *options = EVALUATION[name].split()
     out = RUNS / f"{name} results"
     inputs = [*INFERENCE[name].split(), "--device", "cpu", "--out", out]
     return [
-        ["-m", "synth", name, DATA / name, *scenes, f"--workers={2 if name == 'moge' else 1}"],
+        ["-m", "synth", name, DATA / name, *scenes],
         [tools, "index", trained],
         [tools, "check", trained, *CHECK.get(name, "").split(), "--out", RUNS / f"{name}.png"],
         [tools, "pack", DATA / name, DATA / f"{name} packed"],
