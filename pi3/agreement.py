@@ -26,7 +26,7 @@ from .readers import Reader
 
 SIDE = 168  # pixels, the height of the pictures that are drawn
 QUICK_SIDE = 200  # pixels, of the views for a `glance`
-FIT = 0.08  # where fewer points agree, things that move do not explain it
+FIT = 0.15  # where fewer points agree, things that move do not explain it
 NOTHING_FITS = "the views do not fit together, whatever the pose convention and the unit of depth"
 POSES_MISFIT = "the poses do not fit the images, whatever their convention"
 STRETCHED = "depth covers the whole range of its type in every map, as if each had been stretched"
@@ -159,7 +159,7 @@ def examine(reader: Reader, item: int) -> Finding:
         readings = [Reading(STRETCHED)]
     elif factor != 1:
         readings.append(other_unit(reader, stored, factor, better, matches))
-    elif given >= FIT and fit.is_resized(some):
+    elif fit.is_resized(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.RESIZED)]
     elif len(matches) > 2 and other < FIT:
         readings = [Reading(NOTHING_FITS)]
@@ -167,7 +167,7 @@ def examine(reader: Reader, item: int) -> Finding:
         readings = other_centres(reader, frames, matches, stored.shape)
     faults = [reading for reading in readings if reading.fault]
     fault = ", ".join(reading.fault for reading in faults)
-    proven = verdict.proves(given, other, points) and fault not in (STRETCHED, fit.RESIZED)
+    proven = verdict.proves(given, other, points) and fault != STRETCHED
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     return Finding("", given, fault, setting_of(reader, faults), proven, picture=drawn)
 

@@ -17,6 +17,7 @@ from tqdm import tqdm
 from .. import config
 from ..files.storage import tell_once
 from ..files.tables import read_names
+from ..system import CAN_FORK
 from . import verdict
 from .verdict import Examine, Finding
 
@@ -61,7 +62,7 @@ def examine(
         return verdict.sample(count, some, SCENES, run)
     parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
     workers = min(scope.workers or cores(), len(parts))
-    if workers <= 1:
+    if workers <= 1 or not CAN_FORK:
         return collect(map(some, parts), count)
     # Forked workers inherit the function and its data set, so neither has to be pickled
     with ProcessPoolExecutor(workers, get_context("fork"), start_worker, (some,)) as pool:
