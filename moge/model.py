@@ -333,7 +333,7 @@ def build_backbone(
     name: str, options: dict | None, layers: int | list[int], checkpointing: bool
 ) -> DINOv2 | TimmViT:
     """The encoder. Blocks after the last one that is read never run: they do not train."""
-    build = TimmViT if name.startswith(PREFIX) else dinov2
+    build = TimmViT if str(name).startswith(PREFIX) else dinov2
     backbone = build(name, **(options or {}), checkpointing=checkpointing)
     if not isinstance(layers, int):
         backbone.blocks[max(layers) + 1 :].requires_grad_(False)

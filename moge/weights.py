@@ -158,7 +158,7 @@ def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
     section = encoder_section(cfg.model)
     name_key = "backbone" if "backbone" in section else "encoder"
     name = section.get(name_key, "")
-    if not name or not (cfg.backbone_weights or name.startswith(PREFIX)):
+    if not name or not (cfg.backbone_weights or str(name).startswith(PREFIX)):
         return
     options = section.get("encoder_options") or {}
     if saved:
