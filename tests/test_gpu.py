@@ -6,8 +6,10 @@
 import json
 import math
 import shutil
+import sys
 from functools import partial
 from importlib import import_module
+from unittest.mock import MagicMock
 
 import forks
 import numpy as np
@@ -25,6 +27,7 @@ from runs import checkpoint, difference, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 from test_export import list_files, picture
 
+from common.export import OnnxFile
 from common.images import write_image
 from pi3.nets.segformer import SegFormer
 
@@ -306,6 +309,17 @@ def test_exports(name, tmp_path):
     for card in CARDS:
         run(*words, tmp_path / card, gpu=card)
         assert_same_results(tmp_path / card, tmp_path / "cpu")
+
+
+def test_onnx_files_run_on_the_gpu_of_onnxruntime(tmp_path, monkeypatch):
+    """By a stand-in for onnxruntime-gpu, which cannot use the pretended GPU."""
+    both = ["CUDAExecutionProvider", "CPUExecutionProvider"]
+    runtime = MagicMock(get_available_providers=lambda: both)
+    monkeypatch.setitem(sys.modules, "onnxruntime", runtime)
+    (tmp_path / "model.onnx").touch()
+    for gpu, providers in ((True, both), (False, both[1:])):
+        OnnxFile(tmp_path / "model.onnx", gpu)
+        runtime.InferenceSession.assert_called_with(tmp_path / "model.onnx", providers=providers)
 
 
 @slow
