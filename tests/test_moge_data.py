@@ -380,11 +380,10 @@ def test_a_wrong_unit_of_depth_is_found_out(tmp_path, truth):
         convert("--depth_scale", "1000")
 
 
-def test_a_training_does_not_begin_with_depth_that_cannot_be_right(root, tmp_path):
+def test_a_training_warns_of_depth_in_an_unlikely_unit(root, tmp_path):
     assert dataset({"path": str(root), "depth_unit": 1.0}).sources[0].check().startswith("synth")
-    message = r"4 metres: depth_unit may be wrong .*data.check false trains"
-    with pytest.raises(ValueError, match=message):
-        dataset({"path": str(root), "depth_unit": 1e4}).sources[0].check()
+    line = dataset({"path": str(root), "depth_unit": 1e4}).sources[0].check()
+    assert "WARNING" in line and "4 metres: depth_unit may be wrong" in line  # a guess, no proof
 
 
 def test_normals_get_the_codes_of_the_official_writer(tmp_path):

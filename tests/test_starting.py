@@ -20,7 +20,6 @@ def test_the_watchdog_waits_for_the_first_step(name, tmp_path, tmp_path_factory,
 
     monkeypatch.setattr(watch, "at", lambda *mark: marks.append(mark))
     monkeypatch.setattr(Logger, "start", end)
-    monkeypatch.setattr("lbm.agreement.verdict", lambda *_: "")  # 8 points are too few to judge
     options = {"data.check": "true", "workers": 0}
     runs.script(*system.words(data, tmp_path, system.validate, options), code=3)
     assert marks == []
