@@ -126,8 +126,10 @@ class Validation:
 
         is_best = self.progress.add(step, results)
         own = results["own"]
-        scored = [measure for measure in self.measures if measure.name in own.means]
-        text = [f"{measure.title} {measure.text(own.means[measure.name])}" for measure in scored]
+        deciding, *others = self.measures  # the first is shown even where it is no number
+        scored = [deciding, *(measure for measure in others if measure.name in own.means)]
+        score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
+        text = [f"{measure.title} {score(measure)}" for measure in scored]
         self.log.text(f"{label(step)}: {', '.join(text)}")
         if isinstance(step, int):
             charts = {f"val/{name}": value for name, value in own.means.items()}

@@ -119,7 +119,7 @@ def test_own_data_leaves_the_other_data_set_alone(changed):
 
 def test_every_diff_is_applied_here():
     with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
-    assert with_diffs == {*CHANGES_OF_LBM, "A loss term for moge"}
+    assert with_diffs == {*CHANGES_OF_LBM, "A loss term for moge", "A new head on old weights"}
 
 
 def test_a_loss_term_for_moge(tmp_path, tmp_path_factory):

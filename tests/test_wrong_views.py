@@ -99,6 +99,17 @@ def test_the_cause_is_named_where_poses_are_a_little_off(scene):
     assert [reading.fault for reading in readings] == [fit.DISTANCES]
 
 
+def test_without_poses_a_reading_is_named_that_lets_clearly_more_points_agree(scene, monkeypatch):
+    """Of real sequences only two thirds of the points agree, even in the right reading."""
+    views, matches = scene
+    monkeypatch.setattr(fit, "SURE", 1.01)
+    monkeypatch.setattr(fit, "edge_ranks", lambda *_: np.full((41, 41), np.nan))  # sparse depth
+    mirrored = [view._replace(depth=view.depth[:, ::-1].copy()) for view in views]
+    found, _, _ = fit.find_faults(mirrored.__getitem__, len(views), matches)
+    assert [reading.fault for reading in found] == [fit.MIRRORED]
+    assert fit.find_faults(views.__getitem__, len(views), matches)[0] == []
+
+
 def test_right_frames_are_not_blamed(scene):
     views, matches = scene
     assert len(matches) == 9 and named(views, matches) == []

@@ -620,7 +620,11 @@ def find_faults(
     if len(matches) > (0 if poses else 2):  # the best poses of one or two pairs suit many readings
         found, better, factor = search(frames, count, matches, poses)
         share, points = agreeing(better, matches, bool(poses))
-        if not found or (share >= SURE and points >= ENOUGH):
+        is_sure = share >= SURE
+        if found and not poses:  # the tolerance is narrower: 62 % of a right real sequence agree
+            before, _ = agreeing(frames, matches, posed=False)
+            is_sure |= share >= max(verdict.BAD, before + CLEAR)
+        if not found or (is_sure and points >= ENOUGH):
             return found, better, factor
     # The points are too few, or some belong to things that move: only the maps are evidence
     return search(frames, count, [], ())
