@@ -114,7 +114,9 @@ def small_form(text: str, place) -> tuple[str, list]:
     if config == "joint":
         extra += ["--init", place / "one"]
     if "--workspace" not in text:
-        extra += ["--workspace", place / "workspace" / f"mvdiff_{config}"]
+        own = [word for word in ("debug", "data.cache") if f"--{word}" in text]
+        name = "_".join([config, *own])  # a finished run takes no other options
+        extra += ["--workspace", place / "workspace" / f"mvdiff_{name}"]
     return text, extra
 
 

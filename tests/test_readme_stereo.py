@@ -69,9 +69,9 @@ def test_every_command_runs(place):
         paths[name] = place / name
     commands = manual_commands("stereo")
     assert len(commands) >= 21
-    for text in commands:
+    for command in commands:
         extra = []
-        text = text.replace("'", "")
+        text = command.replace("'", "")
         text = re.sub(r" --(vit|cnn)_checkpoint \S+\.pth", "", text)  # files that are not here
         if "data.py textures" in text:
             extra = ["--pairs", "2"]
@@ -81,9 +81,10 @@ def test_every_command_runs(place):
         elif "stereo/train.py" in text:
             text = re.sub("^torchrun .*(?=stereo/train)", "python ", text)  # see test_stereo_train
             extra = SMALL.split()
-            if not text.endswith("tiny.yaml"):  # whose averaged weights the other commands read
+            is_first = text.endswith("tiny.yaml accumulation=2")
+            if not is_first:  # whose averaged weights the other commands read
                 extra += ["--ema", "false"]
-            if text.endswith("tiny.yaml"):
+            if is_first:
                 extra += ["--data.datasets.0.path", place / "generated/train"]
                 extra += ["--workspace", place / "workspace_stereo_tiny"]
             elif "own.yaml" in text:
@@ -91,7 +92,7 @@ def test_every_command_runs(place):
             elif "v1.json" in text:
                 extra += ["--data.datasets.0.path", place / "fsd"]
             elif "--workspace" not in text:  # not into the repository's own
-                extra += ["--workspace", place / "workspace_published"]
+                extra += ["--workspace", place / f"workspace_{commands.index(command)}"]
         elif "eval.py" in text or "infer.py" in text:
             extra = ["--iters", "1"]
             if "demo/" in text:

@@ -240,7 +240,11 @@ def test_glass_wires_and_bowls_get_no_warning():
 
 
 def inverted(frames):
-    return [frame | {"cam_to_world": np.linalg.inv(frame["cam_to_world"])} for frame in frames]
+    """World-to-camera poses, in a world whose origin lies elsewhere: half the points of an orbit
+    around the origin fit the inverse poses too, which is no proof.
+    """
+    moved = np.array([[0, 0, 1, 5], [1, 0, 0, -3], [0, 1, 0, 2], [0, 0, 0, 1.0]])
+    return [it | {"cam_to_world": np.linalg.inv(moved @ it["cam_to_world"])} for it in frames]
 
 
 def listed(tools, root, *words):
