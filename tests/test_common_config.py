@@ -204,7 +204,7 @@ def test_file_then_command_line(parse, tmp_path):
 @pytest.mark.parametrize(
     "text",
     [
-        "amp: [1]", "lr: 'x3'", "flip: 3", "steps: true", "train: 3", "train: [1]", "workspace: 1.5",
+        "amp: [1]", "lr: 'x'", "flip: 3", "steps: true", "train: 3", "train: [1]", "workspace: 1.5",
         "size: 3", "size: [a]",
     ],
 )  # fmt: skip
