@@ -265,6 +265,15 @@ def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path)
         call(pi3_eval.main, "--data", root / "s1")
 
 
+def test_transposed_rotations_stop_a_run(tmp_path):
+    frames = [frame | {"cam_to_world": frame["cam_to_world"].copy()} for frame in walk()]
+    for frame in frames:
+        frame["cam_to_world"][:3, :3] = frame["cam_to_world"][:3, :3].T.copy()
+    root = write_pi3(tmp_path / "set", [frames])
+    with pytest.raises(ValueError, match="the rotations are transposed"):
+        pi3_agreement.check([RGBDFolder(root)])
+
+
 def test_moge_names_and_excludes_a_bad_image(tmp_path):
     frames = [synth.moge.view(0, index, (120, 160)) for index in range(6)]
     frames[2] = frames[2] | {"depth": frames[2]["depth"][::-1]}
@@ -312,6 +321,8 @@ def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp
     root = write_lbm(tmp_path / "set", clips)
     assert "s1: the tracks do not follow the picture: x and y" in KubricDataset(root).check()
     assert KubricDataset(root, exclude=listed(lbm_tools, root, "data.frames=8")).names == ["s0"]
+    with pytest.raises(ValueError, match="x and y"):
+        KubricDataset(write_lbm(tmp_path / "exchanged", clips[1:] * 3)).check()
 
     points = np.float32(tracks[..., ::-1] / (128, 96)).swapaxes(0, 1).copy()
     videos = {"pan": {"video": video, "points": points, "occluded": ~visible.T}}
