@@ -150,7 +150,9 @@ def are_holes(depth: np.ndarray) -> bool:
     farthest = depth > 0.999 * depth.max()
     patches, _ = cv2.connectedComponents(np.uint8(farthest))
     around = (cv2.dilate(np.uint8(farthest), np.ones((3, 3))) > 0) & ~farthest & (depth > 0)
-    return patches > 8 and (depth[around] > 0.9 * depth.max()).sum() < 0.05 * around.sum()
+    step = min(0.1, 12 / len(depth))  # by how much the depth of a floor changes within a few pixels
+    leads_up = depth[around] > (1 - step) * depth.max()
+    return patches > 8 and leads_up.sum() < 0.05 * around.sum()
 
 
 def other_units(stored: np.ndarray, scale: float) -> str:

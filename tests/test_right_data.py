@@ -197,6 +197,14 @@ def test_a_wall_that_faces_the_camera_is_no_mark_for_unknown_depth():
     assert moge_agreement.faults_of(depth) == []
 
 
+def test_holes_with_the_largest_depth_are_named_beside_a_surface_that_is_nearly_as_far():
+    depth = np.linspace(0.3, 0.95, 480)[:, None].repeat(640, 1)
+    assert moge_agreement.faults_of(depth) == []
+    depth[:, np.arange(640) % 40 < 8] = 1.0
+    (fault,) = moge_agreement.faults_of(depth)
+    assert "stand for unknown places" in fault
+
+
 def test_hard_pairs_get_no_warning():
     left, right, truth = stereo_pair(0)
     rng = np.random.default_rng(0)
