@@ -161,7 +161,7 @@ def examine(reader: Reader, item: int) -> Finding:
         readings.append(other_unit(reader, stored, factor, better, matches))
     elif fit.is_resized(some) and not verdict.proves(given, other, points):
         readings = [Reading(fit.RESIZED)]
-    elif len(matches) > 2 and other < FIT:
+    elif len(matches) > 2 and fits_nowhere(better, matches, other):
         readings = [Reading(NOTHING_FITS)]
     elif not readings and given >= verdict.GOOD:
         readings = other_centres(reader, frames, matches, stored.shape)
@@ -170,6 +170,15 @@ def examine(reader: Reader, item: int) -> Finding:
     proven = verdict.proves(given, other, points) and fault != STRETCHED
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
     return Finding("", given, fault, setting_of(reader, faults), proven, picture=drawn)
+
+
+def fits_nowhere(frames: Frames, matches: list[Match], share: float) -> bool:
+    """Whether the `share` of points that agree is too small for right data. Where no single pose
+    explains most points, they may lie on things that move, and a little background is enough.
+    """
+    if share < FIT / 2:
+        return True
+    return share < FIT and fit.agreeing(frames, matches, posed=False)[0] >= verdict.BAD
 
 
 def examine_poses(reader: Reader, item: int) -> Finding:

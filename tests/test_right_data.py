@@ -15,6 +15,7 @@ import synth.mvdiff
 import synth.pi3
 import synth.stereo
 from common import config
+from common.sets import consistency
 from lbm import agreement as lbm_agreement
 from lbm import eval as lbm_eval
 from lbm.dataset import KubricDataset
@@ -186,6 +187,25 @@ def test_hard_films_get_no_warning(tmp_path, kind):
     (line,) = pi3_agreement.check([RGBDFolder(write_pi3(tmp_path / "pi3", [frames]))])
     assert "WARNING" not in line
     assert "WARNING" not in moge_line(write_moge(tmp_path / "moge", frames))
+
+
+def test_things_that_move_may_fill_the_images(tmp_path):
+    """Two spinning balls hold nine in ten of the matched points."""
+    rng = np.random.default_rng(11)
+    sizes = [tuple(rng.integers(40, 180, 2).tolist()) for _ in MOTIONS]
+    films = [film(rng, *how, rng.choice([0, 0.6])) for how in zip(sizes, MOTIONS[:3], strict=False)]
+    finding = pi3_agreement.examine(RGBDFolder(write_pi3(tmp_path, [films[2][-1]])), 0)
+    assert finding.fit < pi3_agreement.FIT and not finding.fault
+
+
+def test_depth_with_a_grid_of_holes_is_not_taken_for_a_laser_scan():
+    """A depth camera leaves such a grid when its map is moved into a larger colour image."""
+    frame = walk()[0]
+    v, u = np.indices(frame["depth"].shape)
+    grid = np.where((v % 3 > 0) & (u % 4 > 0) & (u % 24 != 1), frame["depth"], np.nan)
+    view = lambda depth: consistency.small(frame["rgb"], depth, frame["K"], np.eye(4))
+    assert not view(grid).is_scattered
+    assert view(lidar(frame, 0)["depth"]).is_scattered
 
 
 def test_a_wall_that_faces_the_camera_is_no_mark_for_unknown_depth():

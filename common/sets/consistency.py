@@ -87,11 +87,14 @@ def small(
     size = round(scale * width), round(scale * height)
     K = np.diag([size[0] / width, size[1] / height, 1]) @ (K + HALF) - HALF
     image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
+    known = (depth > 0).astype(np.uint8)
+    # In patches of 2 x 2 pixels: 18 % of KITTI's depth; 41 % of a camera's with a grid of holes
+    in_patches = cv2.erode(known, np.ones((2, 2))).sum() > 0.3 * known.sum()
     depth = cv2.resize(depth.astype(np.float32), size, interpolation=cv2.INTER_NEAREST)
     depth = np.where(np.isfinite(depth), depth, np.float32(0))
     measured = np.count_nonzero(depth)
     depth = np.where(depth > 0, depth, cv2.dilate(depth, np.ones((5, 5))))  # scattered depth
-    is_scattered = measured < 0.5 * np.count_nonzero(depth)
+    is_scattered = measured < 0.5 * np.count_nonzero(depth) and not in_patches
     tiny = cv2.resize(image, (EDGES, round(EDGES * height / width)), interpolation=cv2.INTER_AREA)
     tiny = cv2.GaussianBlur(tiny.astype(np.float32), (0, 0), 0.8)
     change = np.hypot(cv2.Sobel(tiny, cv2.CV_32F, 1, 0), cv2.Sobel(tiny, cv2.CV_32F, 0, 1))
