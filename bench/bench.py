@@ -25,6 +25,7 @@ from bench.recipes import RECIPES, configured_step, read_config, recipe_words
 from common import config, dist
 from common.config import Config
 from common.state import TrainState
+from lbm.graphs import capture_step
 from lbm.model import compile_step
 from lbm.nets.deform_attn import describe_kernel
 
@@ -60,6 +61,9 @@ def measure(system: str, cfg: Config) -> dict[str, float]:
         print(describe_kernel(cfg.model.msda, torch.device("cuda", torch.cuda.current_device())))
     if system == "lbm" and cfg.compile in ("on", "auto"):
         print(compile_step(state.model, cfg.batch_size, cfg.data.points, state.dtype), flush=True)
+    if system == "lbm" and cfg.cuda_graphs:
+        sizes = cfg.batch_size, cfg.data.frames, cfg.data.points
+        print(capture_step(state.model, *sizes, state.dtype), flush=True)
     for _ in range(3):
         step()
     torch.cuda.synchronize()

@@ -131,6 +131,9 @@ def all_parts(device: str, seconds: float, small: bool) -> dict[str, Callable[[]
     """{name: what runs it}, the most telling first. `train` is all the trainings at once."""
     step = lambda recipe: partial(step_beside_plan, recipe, device, small)
     parts = {"tests": gpu_tests} | {f"step {recipe}": step(recipe) for recipe in FIRST.values()}
+    parts["step lbm, CUDA graphs"] = partial(step("lbm"), ["cuda_graphs=true", "compile=off"])
+    parts["step lbm, eager"] = partial(step("lbm"), ["compile=off"])
+    parts["step lbm, compiled with CUDA graphs"] = partial(step("lbm"), ["cuda_graphs=true"])
     parts["train"] = partial(train, list(TRAIN), seconds, small)
     for recipe in RECIPES:
         parts.setdefault(f"step {recipe}", step(recipe))
@@ -173,9 +176,9 @@ def gpu_tests() -> dict:
     return {"measured": python("-m", "pytest", "-m", "gpu", *files).strip().splitlines()[-1]}
 
 
-def step_beside_plan(recipe: str, device: str, small: bool) -> dict:
+def step_beside_plan(recipe: str, device: str, small: bool, options: Sequence[str] = ()) -> dict:
     """Time and memory of a published step, and what bench/plan.py has estimated."""
-    options = SMALL[recipe].split() if small else []
+    options = [*SMALL[recipe].split(), *options] if small else options
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "figures.json"
         python("bench/bench.py", recipe, *options, "--out", str(file))

@@ -10,7 +10,7 @@ from .weights import matches
 # Beside config.NO_SETTINGS, these change nothing in the steps that were made
 FREE = ("val", "validate_every", "patience", "vis_every", "num_vis_images", "keep_last")
 FREE += ("keep_every", "ckpt_interval", "auto_resume", "max_steps_per_run", "max_bad_*", "timeout")
-FREE += ("remote_cache*", "data.check", "compile", *config.NO_SETTINGS)
+FREE += ("remote_cache*", "data.check", "compile", "cuda_graphs", *config.NO_SETTINGS)
 
 
 def keeps_options(workspace: Path, cfg: config.Config, step: int, last_step: int) -> bool:

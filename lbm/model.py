@@ -327,9 +327,8 @@ def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None)
     """Compile what is done for each frame, and try it on an empty clip. Returns a line for the log:
     where it fails, the network runs as it is.
 
-    clips, points: of a batch; dtype: for autocast. In the published setting a frame and its
-    gradients take 972 kernels instead of 1180, by Inductor's code for an H100. Shapes are fixed and
-    nothing waits for the device, as mode="reduce-overhead" (CUDA graphs) needs it; not tried yet.
+    clips, points: of a batch; dtype: for autocast. Not compiled, a frame and its gradients take
+    1,135 kernels in the published setting. See also graphs.py.
     """
     device = next(model.parameters()).device
     video = torch.zeros(clips, 2, 3, *model.input_size, device=device)

@@ -35,6 +35,7 @@ from .baselines import lucas_kanade
 from .dataset import open_data, reference_source, with_replay
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
+from .graphs import capture_step
 from .loss import total_loss
 from .model import LBM, compile_step
 from .readers import elements, find_files
@@ -104,6 +105,11 @@ def main() -> None:
         return
     if cfg.compile == "on" or (cfg.compile == "auto" and device.type == "cuda"):
         log.text(compile_step(model, cfg.batch_size, cfg.data.points, state.dtype))
+    model.train()
+    for part in keeping:
+        part.eval()
+    if cfg.cuda_graphs:
+        log.text(capture_step(model, cfg.batch_size, cfg.data.frames, cfg.data.points, state.dtype))
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
@@ -111,9 +117,6 @@ def main() -> None:
     batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
     log.start(cfg, model, clips, step, last_step)
     validation = open_validation(cfg, state, checkpoints)
-    model.train()
-    for part in keeping:
-        part.eval()
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:

@@ -146,5 +146,18 @@ def lbm_trains_in_any_loop(kernel: str) -> None:
     assert (found - expected).norm() < 0.01 * expected.norm()
 
 
+def lbm_refuses_graphs_that_cannot_work() -> None:
+    from lbm.graphs import capture_step
+    from lbm.model import LBM
+
+    for device, options, message in (
+        ("cpu", {}, "needs a GPU"),
+        ("cuda", {"checkpointing": True}, "exclude each other"),
+    ):
+        model = LBM(input_size=(32, 32), embed_dim=16, **options).to(device)
+        with pytest.raises(ValueError, match=message):
+            capture_step(model, 1, 2, 1, None)
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]](*sys.argv[2:])

@@ -230,6 +230,28 @@ def test_one_line_names_the_kernel(options, interpret, line, train, tmp_path):
     assert f"attention kernel: {line}" in (tmp_path / "run" / "log.txt").read_text()
 
 
+def test_lbm_trains_with_cuda_graphs(train, tmp_path):
+    """In 16 bits and with dropout. Gradients differ by rounding, so only one step is compared."""
+    options = {"max_steps": 1, "accumulation": 2, "batch_size": 1, "model.dropout": 0.1}
+    options |= {"data.frames": 2, "model.num_layers": 2}
+    for graphs in ("false", "true"):
+        output = train("lbm", "h100", options, {"cuda_graphs": graphs}, workspace=graphs)
+        assert ("cuda_graphs: on" in output) == (graphs == "true")
+    eager, replayed = (metrics(tmp_path / it)[1] for it in ("false", "true"))
+    assert replayed["loss/loss"] == pytest.approx(eager["loss/loss"], rel=1e-5)
+    assert replayed["train/grad_norm"] == pytest.approx(eager["train/grad_norm"], rel=1e-2)
+
+
+def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention():
+    """By the tests that `make gpu` runs on a real one."""
+    words = ["tests/test_lbm_model.py", "-n0", "-m", "gpu", "-k", "graphs or fused"]
+    assert "2 passed" in run("-m", "pytest", *words, gpu="h100")
+
+
+def test_lbm_says_what_cuda_graphs_need():
+    program("lbm_refuses_graphs_that_cannot_work")
+
+
 # ------------------------------------------------------------------------------ the other scripts
 
 

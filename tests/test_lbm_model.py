@@ -19,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 import lbm.model
 from lbm import loss
+from lbm.graphs import capture_step
 from lbm.model import LBM, Tracker, compile_step
 from lbm.nets import backbone, deform_attn, transformer
 from lbm.nets.deform_attn import DeformableAttention, best_kernel, describe_kernel, sample, why_not
@@ -586,6 +587,58 @@ def test_compiled_step_is_one_graph_and_changes_nothing(clips, backend):
     assert_same(results[1], results[0], 1e-5)
     run(model, clip(clips, t=2))
     assert counters["stats"]["unique_graphs"] == 1
+
+
+@pytest.mark.gpu
+def test_cuda_graphs_give_the_same_gradients_and_statistics():
+    """Of two batches, accumulated."""
+    batches = [clip(b=1, t=2, seed=seed) for seed in (0, 1)]
+    results = []
+    for graphs in (False, True):
+        model = small(num_layers=2, dropout=0.0, random_memory_mask_drop=0.0).cuda().train()
+        if graphs:
+            capture_step(model, 1, 2, batches[0]["queries"].shape[1], None)
+        for batch in batches:
+            batch = {name: value.cuda() for name, value in batch.items()}
+            run(model, batch)[1]["loss"].backward()
+        gradients = [p.grad.flatten() for p in model.parameters() if p.requires_grad]
+        results.append([torch.cat(gradients), *model.backbone.buffers()])
+    assert_same(results[1], results[0], 1e-4)
+
+
+@pytest.mark.parametrize("slots, remembered", [(5, True), (1, False)])
+def test_both_forms_of_attention_agree(slots, remembered):
+    torch.manual_seed(0)
+    attention = transformer.Attention(16, 4, dropout=0.0).double()
+    torch.nn.init.normal_(attention.in_proj_bias)
+    shapes = (2, 3, 16), (2, 3, slots, 16), (1, slots, 16)
+    query, memory, time = (torch.randn(shape).double().requires_grad_() for shape in shapes)
+    mask = transformer.IGNORED * (torch.rand(2, 3, slots) < 0.4).double()
+    given = (query, memory, mask, time) if remembered else (query, memory, None, None)
+    leaves = [query, memory, attention.in_proj_weight, attention.in_proj_bias]
+    leaves += [time] if remembered else []
+    results = []
+    for read in (attention.read_fused, attention.read_unprojected):
+        out = read(*given)
+        results.append([out, *torch.autograd.grad(out.square().sum(), leaves)])
+    torch.testing.assert_close(results[0], results[1])
+
+
+@pytest.mark.gpu
+def test_fused_attention_in_16_bits():
+    """At the published size, with some points that have nothing to remember."""
+    torch.manual_seed(0)
+    attention = transformer.Attention(256, 4, dropout=0.0).cuda()
+    query = torch.randn(2, 64, 256, device="cuda", requires_grad=True)
+    memory = torch.randn(2, 64, 12, 256, device="cuda", requires_grad=True)
+    ignore = torch.rand(2, 64, 12, device="cuda") < torch.linspace(0, 1.2, 64).cuda()[:, None]
+    given = query, memory, transformer.IGNORED * ignore, torch.randn(1, 12, 256, device="cuda")
+    results = []
+    for read, half in ((attention.read_fused, True), (attention.read_unprojected, False)):
+        with torch.autocast("cuda", torch.float16, enabled=half):
+            out = torch.where(ignore.all(-1, keepdim=True), 0.0, read(*given).float())
+        results.append([out, *torch.autograd.grad(out.square().sum(), [query, memory])])
+    assert_same(results[0], results[1], 1e-2)
 
 
 def test_step_that_cannot_be_compiled_runs_as_it_is(monkeypatch):

@@ -66,6 +66,7 @@ allow_tf32: false                    # on a GPU, float32 matrix products in TF32
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
 checkpointing: false                 # recompute activations in the backward pass: 4 instead of 12 GiB, for a third more time
 compile: auto                        # torch.compile of the work for each frame: on | off | auto: on a GPU
+cuda_graphs: false                   # record the forward and backward pass once, and replay them; not yet run on a real GPU
 
 # Run
 workspace: workspace/lbm             # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/

@@ -95,7 +95,8 @@ class Backbone(nn.Module):
     def recompute(self, stage, *inputs: Tensor) -> Tensor:
         """`recompute` of a part of this module."""
         contexts = lambda: (nullcontext(), fixed_statistics(self))  # of the two passes
-        return recompute(stage, *inputs, on_cpu=self.checkpointing, context_fn=contexts)
+        options = {"context_fn": contexts, "preserve_rng_state": False}  # nothing is random here
+        return recompute(stage, *inputs, on_cpu=self.checkpointing, **options)
 
     def fuse(self, x1: Tensor, x2: Tensor, x3: Tensor) -> Tensor:
         """The stages' outputs side by side at the size of the first."""

@@ -117,11 +117,11 @@ def sample_torch(value: Tensor, places: Tensor, weights: Tensor, shapes: Shapes)
     batch, cells, heads, channels = value.shape
     options = {"dtype": torch.int32, "device": value.device}
     levels, begin = [], 0
-    for height, width in shapes:
-        levels += places.shape[4] * [(width, height, begin)]
+    for height, width in shapes:  # made on the device: a CUDA graph cannot copy from the host
+        level = [torch.full(places.shape[4:5], n, **options) for n in (width, height, begin)]
+        levels.append(torch.stack(level))
         begin += height * width
-    levels = torch.tensor(levels, dtype=torch.int32, device="cpu").T.contiguous()  # (3, levels * K)
-    levels = levels.to(value.device, non_blocking=True)
+    levels = torch.cat(levels, 1)  # (3, levels * K)
     sizes = levels[:2, None, None, None]
     # (2, B, Q, heads, levels * K): in cells, from the first one's centre; outside if not finite
     place = places.flatten(3, 4).movedim(-1, 0).contiguous() * sizes - 0.5

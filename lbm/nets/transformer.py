@@ -45,28 +45,39 @@ class MixLevels(nn.Conv2d):
         super().__init__(len(shapes), 1, 1)
         self.shapes = shapes
         # Bilinear enlarging as two matrix products: 14 % of a step on a CPU less than interpolate
-        rows = [enlarging(height, shapes[0][0]) for height, _ in shapes[1:]]
+        rows = [enlarging(height, shapes[0][0]) for height, _ in shapes]
         columns = [enlarging(width, shapes[0][1]) for _, width in shapes[1:]]
-        self.register_buffer("rows", torch.cat(rows, 1), persistent=False)
+        # One matrix (H, rows of all levels) for each level, with zeros for the rows of the others
+        rows = torch.block_diag(*rows).unflatten(0, (len(shapes), -1))
+        self.register_buffer("rows", rows, persistent=False)
         self.register_buffer("columns", torch.cat(columns, 1), persistent=False)
 
-    def forward(self, x: Tensor, cells: Tensor, prior: Tensor | None = None) -> Tensor:
-        """x (B, N, C) and cells (B, cells, C), both `unit_vectors`, the finest level first; prior
-        (B, N, P): factors on the similarity -> (B, N, P).
+    def widen(self, cells: Tensor) -> Tensor:
+        """cells (B, cells, C) -> the rows of all levels at the finest's width, (B, rows, W, C).
+
+        No weight is in it, so all layers can share it: see `Transformer.directions`.
         """
         finest, *levels = cells.split([height * width for height, width in self.shapes], 1)
-        finest_weight, *weights = self.weight.flatten()
-        heights, widths = zip(*self.shapes[1:], strict=True)
-        rows, columns = self.rows.split(heights, 1), self.columns.split(widths, 1)
-        mixed = (finest * (1 + finest_weight)).view(len(x), self.shapes[0][0], -1)  # (B, H, W * C)
-        for level, weight, down, across in zip(levels, weights, rows, columns, strict=True):
-            level = across @ level.unflatten(1, (-1, across.shape[1]))  # (B, h, W, C)
-            down = (weight * down).expand(len(x), -1, -1)
-            mixed = torch.baddbmm(mixed, down, level.flatten(2))
-        similarity = (x / x.shape[-1]) @ mixed.view_as(finest).mT
-        if prior is not None:
-            similarity = similarity * prior
-        return similarity + self.bias  # no loss depends on the bias: it may have drifted anywhere
+        columns = self.columns.split([width for _, width in self.shapes[1:]], 1)
+        rows = [finest.unflatten(1, self.shapes[0])]
+        for level, shape, across in zip(levels, self.shapes[1:], columns, strict=True):
+            rows.append(across @ level.unflatten(1, shape))
+        return torch.cat(rows, 1)
+
+    def forward(self, x: Tensor, cells: Tensor, prior: Tensor | None = None) -> Tensor:
+        """x (B, N, C) and cells (B, cells, C), both `unit_vectors`, the finest level first, or what
+        `widen` makes of the cells; prior (B, N, P): factors on the similarity -> (B, N, P).
+        """
+        rows = cells if cells.ndim == 4 else self.widen(cells)
+        batch, _, dim = x.shape
+        levels = self.rows.flatten(1)
+        down = torch.addmm(levels[0], self.weight.flatten(1), levels, alpha=1 / dim, beta=1 / dim)
+        down = down.view_as(self.rows[0]).expand(batch, -1, -1)
+        mixed = torch.bmm(down, rows.flatten(2)).view(batch, -1, dim)  # (B, P, C)
+        if prior is None:
+            return torch.baddbmm(self.bias, x, mixed.mT)
+        # No loss depends on the bias: it may have drifted anywhere, so the prior must not scale it
+        return (x @ mixed.mT) * prior + self.bias
 
 
 def enlarging(size: int, larger: int) -> Tensor:
@@ -77,9 +88,9 @@ def enlarging(size: int, larger: int) -> Tensor:
 class Attention(nn.Module):
     """Attention of each point to slots of its own. Parameters are those of nn.MultiheadAttention.
 
-    The slots are not projected to keys and values. Each head's query is taken to the space of the
-    slots instead, and what it has read there is projected: for the 12 frames of a memory 2.5 times
-    as fast on a CPU, the backward pass included.
+    A CPU does not project the slots to keys and values. Each head's query is taken to the space of
+    the slots instead, and what it has read there is projected: for the 12 frames of a memory 2.5
+    times as fast, the backward pass included. A GPU takes the usual form, with half the launches.
     """
 
     def __init__(self, dim: int, heads: int, dropout: float):
@@ -98,6 +109,37 @@ class Attention(nn.Module):
         """query (B, N, C); slots (B, N, M, C); mask (B, N, M): added to the scores; time (1, M, C):
         added to the slots for the keys -> (B, N, C).
         """
+        points = query.shape[0] * query.shape[1]
+        fused = query.is_cuda and 0 < points < 2**16  # the limits of the fused kernels
+        read = self.read_fused if fused else self.read_unprojected
+        return self.out_proj(read(query, slots, mask, time))
+
+    def read_fused(
+        self, query: Tensor, slots: Tensor, mask: Tensor | None, time: Tensor | None
+    ) -> Tensor:
+        """What the heads read, side by side: (B, N, C)."""
+        dim = query.shape[-1]
+        weight_q, weight_kv = self.in_proj_weight.split((dim, 2 * dim))
+        bias_q, bias_kv = self.in_proj_bias.split((dim, 2 * dim))
+        q = F.linear(query, weight_q, bias_q)
+        kv = F.linear(slots, weight_kv, bias_kv)
+        if time is not None:  # slots + time would be kept for the backward pass: 0.8 GiB
+            kv = kv + F.pad(F.linear(time, weight_kv[:dim]), (0, dim))
+        k, v = kv.chunk(2, -1)
+        q, k, v = self.by_head(q[:, :, None]), self.by_head(k), self.by_head(v)
+        if mask is not None:
+            mask = mask.flatten(0, 1)[:, None, None]
+        dropout = self.dropout.p if self.training else 0.0
+        return F.scaled_dot_product_attention(q, k, v, mask, dropout).reshape(query.shape)
+
+    def by_head(self, x: Tensor) -> Tensor:
+        """(B, N, M, C) -> (B * N, heads, M, C / heads)."""
+        return x.flatten(0, 1).unflatten(2, (self.heads, -1)).transpose(1, 2)
+
+    def read_unprojected(
+        self, query: Tensor, slots: Tensor, mask: Tensor | None, time: Tensor | None
+    ) -> Tensor:
+        """The same with less arithmetic."""
         width = query.shape[-1] // self.heads
         weight_q, weight_k, weight_v = self.in_proj_weight.chunk(3)
         bias_q, _, bias_v = self.in_proj_bias.chunk(3)  # that of the keys moves all scores alike
@@ -111,7 +153,7 @@ class Attention(nn.Module):
         shares = self.dropout(scores.softmax(-1))
         read = torch.einsum("bnhc, hdc -> bnhd", shares @ slots, weight_v.unflatten(0, (-1, width)))
         read = read + shares.sum(-1, keepdim=True) * bias_v.unflatten(0, (-1, width))
-        return self.out_proj(read.flatten(2))
+        return read.flatten(2)
 
 
 class Memory(NamedTuple):
@@ -336,7 +378,7 @@ class Transformer(nn.Module):
         and "candidate_uncertainty" (B, N, 13) logits; with `target` "log_prob" (B, N, layers).
         """
         # Kept for the backward pass, frames in float32 would take 1.5 GiB in the published setting.
-        directions = recompute(unit_vectors, frame, preserve_rng_state=False)
+        directions = recompute(self.directions, frame, preserve_rng_state=False)
         ignore = memory.ignore.expand(len(self.layers), -1, -1, -1)  # each layer's own
         if self.training:
             drawn = torch.rand(ignore.shape, device=ignore.device)
@@ -371,6 +413,11 @@ class Transformer(nn.Module):
         if target is not None:
             out["log_prob"] = -torch.stack([layer["surprise"] for layer in layers], -1)
         return out, memory
+
+    def directions(self, frame: Tensor) -> Tensor:
+        """What all layers compare the points with: the frame's `unit_vectors`, widened."""
+        with torch.autocast(frame.device.type, enabled=False):
+            return self.layers[0].corr_conv.widen(unit_vectors(frame))
 
 
 def unit_vectors(x: Tensor) -> Tensor:
