@@ -177,20 +177,21 @@ class FoundationStereo(nn.Module):
         features = left_features[0], right_feature
         lookup = CostLookup(volume, *features, self.corr_levels, self.corr_radius)
 
-        def iterate(hidden, disparity, enlarge):
-            cost = lookup(disparity)
+        def iterate(hidden, lookup, disparity, enlarge):
+            cost, lookup = lookup.read(disparity)
             hidden, mask, change = self.update_block(hidden, context, attention, cost, disparity)
             disparity = disparity + change.float()
             full = None
             if enlarge:
                 full = convex_upsample(disparity, self.spx_gru(self.spx_2_gru(mask, detail)))
-            return hidden, disparity, full
+            return hidden, lookup, disparity, full
 
         disparity = start
         preds = []
         for i in range(iters):
             enlarge = every_iteration or i == iters - 1
-            hidden, disparity, full = self.run(iterate, hidden, disparity.detach(), enlarge)
+            given = hidden, lookup, disparity.detach(), enlarge
+            hidden, lookup, disparity, full = self.run(iterate, *given)
             if enlarge:
                 preds.append(full)
         return {"init": start, "preds": preds}

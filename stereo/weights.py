@@ -16,6 +16,7 @@ from common.zoo.hub import Network, source_of
 from common.zoo.lora import add_lora
 
 from .model import FoundationStereo
+from .nets.shared_norm import share_batch_norms
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -123,7 +124,7 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     if dist.world_size() > 1 and torch.cuda.is_available():
         # On the GPU first: a later move would part the buffers of a norm that has two names.
-        model = nn.SyncBatchNorm.convert_sync_batchnorm(model.cuda())
+        model = share_batch_norms(model.cuda())
     return model
 
 

@@ -20,6 +20,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from common.images import read_image
+from stereo.nets.shared_norm import share_batch_norms
 
 
 def refuses_what_a_gpu_refuses() -> None:
@@ -55,8 +56,10 @@ def has_its_own_autocast_and_generator(has_bf16: str) -> None:
     assert first.equal(torch.rand(4, device="cuda")) and on_cpu.equal(torch.get_rng_state())
 
 
-def computes_what_a_cpu_does() -> None:
-    """By the kernels that are written out in cpu_kernels.py. Needs two ranks."""
+def computes_what_a_cpu_does(norm: str = "torch") -> None:
+    """By the kernels that are written out in cpu_kernels.py. Needs two ranks, which get batches
+    of two sizes. norm: torch for its SyncBatchNorm, or stereo for ours.
+    """
     torch.distributed.init_process_group("gloo")
     torch.manual_seed(0)
     x = torch.randn(5, 3, 2, 4)
@@ -64,7 +67,8 @@ def computes_what_a_cpu_does() -> None:
     whole = nn.Sequential(nn.BatchNorm2d(3), nn.RMSNorm(4, eps=1e-3))
     for parameter in whole.parameters():
         nn.init.normal_(parameter)
-    shared = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(whole)).cuda()
+    share = share_batch_norms if norm == "stereo" else nn.SyncBatchNorm.convert_sync_batchnorm
+    shared = share(copy.deepcopy(whole).cuda())
     mine = slice(torch.distributed.get_rank(), None, 2)
     part = x[mine].cuda().requires_grad_()
     expected = whole(x.requires_grad_())
@@ -78,6 +82,7 @@ def computes_what_a_cpu_does() -> None:
     for ours, theirs in zip(shared.parameters(), whole.parameters(), strict=True):
         torch.distributed.all_reduce(ours.grad)
         same(ours.grad, theirs.grad)
+    same(shared.eval()(part), whole.eval()(x)[mine])
     torch.distributed.destroy_process_group()
 
 

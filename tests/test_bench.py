@@ -45,7 +45,7 @@ TINY = {
     "lbm": ("data.frames=2 model.num_layers=2", 1.7),
     "stereo": (
         "train_iters=1 ema=false model.vit_size=null model.cnn_depths=[1,1,1,1]"
-        " model.n_gru_layers=2 bn=frozen checkpointing=false",
+        " model.n_gru_layers=2 checkpointing=false",
         20,
     ),
     "moge-v1": (
@@ -72,13 +72,8 @@ FULL = {
 }  # fmt: skip
 
 # {where and how the host may wait for the device in a training step: why}
-SYNC = "SyncBatchNorm, on several GPUs, looks which processes had no samples"
 WAITS = {
     "moge/nets/alignment.py candidates: nonzero": "few anchors are left to be solved exactly",
-    "stereo/nets/layers.py forward: selection by a mask": SYNC,
-    "stereo/nets/hourglass.py forward: selection by a mask": SYNC,
-    "stereo/nets/context.py forward: selection by a mask": SYNC,
-    "stereo/nets/recompute.py recompute: selection by a mask": SYNC,
 }
 
 

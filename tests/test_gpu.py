@@ -86,6 +86,10 @@ def test_it_computes_what_a_cpu_does():
     program("computes_what_a_cpu_does", ranks=2)
 
 
+def test_batch_norms_of_stereo_take_the_statistics_of_all_ranks():
+    program("computes_what_a_cpu_does", "stereo", ranks=2)
+
+
 @slow
 def test_its_command_line():
     code = "import torch; print(torch.cuda.get_device_name(), torch.ones(2, device='cuda') + 1)"

@@ -1,6 +1,7 @@
 """The stereo network, its losses and its metrics; parity with the official one is elsewhere."""
 
 import math
+from unittest import mock
 
 import pytest
 import torch
@@ -11,7 +12,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from stereo import loss, metrics
 from stereo.model import FoundationStereo, convex_upsample, pad, padding
 from stereo.model import predict, predict_coarse_to_fine
-from stereo.nets.cost_volume import CostLookup, concatenation, group_correlation, soft_argmin
+from stereo.nets.cost_volume import CostLookup, GatherPlanes
+from stereo.nets.cost_volume import concatenation, group_correlation, soft_argmin
 from stereo.nets.hourglass import DisparityTransformer
 
 TINY = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
@@ -215,6 +217,27 @@ def test_cost_volumes_are_what_their_names_say(planes):
         both[:, 16:, d, :, d:] = right[..., : 12 - d]
     torch.testing.assert_close(group_correlation(left, right, planes, 8), correlation)
     torch.testing.assert_close(concatenation(left, right, planes), both)
+
+
+@pytest.mark.parametrize("used", [(0, 1, 2), (1,)])
+def test_lookups_in_a_row_share_one_gradient(used):
+    """It is the sum of those of separate lookups, also where a loss ignores some of them."""
+    torch.manual_seed(0)
+    shapes = (2, 3, 8, 2, 12), (2, 4, 2, 12), (2, 4, 2, 12)
+    leaves = [torch.randn(shape, requires_grad=True) for shape in shapes]
+    disparities = 12 * torch.rand(3, 2, 1, 2, 12) - 2
+    factors = torch.randn(3, 2, 2 * 5 * 4, 2, 12)
+    lookup, found = CostLookup(*leaves, levels=2, radius=2), []
+    for disparity in disparities:
+        cost, lookup = lookup.read(disparity)
+        found.append(cost)
+    loss = sum((found[i] * factors[i]).sum() for i in used)
+    with mock.patch.object(GatherPlanes, "apply", lambda it, index: (it.gather(2, index), it)):
+        plain = CostLookup(*leaves, levels=2, radius=2)
+        expected = sum((plain(disparities[i]) * factors[i]).sum() for i in used)
+    wanted = torch.autograd.grad(expected, leaves)
+    for _ in range(2):  # a second backward pass starts from zeros again
+        torch.testing.assert_close(torch.autograd.grad(loss, leaves, retain_graph=True), wanted)
 
 
 def test_the_lookup_finds_the_match():

@@ -1,0 +1,68 @@
+"""Batch norms with the statistics of all GPUs, for which the host does not wait.
+
+nn.SyncBatchNorm asks the device which ranks had no samples, three times a call: 447 waits in the
+published step. Here every rank has samples. The kernels, and so the results, are the same.
+"""
+
+from typing import Any, cast
+
+import torch
+import torch.distributed as distributed
+from torch import Tensor, nn
+
+
+class SharedBatchNorm(nn.SyncBatchNorm):
+    """For norms with weights, running statistics and a momentum, in the default process group."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        if not self.training:
+            return super().forward(input)
+        assert self.num_batches_tracked is not None
+        self.num_batches_tracked.add_(1)
+        return cast(Tensor, Normalize.apply(input, self.weight, self.bias, self))
+
+
+def share_batch_norms(model: nn.Module) -> nn.Module:
+    """The model, which is on a GPU, with a `SharedBatchNorm` in place of each batch norm."""
+    model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
+    for module in model.modules():
+        if isinstance(module, nn.SyncBatchNorm):
+            module.__class__ = SharedBatchNorm
+    return model
+
+
+class Normalize(torch.autograd.Function):
+    """x (B, C, ...) by the mean and variance of all ranks, whose batches may differ in size."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor, norm: Any) -> Tensor:
+        x = dense(x)
+        channels = x.shape[1]
+        mean, factor = torch.batch_norm_stats(x, norm.eps)  # factor: 1 / standard deviation
+        count = mean.new_full((1,), x.numel() // channels)
+        table = mean.new_zeros(distributed.get_world_size(), 2 * channels + 1)
+        table[distributed.get_rank()] = torch.cat([mean, factor, count])
+        distributed.all_reduce(table)  # gathers the rows, with any backend
+        means, factors, counts = (part.contiguous() for part in table.split(channels, 1))
+        running = norm.running_mean, norm.running_var, norm.momentum
+        mean, factor = torch.batch_norm_gather_stats_with_counts(
+            x, means, factors, *running, norm.eps, counts.flatten()
+        )
+        ctx.save_for_backward(x, mean, factor, weight, counts.int())
+        return torch.batch_norm_elemt(x, weight, bias, mean, factor, norm.eps)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        x, mean, factor, weight, counts = ctx.saved_tensors
+        given = dense(grad), x, mean, factor, weight
+        *sums, to_weight, to_bias = torch.batch_norm_backward_reduce(*given, True, True, True)
+        sums = torch.stack(sums)
+        distributed.all_reduce(sums)  # DDP does that for the weight and the bias
+        to_x = torch.batch_norm_backward_elemt(*given, sums[0], sums[1], counts)
+        return to_x, to_weight, to_bias, None
+
+
+def dense(x: Tensor) -> Tensor:
+    """x in a layout that the kernels take: contiguous, with the channels first or last."""
+    layouts = torch.channels_last, torch.channels_last_3d
+    return x if any(x.is_contiguous(memory_format=it) for it in layouts) else x.contiguous()
