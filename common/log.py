@@ -191,8 +191,8 @@ class Logger:
         """Take the values of a step, tensors of any shape, without entries that are not finite."""
         for name, value in values.items():
             value = value.detach().double()
-            known = value.isfinite()
-            pair = torch.stack([torch.where(known, value, 0.0).sum(), known.sum()])
+            finite = value.nan_to_num(0.0, 0.0, 0.0)
+            pair = torch.stack([finite.sum(), (finite == value).sum()])
             if name in self.window:
                 pair = pair + self.window[name].to(pair.device)
             self.window[name] = pair

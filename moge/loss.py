@@ -271,17 +271,17 @@ def angle_loss(error: Tensor, lowest: float) -> Tensor:
 
 def normal_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between predicted and true normals, of the four triangles in each 2 x 2 pixels."""
-    points = corners(out["points"])
-    target = corners(truth["points"])
-    valid = corners(truth["valid"])
-    total = 0.0
-    for i in range(4):
-        before, after = i - 1, (i + 1) % 4
-        normal = cross(points[before] - points[i], points[after] - points[i])
-        true_normal = cross(target[before] - target[i], target[after] - target[i])
-        counts = valid[before] & valid[i] & valid[after]
-        total = total + angle_loss(angle(normal, true_normal), 1) * counts
-    return {"loss": total.mean((1, 2)) / (4 * max(truth["valid"].shape[1:]))}
+    valid = torch.stack(corners(truth["valid"]))  # (4, B, H - 1, W - 1)
+    counts = valid.roll(1, 0) & valid & valid.roll(-1, 0)
+    error = angle(corner_normals(out["points"]), corner_normals(truth["points"]))
+    return {"loss": (angle_loss(error, 1) * counts).mean((0, 2, 3)) / max(truth["valid"].shape[1:])}
+
+
+def corner_normals(points: Tensor) -> Tensor:
+    """Normals (3, 4, B, H - 1, W - 1), of any length, of the triangle at each of the `corners`."""
+    points = torch.stack(corners(points), 1)
+    onward = points.roll(-1, 1) - points  # from each corner to the next
+    return cross(onward, onward.roll(1, 1))
 
 
 def corners(x: Tensor) -> list[Tensor]:

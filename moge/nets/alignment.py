@@ -30,11 +30,12 @@ TINY = 1e-30
 # would double its objective. Beyond the outer ones no scale fits.
 FIRST_SCALES = (-1e5, -3.0, -1.2, -0.6, -0.3, -0.1, 0.1, 0.3, 0.6, 1.2, 3.0, 1e5)
 ROUNDS = 6  # of bounds at most, on ever finer intervals
+GPU_ROUNDS = 2  # there a round costs launches and a wait; two leave 8 % of the anchors
 PARTS = 8  # that the interval left of an anchor is divided into for the next round
 # How many terms are looked at together: on a CPU so few that they stay in its cache, on a GPU as
 # many as some 1 GiB holds. An exact solution takes several times the memory of a bound.
-AT_ONCE_CPU = 2**17
-AT_ONCE_BOUNDS = 2**25
+AT_ONCE_CPU = 2**16
+AT_ONCE_BOUNDS = 2**23
 AT_ONCE_SOLVED = 2**23
 
 
@@ -95,7 +96,7 @@ def pick(values: Tensor, index: Tensor) -> Tensor:
 
 def ratio(a: Tensor, b: Tensor) -> Tensor:
     """a / b, and a where b is zero."""
-    return a / torch.where(b == 0, 1.0, b)
+    return a / b.masked_fill(b == 0, 1)
 
 
 def find_anchor(
@@ -123,7 +124,7 @@ def candidates(
     Branch and bound over pairs of an anchor and an interval of scales: what cannot reach the least
     objective known so far is dropped, the rest is divided into finer intervals. Exact to 1e-6.
 
-    The host waits for the device to know how many pairs are left, once a round.
+    Dropping pairs makes the host wait for the device, so a GPU does it before and after all rounds.
     """
     problems = torch.arange(len(points), device=points.device)
     first = first_anchor(points, target, weight, shifted)
@@ -146,23 +147,35 @@ def candidates(
     target = (target - fit).float().contiguous()
     fits = points.float().contiguous(), target, weight.float(), shifted
     problem, anchor = (weight > 0).nonzero(as_tuple=True)
-    scales = torch.stack([step * unit for step in FIRST_SCALES], 1)[problem]  # (pairs, ends)
+    steps = torch.tensor(FIRST_SCALES).to(unit.device, non_blocking=True)
+    scales = unit[problem, None] * steps  # (pairs, ends)
+    steps = torch.linspace(0, 1, PARTS + 1, device=unit.device)
     best = torch.full_like(unit, math.inf)  # the least objective known of each problem
-    for _ in range(ROUNDS):
+    rounds = GPU_ROUNDS if points.is_cuda else ROUNDS
+    for number in range(1, rounds + 1):
         bounds = partial(bound_between, trunc=trunc)
         value, bound = in_parts(bounds, AT_ONCE_BOUNDS, fits, problem, anchor, scales)
-        best = best.scatter_reduce(0, problem, value.amin(1), "amin")
+        value = value.amin(1).nan_to_num(math.inf, math.inf)  # NaN: a pair without scales left
+        best.scatter_reduce_(0, problem, value, "amin")
         promising = bound <= best[problem, None] * (1 + 1e-6)
-        low = torch.where(promising, scales[:, :-1], math.inf).amin(1, keepdim=True)
-        high = torch.where(promising, scales[:, 1:], -math.inf).amax(1, keepdim=True)
-        scales = torch.lerp(low, high, torch.linspace(0, 1, PARTS + 1, device=points.device))
-        kept = promising.any(1).nonzero()[:, 0]
+        hopeless = ~promising
+        low = scales[:, :-1].masked_fill(hopeless, math.inf).amin(1, keepdim=True)
+        high = scales[:, 1:].masked_fill(hopeless, -math.inf).amax(1, keepdim=True)
+        scales = torch.lerp(low, high, steps)
+        if points.is_cuda and number < rounds:
+            continue
+        kept = survivors(promising)
         few_fell = len(kept) > 0.9 * len(problem)
         problem, anchor, scales = problem[kept], anchor[kept], scales[kept]
         if few_fell:  # a round takes a tenth of the time of the exact solution
             break
 
     return fits, problem, anchor
+
+
+def survivors(promising: Tensor) -> Tensor:
+    """The numbers of the pairs with any promising interval (pairs, intervals)."""
+    return promising.any(1).nonzero()[:, 0]
 
 
 def first_anchor(points: Tensor, target: Tensor, weight: Tensor, shifted: int) -> Tensor:
@@ -181,7 +194,8 @@ def anchor_of(points: Tensor, anchor: Tensor, shifted: int) -> Tensor:
     """The anchors (M,) among the points, with zeros on the axes that have no shift: (M, C)."""
     index = anchor[:, None, None].expand(-1, points.shape[1], 1)
     point = points.gather(2, index)[..., 0]
-    point[:, :-shifted] = 0
+    if shifted < point.shape[1]:
+        point[:, :-shifted] = 0
     return point
 
 
@@ -204,6 +218,8 @@ def in_parts(function, at_once: int, fits: tuple, problem: Tensor, anchor: Tenso
     parts = [values.split(size) for values in (problem, anchor, *more)]
     for problems, anchors, *rest in zip(*parts, strict=True):
         results.append(function(*terms(*fits, problems, anchors), *rest))
+    if len(results) == 1:
+        return results[0]
     return [torch.cat(parts) for parts in zip(*results, strict=True)]
 
 
@@ -217,16 +233,11 @@ def bound_between(
     Either is |a| + |b| - |a + b|. And the sum of all chords lies above its lower end.
     """
     trunc = math.inf if trunc is None else trunc
-    values, joint = [], []
-    before = None
-    for scale in scales.unbind(1):
-        error = torch.addcmul(y, x, scale[:, None], value=-1).clamp_(-trunc, trunc)
-        values.append(error.abs().sum(1))
-        if before is not None:
-            joint.append(before.add_(error).abs_().sum(1))
-        before = error
-    values = torch.stack(values, 1)
-    return values, torch.stack(joint, 1) - torch.maximum(values[:, :-1], values[:, 1:])
+    error = torch.addcmul(y[:, None], x[:, None], scales[..., None], value=-1)  # (R, S, L)
+    error.clamp_(-trunc, trunc)
+    joint = (error[:, :-1] + error[:, 1:]).abs_().sum(2)
+    values = error.abs_().sum(2)
+    return values, joint - torch.maximum(values[:, :-1], values[:, 1:])
 
 
 def solve_scale(x: Tensor, y: Tensor, trunc: float | None) -> tuple[Tensor, Tensor]:
@@ -238,22 +249,23 @@ def solve_scale(x: Tensor, y: Tensor, trunc: float | None) -> tuple[Tensor, Tens
     the index (R,) of that term, and the least sum (R,), in float64.
     """
     x, y = x.double(), y.double()
-    y = torch.where(x < 0, -y, y)
-    x = x.abs()
     length = x.shape[1]
-    divisor = torch.where(x > 0, x, 1.0)
+    divisor = x + (x == 0)
     place = y / divisor
-    slope = -x.sum(1, keepdim=True)
-    if trunc is not None:
+    steepness = x.abs()
+    if trunc is None:
+        place, order = place.sort(1)
+        bend = 2 * steepness.gather(1, order)
+        slope = bend.cumsum(1).sub_(steepness.sum(1, keepdim=True))  # to the right of each place
+    else:
         reach = trunc / divisor
-        place = torch.cat([place, place - reach, place + reach], 1)
-        slope = torch.zeros_like(slope)
-    place, order = place.sort(1)
-    bend = torch.where(order < length, 2.0, -1.0) * x.gather(1, order % length)
-    slope = bend.cumsum(1).add_(slope)  # to the right of each place
+        place, order = torch.cat([place, place - reach, place + reach], 1).sort(1)
+        falls = -steepness
+        bend = torch.cat([2 * steepness, falls, falls], 1).gather(1, order)
+        slope = bend.cumsum(1)
     rise = place.diff(dim=1).mul_(slope[:, :-1])
     height = F.pad(rise, (1, 0)).cumsum_(1)
-    least = torch.where(bend > 0, height, torch.inf).argmin(1)
+    least = height.masked_fill_(bend <= 0, torch.inf).argmin(1)
     term = pick(order, least) % length  # the rest matters where every x is 0
     error = torch.addcmul(y, x, pick(place, least)[:, None], value=-1).abs()
     return term, error.clamp(max=math.inf if trunc is None else trunc).sum(1)

@@ -184,6 +184,6 @@ def windows(count: int, size: int, device) -> tuple[Tensor, Tensor]:
     centre = torch.linspace(0.5 / size, 1 - 0.5 / size, size, device=device) * count
     first = torch.round(centre - extent / 2).long()
     index = first[:, None] + torch.arange(math.ceil(extent), device=device)
-    inside = (index >= 0) & (index < count)
+    inside = index.clamp(0, count - 1)
     distance = (index + 0.5 - centre[:, None]).square()
-    return index.clamp(0, count - 1), torch.where(inside, distance, torch.inf)
+    return inside, distance.masked_fill_(index != inside, torch.inf)
