@@ -30,6 +30,7 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 from bench.plan import read_plans
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config
+from common.data import start_worker
 from common.files import index
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.readers import list_objects
@@ -158,6 +159,7 @@ def measure(name: str, root: str, samples: int, mixed: bool) -> None:
     figures["rank"] = private_mb() - before
     os.path.exists(f"{root}/opened")  # a mark in the list of path calls
     if os.fork() == 0:
+        start_worker(0)
         dataset.read(next(keys))  # which does not count
         cpu = time.process_time()
         for _ in range(samples):

@@ -263,4 +263,5 @@ def start_worker(_) -> None:
     """One thread each, and a session of its own: stop signals are the trainer's business."""
     cv2.setNumThreads(0)
     torch.set_num_threads(1)
+    system.keep_freed_memory()
     os.setsid()

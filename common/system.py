@@ -134,7 +134,9 @@ def address_limit() -> float:
 
 
 def keep_freed_memory() -> None:
-    """With glibc: to return it after every step takes a sixth of moge's time on a CPU."""
+    """With glibc: to return it each time takes a sixth of moge's step on a CPU, and a tenth of the
+    time of its loader.
+    """
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(-4, 0)  # M_MMAP_MAX: large blocks come from the heap, too

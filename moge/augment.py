@@ -13,7 +13,8 @@ import numpy as np
 import torch
 from PIL import Image
 
-from .nets.geometry import depth_to_points, points_to_normal, windows
+from .nets.geometry import depth_to_points, windows
+from .normals import depth_normals
 
 AUGMENTATIONS = ("jittering", "dof", "shot_noise", "blurring", "jpeg_loss")
 NOT_SEGMENTS = ("undefined", "unannotated", "background", "sky")
@@ -135,8 +136,9 @@ def warp_depth(depth: np.ndarray, T: np.ndarray, size: tuple[int, int]) -> np.nd
     a, b, c = np.linalg.inv(T)[2]
     u = (np.arange(size[1]) + 0.5) / size[1]
     v = (np.arange(size[0]) + 0.5) / size[0]
-    warped = warped / (a * u + b * v[:, None] + c)
-    return np.where(warped > 0, warped, np.nan).astype(np.float32)  # 0: beside the source
+    warped = warped / ((a * u + c).astype(np.float32) + (b * v[:, None]).astype(np.float32))
+    warped[warped <= 0] = np.nan  # 0: beside the source
+    return warped.astype(np.float32, copy=False)
 
 
 def shrink_depth(depth: np.ndarray, size: tuple[int, int]) -> np.ndarray:
@@ -181,19 +183,17 @@ def seen_normals(depth: np.ndarray, K: np.ndarray, T: np.ndarray) -> np.ndarray:
     x, y = corners[:2] / corners[2] * [[width], [height]]
     left, right = max(int(x.min()) - 2, 0), min(int(x.max()) + 3, width)
     top, bottom = max(int(y.min()) - 2, 0), min(int(y.max()) + 3, height)
-    to_part = np.diag([width / (right - left), height / (bottom - top), 1])
-    to_part[:2, 2] = -left / (right - left), -top / (bottom - top)
-    z = torch.from_numpy(depth[top:bottom, left:right])
-    points = depth_to_points(z, torch.from_numpy((to_part @ K).astype(np.float32)))
-    finite = z.isfinite()
+    x = ((np.arange(left, right) + 0.5) / width - K[0, 2]) / K[0, 0]
+    y = ((np.arange(top, bottom) + 0.5) / height - K[1, 2]) / K[1, 1]
+    pitch = 1 / (width * float(K[0, 0])), 1 / (height * float(K[1, 1]))
     normals = np.full((height, width, 3), np.nan, np.float32)
-    strip = 64  # rows at a time, which fit into the cache: 0.8 of the time
-    for row in range(0, len(z), strip):
+    strip = 24  # rows at a time, which fit into the cache
+    for row in range(0, bottom - top, strip):
         first = max(row - 1, 0)  # a row more on both sides, for the triangles
         rows = slice(first, row + strip + 1)
-        normal, known = points_to_normal(points[rows], finite[rows], 88)
-        normal = torch.where(known[..., None], normal, torch.nan)[row - first :][:strip]
-        normals[top + row : top + row + len(normal), left:right] = normal.numpy()
+        found = depth_normals(depth[top:bottom, left:right][rows], x, y[rows], pitch, 88)
+        found = found[row - first :][:strip]
+        normals[top + row : top + row + len(found), left:right] = found
     return normals
 
 
@@ -232,14 +232,15 @@ def training_sample(
     shows_depth = np.isfinite(depth).mean() >= 0.001
     if not shows_depth:
         depth = np.ones(size, np.float32)
+    mirrored = rng.choice([True, False])
+    if mirrored:
+        image, depth = cv2.flip(image, 1), cv2.flip(depth, 1)
     maps = {}
     if normals:
-        normal = seen_normals(instance["depth"], K, T)
-        maps["normal"] = cv2.transform(warp(normal, T, size, cv2.INTER_LINEAR), R)
-    if rng.choice([True, False]):
-        image, depth = cv2.flip(image, 1), cv2.flip(depth, 1)
-        if normals:
-            maps["normal"] = cv2.flip(maps["normal"], 1) * np.float32([-1, 1, 1])
+        normal = warp(seen_normals(instance["depth"], K, T), T, size, cv2.INTER_LINEAR)
+        if mirrored:
+            normal, R = cv2.flip(normal, 1, normal), R * np.float32([[-1], [1], [1]])
+        maps["normal"] = cv2.transform(normal, R)
 
     image = augment_colors(image, depth, image_augmentation, rng)
     depth = depth * np.float32(depth_unit or 1)
@@ -330,7 +331,8 @@ def augment_colors(
         image = depth_of_field(image, depth, int(rng.integers(12)), rng)
     if "shot_noise" in names and rng.uniform() < 0.5:
         photons = np.exp(rng.uniform(np.log(100), np.log(10000))) / 255
-        image = np.clip(rng.poisson(image * photons) / photons, 0, 255).astype(np.uint8)
+        noisy = lambda rows: (rng.poisson(rows * photons) / photons).clip(0, 255).astype(np.uint8)
+        image = np.concatenate([noisy(rows) for rows in np.array_split(image, 64)])  # in the cache
     if "blurring" in names and rng.uniform() < 0.5:
         height, width = image.shape[:2]
         share = rng.uniform(0.25, 1)

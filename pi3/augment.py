@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 import cv2
 import numpy as np
+import torch
+import torch.nn.functional as F
 from PIL import Image
 
 from .nets.geometry import inference_size as inference_size  # their former place
@@ -17,6 +19,9 @@ from .nets.geometry import scale_intrinsics as scale_intrinsics
 LANCZOS = Image.Resampling.LANCZOS
 BICUBIC = Image.Resampling.BICUBIC
 BILINEAR = Image.Resampling.BILINEAR
+# Recent versions of PyTorch have Pillow's Lanczos filter: with AVX2 five times as fast, else slower
+HAS_LANCZOS = hasattr(torch.ops.aten, "_upsample_lanczos2d_aa")
+TORCH_IS_FASTER = HAS_LANCZOS and torch.backends.cpu.get_cpu_capability().startswith("AVX")
 GREY = np.array([0.2989, 0.587, 0.114])  # weights of red, green and blue
 
 Size = tuple[int, int]  # width and height
@@ -73,12 +78,20 @@ def plan_crop(
     return Crop(box, resized, tuple(corner.tolist()), tuple(size), K)
 
 
-def crop_image(image: np.ndarray, crop: Crop) -> np.ndarray:
-    """Apply a crop: Lanczos where it shrinks, else bicubic."""
+def crop_image(image: np.ndarray, crop: Crop, exact: bool = True) -> np.ndarray:
+    """Apply a crop: Lanczos where it shrinks, else bicubic. exact: by Pillow, as the official code
+    does; else perhaps by PyTorch, which rounds a few values in a thousand by a level or two.
+    """
     left, top, right, bottom = crop.box
     shrinks = crop.resized[0] < right - left or crop.resized[1] < bottom - top
-    part = Image.fromarray(np.ascontiguousarray(image[top:bottom, left:right]))
-    resized = np.asarray(part.resize(crop.resized, LANCZOS if shrinks else BICUBIC))
+    part = np.array(image[top:bottom, left:right], order="C")
+    method = LANCZOS if shrinks else BICUBIC
+    if exact or not TORCH_IS_FASTER:
+        resized = np.asarray(Image.fromarray(part).resize(crop.resized, method))
+    else:
+        planes = torch.from_numpy(part)[None].permute(0, 3, 1, 2)
+        planes = F.interpolate(planes, crop.resized[::-1], mode=method.name.lower(), antialias=True)
+        resized = planes[0].permute(1, 2, 0).contiguous().numpy()
     x, y = crop.corner
     return resized[y : y + crop.size[1], x : x + crop.size[0]]
 

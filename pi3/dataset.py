@@ -124,7 +124,7 @@ class Mixture(EpochDataset):
             zoom = draw_zoom(rng, self.aug_focal or 1.0)
             enlarge = int(rng.integers(max(1, self.aug_crop)))
         crop = plan_crop(frame.depth.shape[::-1], frame.intrinsics, size, zoom, enlarge)
-        image = crop_image(frame.image, crop)
+        image = crop_image(frame.image, crop, exact=not self.augment)
         if self.augment:
             image = photometric(image, rng)
         depth = reader.depth(crop_map(frame.depth, crop))

@@ -7,6 +7,7 @@ import torchvision.transforms.v2.functional as colours
 
 from moge import augment, panorama
 from moge.draw import unproject
+from moge.nets.geometry import depth_to_points, points_to_normal
 from synth.moge import view
 
 OPTIONS = {"image_augmentation": [], "fov_range_relative": (0.4, 0.9)}
@@ -199,3 +200,19 @@ def test_directions_and_places_are_inverse():
     uv = panorama.directions_to_uv(3 * directions)
     np.testing.assert_allclose(uv[0, :, 0], (np.arange(10) + 0.5) / 10, atol=1e-6)
     np.testing.assert_allclose(uv[:, 0, 1], (np.arange(5) + 0.5) / 5, atol=1e-6)
+
+
+@pytest.mark.parametrize("unit", [1.0, 1000.0])
+def test_the_loaders_normals_are_those_of_the_point_map(unit):
+    """With a step, a hole and sky; the rows are more than one strip."""
+    v, u = np.indices((60, 50))
+    depth = np.float32(unit * (2 + 0.3 * np.sin(u / 7) * np.cos(v / 5) + 3 * (u > 35)))
+    depth[20:26, 10:14] = np.nan
+    depth[:3, 20:] = np.inf
+    K = np.float32([[0.9, 0, 0.45], [0, 0.8, 0.55], [0, 0, 1]])
+    points = depth_to_points(torch.from_numpy(depth), torch.from_numpy(K))
+    normal, known = points_to_normal(points, points.isfinite().all(-1), 88)
+    expected = torch.where(known[..., None], normal, torch.nan).numpy()
+    found = augment.seen_normals(depth, K, np.eye(3))
+    assert 0.02 < np.isnan(found).mean() < 0.2
+    np.testing.assert_allclose(found, expected, atol=1e-4)

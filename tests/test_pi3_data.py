@@ -411,3 +411,15 @@ def test_check_covers_every_split_and_goes_on_after_a_bad_scene(tmp_path: Path):
     output = check(own)
     assert "a/intrinsics.txt" in output and "b/color/001.jpg" in output
     assert "folder train: 2 sequences; 2 problems" in output
+
+
+@pytest.mark.parametrize("size", [(56, 42), (210, 168)])
+def test_the_quick_resize_of_training_differs_by_rounding(size, monkeypatch):
+    """Whichever this processor would take, for an image that shrinks and one that grows."""
+    monkeypatch.setattr(augment, "TORCH_IS_FASTER", augment.HAS_LANCZOS)
+    image = np.random.default_rng(0).integers(0, 256, (120, 160, 3), np.uint8)
+    crop = augment.plan_crop((160, 120), [[100, 0, 75], [0, 100, 60], [0, 0, 1]], size, 0.9, 5)
+    quick, exact = (augment.crop_image(image, crop, exact) for exact in (False, True))
+    difference = np.abs(quick.astype(int) - exact)
+    assert quick.shape == (*size[::-1], 3) and quick.dtype == np.uint8
+    assert difference.max() <= 2 and difference.mean() < 0.02
