@@ -108,9 +108,9 @@ def main() -> None:
                 figures = measure(system, cfg)
             else:
                 probe, _ = imagine(system, cfg, ranks)
-                figures = probe.summary()
+                figures = probe.summary() | {"wait_count": sum(probe.waits.values())}
                 waits = {f"{line}: {what}": n for (what, line), n in probe.waits.items()}
-            text = "  ".join(f"{key} {value:.4g}" for key, value in figures.items())
+            text = "  ".join(f"{key} {value:.5g}" for key, value in figures.items())
             print(f"{name:14}{ranks} x  {text}", flush=True)
             rows.append({"recipe": name, "ranks": ranks, **figures, "waits": waits})
     if args.out:

@@ -145,6 +145,13 @@ def imagined():
             return data.to(device or data.device, dtype or data.dtype)
         return tensor(data, dtype=dtype, device=device)
 
+    module_to = nn.Module.to
+
+    def to_dtype(module, *args, **kwargs):  # torch's own cannot swap fake parameters
+        if args and isinstance(args[0], torch.dtype):
+            return to_gpu(module, dtype=args[0])
+        return module_to(module, *args, **kwargs)
+
     unchanged = lambda tensor, *args, **kwargs: tensor
     replaced = [
         (torch, "tensor", tensor),
@@ -153,6 +160,7 @@ def imagined():
         (torch.cuda, "is_bf16_supported", lambda *args, **kwargs: True),
         (torch.cuda, "current_device", lambda: 0),
         (nn.Module, "cuda", to_gpu),
+        (nn.Module, "to", to_dtype),
         (torch.nn.init, "_no_grad_trunc_normal_", unchanged),
         (torch.nn.init, "kaiming_uniform_", unchanged),
         (torch.nn.init, "uniform_", unchanged),
@@ -244,14 +252,17 @@ def replace(attributes: list[tuple]) -> contextlib.ExitStack:
     return stack
 
 
-def to_gpu(model: nn.Module, device="cuda") -> nn.Module:
-    """Move a module whose tensors are fake, which module.to() cannot. What is shared stays so."""
+def to_gpu(model: nn.Module, device="cuda", dtype: torch.dtype | None = None) -> nn.Module:
+    """Move a module whose tensors are fake, which module.to() cannot. What is shared stays so.
+    dtype: for its floating-point tensors.
+    """
     moved = {}
     for module in model.modules():
         for tensors in (module._parameters, module._buffers):
             for name, tensor in tensors.items():
                 if tensor is not None and id(tensor) not in moved:
-                    new = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
+                    kind = dtype if dtype and tensor.is_floating_point() else tensor.dtype
+                    new = torch.empty(tensor.shape, dtype=kind, device=device)
                     if isinstance(tensor, nn.Parameter):
                         new = nn.Parameter(new, tensor.requires_grad)
                     moved[id(tensor)] = new
@@ -266,6 +277,9 @@ NO_KERNEL += ("resize",)
 NOTHING = ("device", "dim", "size", "stride", "numel", "sym_", "is_")
 READS_A_PART = ("index", "gather", "embedding", "_embedding_bag", "grid_sampler", "_index_put")
 READS_A_PART += ("scatter",)
+# {function: the share of a mask that its `nonzero` finds set}. Means of moge's alignments on
+# generated rooms of 790x790, with predictions that are 5 % off; tests/test_bench.py repeats it
+SHARES = {"candidates": 0.6, "survivors": 0.08}
 
 
 def least_seconds(gpu: GPU, moved: float, flops: float, precision: str) -> float:
@@ -286,7 +300,8 @@ def running_line() -> str:
 class Probe(TorchDispatchMode):
     """Counts kernels, bytes, and waits for the device while its context lasts.
 
-    A wait gets an answer, so that the step goes on: 1 for `.item()`, everything for a mask.
+    A wait gets an answer, so that the step goes on: 1 for `.item()`, everything for a mask, but
+    see SHARES.
     """
 
     def __init__(self, device: str = "cuda"):
@@ -356,7 +371,8 @@ class Probe(TorchDispatchMode):
             if name == "equal":
                 return True
             if name == "nonzero":
-                return torch.empty(first.numel(), first.dim(), dtype=torch.int64, device="cuda")
+                count = round(first.numel() * SHARES.get(running_line().rpartition(" ")[2], 1))
+                return torch.empty(count, first.dim(), dtype=torch.int64, device="cuda")
             return torch.empty(args[1].numel(), dtype=first.dtype, device="cuda")
         if name in ("_to_copy", "copy_"):
             source, target = first, kwargs.get("device") or first.device

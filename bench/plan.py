@@ -28,6 +28,7 @@ from common.config import Config
 # between these shares of the counted ones, as far as is known.
 MEMORY = (51.7 / 56.4, 35 / 22.5)  # LBM: 51.7 GB; Pi3, first stage: at most 35 GB
 TIME = (1.0, 1.68 / 0.356)  # LBM: two days on H800 for 103,000 steps, with all that a run does
+HOST = (1.0, 4.0)  # shares of the counted time of the host: some 5 to 20 us a launch
 CALIBRATION = """\
 Estimated, not measured: memory and kernels were counted. Ranges show how far off such counts were:
   memory   official LBM: 56.4 GB counted, 51.7 published; official Pi3: 22.5, at most 35
@@ -89,7 +90,8 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
         # to count as its clips are: there they are lines over the frames.
         half, whole = (count(system, words, gpus, way == "true", size) for size in (few, 2 * few))
         counted = {key: half[key] + (whole[key] - half[key]) * (samples / few - 1) for key in half}
-        memory = counted.pop("memory")
+        memory = counted["memory"]
+        step = {key: max(counted[key], counted["host"]) for key in GPUS}
         fixed = max(0.0, 2 * half["memory"] - whole["memory"])  # weights, optimizer and gradients
         sample = (memory - fixed) / cfg.batch_size
         ways[way] = {
@@ -98,9 +100,13 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
                 str(size): [largest_batch(size, fixed, sample, share) for share in reversed(MEMORY)]
                 for size in sorted({24, 40, 80, gpu.memory})
             },
-            "step_s": [share * counted[card] for share in TIME],
-            "gpu_hours": [share * counted[card] * steps * gpus / 3600 for share in TIME],
-            "step_s_on": {key: [share * counted[key] for share in TIME] for key in GPUS},
+            "step_s": [share * step[card] for share in TIME],
+            "gpu_hours": [share * step[card] * steps * gpus / 3600 for share in TIME],
+            "step_s_on": {key: [share * step[key] for share in TIME] for key in GPUS},
+            "launches": round(counted["launches"]),
+            "waits": round(counted["waits"]),
+            "kernels_s": counted[card],
+            "host_s": [share * counted["host"] for share in HOST],
         }
     return {
         "system": system,
@@ -125,8 +131,9 @@ def largest_batch(card: float, fixed: float, sample: float, share: float) -> int
 def count(
     system: str, words: list[str], gpus: int, checkpointing: bool, size: int
 ) -> dict[str, float]:
-    """{"memory": peak in GB, card: least seconds on it, ...} of a step with a batch of this size
-    (lbm: clips of this length) and the largest images.
+    """{"memory": peak in GB, "launches", "waits", "host": its least seconds, card: those of its
+    kernels, ...} of a step with a batch of this size (lbm: clips of this length) and the largest
+    images.
     """
     print(f"counting a step of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
     cfg = read_config(system, words)
@@ -135,19 +142,18 @@ def count(
         cfg.data.frames = size
     else:
         cfg.batch_size = size
-    micro_batches = cfg.accumulation
-    cfg.accumulation = 1
+    repeats = cfg.accumulation / min(cfg.accumulation, 2)  # further batches are like the second
+    cfg.accumulation = min(cfg.accumulation, 2)
     share = take_largest_size(system, cfg)
-    probe, state = imagine(system, cfg, gpus)
-    peak = probe.peak
-    if micro_batches > 1:  # the gradients of the others are kept
-        peak += 4 * sum(p.numel() for p in state.model.parameters() if p.requires_grad)
-    figures = {"memory": peak / 2**30}
-    host = probe.summary()["host_ms"] / 1000
+    probe, _ = imagine(system, cfg, gpus)
+    figures = {
+        "launches": len(probe.work),
+        "waits": sum(probe.waits.values()),
+        "host": probe.summary()["host_ms"] / 1000,
+    }
     for card, gpu in GPUS.items():
-        device = sum(least_seconds(gpu, *work) for work in probe.work)
-        figures[card] = micro_batches * max(share * device, host)
-    return figures
+        figures[card] = share * sum(least_seconds(gpu, *work) for work in probe.work)
+    return {key: repeats * value for key, value in figures.items()} | {"memory": probe.peak / 2**30}
 
 
 def take_largest_size(system: str, cfg: Config) -> float:
@@ -188,15 +194,19 @@ def screen(result: dict) -> str:
     time = f"{between(hours)} GPU hours: {between(passing)} {unit}"
     lines = [f"{result['command']}, on {gpus} x {result['gpu']}", "", advice(result)]
     lines += [f"The whole training, {steps}, takes {time}.", ""]
-    lines += [f"{'':23}{'memory a GPU':18}{'largest batch_size':21}time of a step"]
+    heads = f"{'memory a GPU':16}{'largest batch_size':20}{'time of a step':18}"
+    lines += [f"{'':21}{heads}{'launches':10}waits"]
     for way in ("false", "true"):
         row = result["checkpointing"][way]
         memory = f"{between(row['memory_gb'])} GB"
         batch = between(row["largest_batch"][str(result["gpu_gb"])])
-        line = f"checkpointing={way:9}{memory:18}{batch:21}{between(row['step_s'])} s"
-        if way == result["configured"]:
-            line = f"{line:78}<- this command"
-        lines.append(line)
+        time = f"{between(row['step_s'])} s"
+        line = f"checkpointing={way:7}{memory:16}{batch:20}{time:18}{row['launches']:<10,}"
+        mark = "<- this command" if way == result["configured"] else ""
+        lines.append(f"{line}{row['waits']:<6}{mark}".rstrip())
+    configured = result["checkpointing"][result["configured"]]
+    kernels = f"The kernels of a step take at least {configured['kernels_s']:.2g} s"
+    lines += ["", f"{kernels}. Without compile, the limit is {limit(configured)}."]
     if result["gpu_needs"]:
         lines += ["", f"This card needs {result['gpu_needs']}."]
     return "\n".join([*lines, "", CALIBRATION])
@@ -209,10 +219,10 @@ def advice(result: dict) -> str:
     kept, again = (result["checkpointing"][way] for way in ("false", "true"))
     configured = result["checkpointing"][result["configured"]]
     if configured["memory_gb"][1] <= room:
-        if configured is again and kept["memory_gb"][1] <= room:
-            gain = again["step_s"][0] / kept["step_s"][0] - 1
-            return f"It fits. So does checkpointing=false, which is {100 * gain:.0f} % faster."
-        return "It fits."
+        if configured is kept or kept["memory_gb"][0] > room or gain(result) < 1.01:
+            return "It fits."
+        fits = "So does" if kept["memory_gb"][1] <= room else "So may"
+        return f"It fits. {fits} checkpointing=false, which is {gain(result):.2f} times as fast."
     answer = "It does not fit." if configured["memory_gb"][0] > room else "It may fit, or not."
     if configured is kept and again["memory_gb"][1] <= room:
         return f"{answer} Set checkpointing=true."
@@ -224,6 +234,23 @@ def advice(result: dict) -> str:
         return f"{answer} and batch_size=1; then {SMALLER[result['system']]}."
     parts = result["accumulation"] * batch // smaller
     return f"{answer} batch_size={smaller} accumulation={parts}, the same step in smaller parts."
+
+
+def gain(result: dict) -> float:
+    """How many times as fast a step is without checkpointing."""
+    ways = result["checkpointing"]
+    return ways["true"]["step_s"][0] / ways["false"]["step_s"][0]
+
+
+def limit(way: dict) -> str:
+    """Which takes longer: the GPU to run the kernels, or the host to launch them."""
+    fast, slow = way["host_s"]
+    if slow <= way["kernels_s"]:
+        return "the GPU"
+    host = f"the host ({between(way['host_s'])} s)"
+    if fast >= way["kernels_s"]:
+        return host
+    return f"{host}, from {1e6 * way['kernels_s'] / way['launches']:.0f} us a launch"
 
 
 def between(values: list[float]) -> str:
@@ -247,6 +274,10 @@ END = "<!-- end -->"
 HEAD = """\
 | recipe | a GPU takes | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours |
 |---|---|---|---|---|---|---|---|
+"""
+SPEED_HEAD = """\
+| recipe | launches | waits | kernels, s | the limit | `checkpointing=false` |
+|---|---|---|---|---|---|
 """
 
 
@@ -277,7 +308,23 @@ def document(plans: dict[str, dict]) -> str:
         cells += [between(ways["true"]["largest_batch"][size]) for size in ("24", "40", "80")]
         cells += [between(ways[result["configured"]]["gpu_hours"])]
         table += f"| {' | '.join(cells)} |\n"
+    table += f"\n{SPEED_HEAD}"
+    for name, result in plans.items():
+        way = result["checkpointing"][result["configured"]]
+        cells = [name, f"{way['launches']:,}", str(way["waits"]), f"{way['kernels_s']:.2f}"]
+        table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
     return f"{before}{BEGIN}\n{table}{END}{rest.split(END)[1]}"
+
+
+def without_checkpointing(result: dict) -> str:
+    """What checkpointing=false gains, and the smallest card that it surely fits."""
+    if result["configured"] == "false":
+        return "is the default"
+    if gain(result) < 1.01:
+        return "gains nothing"
+    need = result["checkpointing"]["false"]["memory_gb"][1] + CONTEXT
+    fits = next((f"fits {size} GB" for size in (24, 40, 80, 140) if need <= size), "may not fit")
+    return f"{gain(result):.2f} times as fast; {fits}"
 
 
 if __name__ == "__main__":

@@ -222,6 +222,8 @@ def configured_step(
     model = move(model).train()
     sharded = system == "pi3" and train.shard(model, cfg)
     state = train.build_state(model, cfg, log)
+    if system == "mvdiff":
+        options["frozen"].cast(state.dtype)
     if system == "lbm":  # tries the kernels before the first step, as train.py does
         describe_kernel(cfg.model.msda, next(model.parameters()).device)
     for number in STOP_SIGNALS:  # nobody reads here that a run should stop

@@ -3,6 +3,7 @@ tables.
 """
 
 import json
+import math
 import re
 import signal
 import subprocess
@@ -12,14 +13,21 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+import torch
 from runs import run
 from systems import SYSTEMS
 
-from bench import gpu, plan
-from bench.imagined_gpu import GPUS
+from bench import gpu, plan, recipes
+from bench.imagined_gpu import GPUS, SHARES
 from bench.recipes import RECIPES, SMALL, configured_step, read_config
+from moge.loss import total_loss
+from moge.nets import alignment
+from moge.nets.geometry import depth_to_points
+from synth import world
+from synth.scene import render
 
 # {recipe: (options that leave few operators, what a step may then hold in GiB)}
 TINY_LOSS = {
@@ -52,12 +60,12 @@ TINY = {
         "accumulation=1 model.encoder=dinov2_vits14 model.encoder_options.depth=1"
         " model.intermediate_layers=1 model.num_res_blocks=1 loss.synthetic="
         + json.dumps(TINY_LOSS, separators=(",", ":")),
-        2.7,
+        1.5,
     ),
     "pi3-highres": ("model.enc_depth=1 model.dec_depth=2 model.head_depth=1 parallel=fsdp", 11),
     "mvdiff-joint": (
         "batch_size=1 accumulation=1 model.layers_per_block=1 model.block_out_channels=[32,32]",
-        2.5,
+        1.3,
     ),
 }
 
@@ -67,13 +75,16 @@ SHORT = {
     "pi3-conf": 8, "mvdiff-image": 13, "mvdiff-joint": 7,
 }  # fmt: skip
 FULL = {
-    "lbm": 13, "stereo": 12, "moge-v1": 11, "moge-v2": 12, "pi3-lowres": 24, "pi3-highres": 36,
+    "lbm": 14.4, "stereo": 12, "moge-v1": 11, "moge-v2": 12, "pi3-lowres": 24, "pi3-highres": 36,
     "pi3-conf": 24, "mvdiff-image": 28, "mvdiff-joint": 26,
 }  # fmt: skip
 
+MOST = {"lbm": (29000, 0), "moge-v1": (7500, 16), "stereo": (24000, 0)}  # launches and waits
+
 # {where and how the host may wait for the device in a training step: why}
 WAITS = {
-    "moge/nets/alignment.py candidates: nonzero": "few anchors are left to be solved exactly",
+    "moge/nets/alignment.py candidates: nonzero": "only points with a weight can be anchors",
+    "moge/nets/alignment.py survivors: nonzero": "few anchors are left to be solved exactly",
 }
 
 
@@ -105,6 +116,8 @@ def test_short_steps(tmp_path):
 def test_published_steps(recipe, tmp_path):
     for row in steps(tmp_path, recipe):
         check(row, FULL[recipe])
+        launches, waits = MOST.get(recipe, (math.inf, 16))
+        assert row["kernels"] <= launches and row["wait_count"] <= waits
 
 
 def steps(folder, *words) -> list[dict]:
@@ -137,8 +150,8 @@ def test_plan(monkeypatch):
     def imagine(system, cfg, ranks):
         gigabytes = 1 + cfg.batch_size * (0.5 if cfg.checkpointing else 2)
         work = [(0.01 * cfg.batch_size * GPUS["h100"].bandwidth, 0, "half")]
-        count = {"host_ms": 0}
-        return SimpleNamespace(peak=gigabytes * 2**30, work=work, summary=lambda: count), None
+        counts = {"waits": {"here": 3}, "summary": lambda: {"host_ms": 50}}
+        return SimpleNamespace(peak=gigabytes * 2**30, work=work, **counts), None
 
     monkeypatch.setattr(plan, "imagine", imagine)
     words = ["--config", "pi3/configs/tiny.yaml", "batch_size=8"]
@@ -154,6 +167,14 @@ def test_plan(monkeypatch):
     hours = result["steps"] * 0.08 * slower / 3600
     assert result["steps"] == 1000 and kept["gpu_hours"][0] == pytest.approx(hours)
     assert "needs a torch built for CUDA 12.6" in plan.screen(result)
+    assert (kept["launches"], kept["waits"], kept["host_s"]) == (1, 3, [0.05, 0.2])
+    assert "the limit is the GPU" in plan.screen(result)
+    # Small batches are bound by the host, whose time does not grow with them
+    small = plan.plan("pi3", [*words, "batch_size=4"], "h100", 1)["checkpointing"]["false"]
+    assert small["kernels_s"] == pytest.approx(0.04) and small["step_s"][0] == pytest.approx(0.05)
+    assert plan.limit(small) == "the host (0.05 to 0.2 s)"
+    borderline = {"host_s": [0.1, 0.4], "kernels_s": 0.2, "launches": 20000}
+    assert plan.limit(borderline).endswith("(0.1 to 0.4 s), from 10 us a launch")
 
 
 @pytest.mark.slow
@@ -195,6 +216,61 @@ def test_advice():
     assert "Set checkpointing=true." in plan.advice(planned("lbm", 30, 3))
     assert "batch_size=2 accumulation=2" in plan.advice(planned("lbm", 60, 25))
     assert "data.frames" in plan.advice(planned("lbm", 200, 100))
+
+
+@pytest.mark.parametrize(
+    "need, answer",
+    [
+        (10, "It fits. So does checkpointing=false, which is 1.25 times as fast."),
+        (20, "It fits. So may checkpointing=false, which is 1.25 times as fast."),
+        (30, "It fits."),
+    ],
+)
+def test_advice_on_turning_checkpointing_off(need, answer):
+    result = planned("stereo", need, 3) | {"configured": "true"}
+    result["checkpointing"]["true"]["step_s"] = [1.25, 2.5]
+    assert plan.advice(result) == answer
+    card = {10: 24, 20: 40, 30: 80}[need]
+    assert plan.without_checkpointing(result) == f"1.25 times as fast; fits {card} GB"
+
+
+def test_the_frozen_networks_of_mvdiff_are_counted_in_the_dtype_of_the_training(monkeypatch):
+    frozen = mock.MagicMock()
+    parts = lambda *_: (torch.nn.Linear(1, 1), {}, {"frozen": frozen})
+    monkeypatch.setitem(recipes.PARTS, "mvdiff", parts)
+    monkeypatch.setattr("mvdiff.train.build_state", lambda *_: mock.Mock(dtype=torch.bfloat16))
+    configured_step("mvdiff", read_config("mvdiff", []), "cpu")
+    frozen.cast.assert_called_once_with(torch.bfloat16)
+
+
+@pytest.mark.slow
+def test_the_shares_of_anchors_are_those_of_a_real_alignment(monkeypatch):
+    """Fake tensors cannot tell how many anchors are left, so the planner is told."""
+    rng = world.rng_of(3, 0, 30)
+    path = world.random_path(rng)
+    scene = world.make_scene(rng, path, moving=0, open_air=0)
+    view = render(scene, world.make_camera((790, 790), math.radians(53), path.pose(0)))
+    depth = torch.tensor(view["depth"]).float()[None]
+    K = torch.tensor([[[1, 0, 0.5], [0, 1, 0.5], [0, 0, 1]]])
+    torch.manual_seed(0)
+    waves = lambda n: torch.nn.functional.interpolate(torch.randn(1, 1, n, n), 790, mode="bicubic")
+    error = sum(waves(n)[0] * (4 / n) ** 0.7 for n in (4, 16, 64, 256))
+    out = {"points": depth_to_points(depth * (0.05 * error).exp(), K)}
+    shares, candidates = [], alignment.candidates
+
+    def counted(points, target, weight, *options):
+        fits, problem, anchor = candidates(points, target, weight, *options)
+        usable = (weight > 0).sum().item()
+        shares.append([usable / weight.numel(), len(problem) / usable])
+        return fits, problem, anchor
+
+    monkeypatch.setattr(alignment, "candidates", counted)
+    monkeypatch.setattr(alignment, "ROUNDS", alignment.GPU_ROUNDS)
+    terms = read_config("moge", []).loss.synthetic
+    table = {"synthetic": {name: term for name, term in terms.items() if "params" in term}}
+    total_loss(out, {"depth": depth, "intrinsics": K, "label_type": ["synthetic"]}, table)
+    assert len(shares) == 4
+    assert torch.tensor(shares).mean(0).tolist() == pytest.approx([*SHARES.values()], rel=0.3)
 
 
 # ------------------------------------------------------------------------------ make gpu
