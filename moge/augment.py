@@ -17,6 +17,7 @@ from .nets.geometry import depth_to_points, windows
 from .normals import depth_normals
 
 AUGMENTATIONS = ("jittering", "dof", "shot_noise", "blurring", "jpeg_loss")
+INTERPOLATIONS = {"lanczos": cv2.INTER_LANCZOS4, "cubic": cv2.INTER_CUBIC}  # of the image
 NOT_SEGMENTS = ("undefined", "unannotated", "background", "sky")
 
 # Colours are cut off to whole numbers, as torchvision does, where OpenCV would round.
@@ -108,14 +109,16 @@ def warp(values: np.ndarray, T: np.ndarray, size: tuple[int, int], flags: int) -
     return cv2.warpPerspective(values, P, (size[1], size[0]), flags=flags)
 
 
-def warp_image(image: np.ndarray, T: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """By Lanczos. An image that has to shrink is resized first, to 1.25 times the final scale."""
+def warp_image(
+    image: np.ndarray, T: np.ndarray, size: tuple[int, int], interpolation: str = "lanczos"
+) -> np.ndarray:
+    """An image that has to shrink is resized first, to 1.25 times the final scale."""
     x, y = zoom(T, image.shape[:2], size)
     if min(x, y) < 0.8:
         height, width = scaled(image.shape, 1.25 * x, 1.25 * y)
         smaller = Image.fromarray(image).resize((width, height), Image.Resampling.LANCZOS)
         image = np.asarray(smaller)
-    return warp(image, T, size, cv2.INTER_LANCZOS4)
+    return warp(image, T, size, INTERPOLATIONS[interpolation])
 
 
 def warp_depth(depth: np.ndarray, T: np.ndarray, size: tuple[int, int]) -> np.ndarray:
@@ -212,6 +215,7 @@ def training_sample(
     depth_unit: float | None = None,
     finite_depth_mask: str | None = None,
     normals: bool = True,
+    interpolation: str = "lanczos",
 ) -> dict:
     """A random view of an instance (see `readers.read_instance`).
 
@@ -227,7 +231,7 @@ def training_sample(
     ranges = (fov_range_absolute, fov_range_relative)
     new_K, R = draw_view(K, width / height, center_augmentation, *ranges, rng, roll)
     T = new_K.astype(np.float64) @ R @ np.linalg.inv(K.astype(np.float64))
-    image = warp_image(instance["image"], T, size)
+    image = warp_image(instance["image"], T, size, interpolation)
     depth = warp_depth(instance["depth"], T, size)
     shows_depth = np.isfinite(depth).mean() >= 0.001
     if not shows_depth:

@@ -25,7 +25,7 @@ from common.log import Logger
 from common.sets.survey import kept_rows
 
 from .agreement import check_set
-from .augment import AUGMENTATIONS, training_sample
+from .augment import AUGMENTATIONS, INTERPOLATIONS, training_sample
 from .readers import read_index, read_instance, read_meta, unit_of
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -60,6 +60,10 @@ class Source:
         self.depth = entry.get("depth", "depth.png")
         self.aspect_ratio_range = options.pop("aspect_ratio_range")
         options["clamp_max_depth"] = section["clamp_max_depth"]
+        options["interpolation"] = section.get("interpolation", "lanczos")
+        if options["interpolation"] not in INTERPOLATIONS:
+            known = " or ".join(INTERPOLATIONS)
+            raise ValueError(f"data.interpolation is '{options['interpolation']}': use {known}")
         alone = {key: entry.get(key) for key in ("depth_unit", "finite_depth_mask")}
         self.options = options | alone
         names = read_index(self.root, entry.get("index", ".index.txt"))

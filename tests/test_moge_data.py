@@ -426,3 +426,12 @@ def test_depth_of_another_kind_is_found_out(root):
     back = folders.to_z(distances, instances[0]["intrinsics"])
     known = np.isfinite(back)
     np.testing.assert_allclose(back[known], instances[0]["depth"][known], rtol=1e-5)
+
+
+def test_cubic_interpolation_changes_the_images_a_little_and_nothing_else(root):
+    usual = dataset(root).read((0, 128, 96))
+    cubic = dataset(root, interpolation="cubic").read((0, 128, 96))
+    assert 0 < np.abs(cubic["image"].astype(int) - usual["image"]).mean() < 2.55  # 1 %
+    np.testing.assert_array_equal(cubic["depth"], usual["depth"])
+    with pytest.raises(ValueError, match=r"data\.interpolation is 'linear': use lanczos or cubic"):
+        dataset(root, interpolation="linear")

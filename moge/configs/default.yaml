@@ -18,6 +18,8 @@ data:
   fov_range_relative: [0.01, 1.0]    # * and as a share of the image's
   roll: 0.0                          # * standard deviation of a view's turn around its axis, in degrees, as if the camera was held askew
   image_augmentation: [jittering, jpeg_loss, blurring]  # * of these, dof (depth of field) and shot_noise
+  interpolation: lanczos             # of the images, as in the official code | cubic: takes a loader a fifth less time, and
+                                     # changes photographs by 0.2 to 0.8 grey levels on average
   samples: null                      # so many views are drawn, kept in memory and repeated; null: each is new
   check: true                        # before training, test in some images that the depth is plausible
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows

@@ -149,7 +149,7 @@ def candidates(
     problem, anchor = (weight > 0).nonzero(as_tuple=True)
     steps = torch.tensor(FIRST_SCALES).to(unit.device, non_blocking=True)
     scales = unit[problem, None] * steps  # (pairs, ends)
-    steps = torch.linspace(0, 1, PARTS + 1, device=unit.device)
+    fractions = torch.linspace(0, 1, PARTS + 1, device=unit.device)
     best = torch.full_like(unit, math.inf)  # the least objective known of each problem
     rounds = GPU_ROUNDS if points.is_cuda else ROUNDS
     for number in range(1, rounds + 1):
@@ -161,7 +161,7 @@ def candidates(
         hopeless = ~promising
         low = scales[:, :-1].masked_fill(hopeless, math.inf).amin(1, keepdim=True)
         high = scales[:, 1:].masked_fill(hopeless, -math.inf).amax(1, keepdim=True)
-        scales = torch.lerp(low, high, steps)
+        scales = torch.lerp(low, high, fractions)
         if points.is_cuda and number < rounds:
             continue
         kept = survivors(promising)
