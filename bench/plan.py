@@ -176,7 +176,9 @@ def steps_of(system: str, cfg: Config, gpus: int) -> int:
         steps = cfg.epochs * max(1, CLIPS // (cfg.batch_size * cfg.accumulation * gpus))
     if system == "pi3":
         steps = cfg.epochs * cfg.iters_per_epoch
-    return min(steps, cfg.max_steps or steps)
+    if not (steps or cfg.max_steps):
+        raise ValueError("the length of an epoch depends on your data: give the plan steps=N")
+    return min(filter(None, (steps, cfg.max_steps)))
 
 
 # ------------------------------------------------------------------------------ in words

@@ -185,6 +185,7 @@ def mvdiff(cfg: Config, move: Move, log: Logger) -> Parts:
         "is_normal": torch.ones(batch, domains, dtype=torch.bool),
     }
     options = {key: value for key, value in cfg.model.items() if value not in (None, [])}
+    cfg.warmup_steps = cfg.warmup_steps or 0  # train.py takes null for a share of its steps
     frozen = move(Frozen(AutoencoderKL(), CLIPVision(), Diffusion()))
     return build_unet(options, cfg, {}, log), tensors, {"frozen": frozen, "total_steps": 1000}
 

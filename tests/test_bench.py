@@ -64,7 +64,8 @@ TINY = {
     ),
     "pi3-highres": ("model.enc_depth=1 model.dec_depth=2 model.head_depth=1 parallel=fsdp", 11),
     "mvdiff-joint": (
-        "batch_size=1 accumulation=1 model.layers_per_block=1 model.block_out_channels=[32,32]",
+        "batch_size=1 accumulation=1 model.layers_per_block=1 model.block_out_channels=[32,32]"
+        " warmup_steps=null",
         1.3,
     ),
 }
@@ -187,6 +188,13 @@ def test_plan_of_a_command_line():
     assert ways["true"]["memory_gb"][0] < ways["false"]["memory_gb"][0] < 1
     assert ways["true"]["largest_batch"]["32"][0] > result["batch_size"]
     assert result["steps"] == 1000 and 0 < ways["true"]["gpu_hours"][0] < 1
+
+
+def test_a_plan_in_epochs_of_unknown_length_asks_for_steps():
+    words = ["steps=null", "epochs=3"]
+    with pytest.raises(ValueError, match="steps=N"):
+        plan.steps_of("mvdiff", read_config("mvdiff", words), 1)
+    assert plan.steps_of("mvdiff", read_config("mvdiff", [*words, "max_steps=7"]), 1) == 7
 
 
 def planned(system: str, gigabytes: float, again: float) -> dict:
