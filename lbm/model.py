@@ -328,7 +328,7 @@ def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None)
     where it fails, the network runs as it is.
 
     clips, points: of a batch; dtype: for autocast. Not compiled, a frame and its gradients take
-    1,135 kernels in the published setting. See also graphs.py.
+    some 1,130 kernels in the published setting. See also graphs.py.
     """
     device = next(model.parameters()).device
     video = torch.zeros(clips, 2, 3, *model.input_size, device=device)
