@@ -147,7 +147,7 @@ def candidates(
     target = (target - fit).float().contiguous()
     fits = points.float().contiguous(), target, weight.float(), shifted
     problem, anchor = (weight > 0).nonzero(as_tuple=True)
-    steps = torch.tensor(FIRST_SCALES).to(unit.device, non_blocking=True)
+    steps = torch.tensor(FIRST_SCALES, device="cpu").to(unit.device, non_blocking=True)
     scales = unit[problem, None] * steps  # (pairs, ends)
     fractions = torch.linspace(0, 1, PARTS + 1, device=unit.device)
     best = torch.full_like(unit, math.inf)  # the least objective known of each problem
