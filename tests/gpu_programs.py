@@ -164,5 +164,14 @@ def lbm_refuses_graphs_that_cannot_work() -> None:
             capture_step(model, 1, 2, 1, None)
 
 
+def times_a_step_with_graphs() -> None:
+    """As `make gpu` does."""
+    from bench.bench import measure, read_config
+
+    words = ["--config", "lbm/configs/tiny.yaml", "compile=off", "cuda_graphs=true"]
+    words += ["batch_size=1", "data.frames=2", "model.num_layers=2"]
+    assert measure("lbm", read_config("lbm", words))["step_s"] > 0
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]](*sys.argv[2:])

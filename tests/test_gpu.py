@@ -252,6 +252,11 @@ def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention():
     assert "2 passed" in run("-m", "pytest", *words, gpu="h100")
 
 
+@slow
+def test_make_gpu_times_lbm_with_cuda_graphs():
+    assert "cuda_graphs: on" in program("times_a_step_with_graphs", timeout=800)
+
+
 def test_lbm_says_what_cuda_graphs_need():
     program("lbm_refuses_graphs_that_cannot_work")
 
