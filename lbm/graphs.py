@@ -5,6 +5,7 @@ each pass is one launch. That needs fixed shapes and no wait for the device; a s
 """
 
 import torch
+from torch import Tensor
 
 from .model import LBM
 
@@ -32,6 +33,12 @@ def capture_step(
         buffer.copy_(before)  # the empty clips must not count in the batch norms
     for parameter in model.parameters():
         if parameter.requires_grad:
-            # The next replay overwrites the graph's gradients, also while they are accumulated
-            parameter.register_hook(lambda grad: None if grad is None else grad.clone())
+            parameter.register_hook(copy_gradient)
     return "cuda_graphs: on, for the forward and backward pass"
+
+
+def copy_gradient(grad: Tensor | None) -> Tensor | None:
+    """The next replay overwrites the graph's gradients, also while they are accumulated."""
+    if grad is None:  # the parameter is not used
+        return None
+    return grad.clone()

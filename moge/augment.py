@@ -238,12 +238,14 @@ def training_sample(
         depth = np.ones(size, np.float32)
     mirrored = rng.choice([True, False])
     if mirrored:
-        image, depth = cv2.flip(image, 1), cv2.flip(depth, 1)
+        image = cv2.flip(image, 1)
+        depth = cv2.flip(depth, 1)
     maps = {}
     if normals:
         normal = warp(seen_normals(instance["depth"], K, T), T, size, cv2.INTER_LINEAR)
         if mirrored:
-            normal, R = cv2.flip(normal, 1, normal), R * np.float32([[-1], [1], [1]])
+            normal = cv2.flip(normal, 1, normal)
+            R = R * np.float32([[-1], [1], [1]])  # x changes its sign
         maps["normal"] = cv2.transform(normal, R)
 
     image = augment_colors(image, depth, image_augmentation, rng)
@@ -335,8 +337,11 @@ def augment_colors(
         image = depth_of_field(image, depth, int(rng.integers(12)), rng)
     if "shot_noise" in names and rng.uniform() < 0.5:
         photons = np.exp(rng.uniform(np.log(100), np.log(10000))) / 255
-        noisy = lambda rows: (rng.poisson(rows * photons) / photons).clip(0, 255).astype(np.uint8)
-        image = np.concatenate([noisy(rows) for rows in np.array_split(image, 64)])  # in the cache
+        strips = []
+        for rows in np.array_split(image, 64):  # which fit into the cache
+            noisy = rng.poisson(rows * photons) / photons
+            strips.append(noisy.clip(0, 255).astype(np.uint8))
+        image = np.concatenate(strips)
     if "blurring" in names and rng.uniform() < 0.5:
         height, width = image.shape[:2]
         share = rng.uniform(0.25, 1)

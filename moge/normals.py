@@ -21,7 +21,8 @@ def depth_normals(
     takes the mean of the triangles with its neighbours that are seen under less than `max_angle`
     degrees. NaN where there is none, and where a neighbour has no finite depth.
     """
-    x, y = x.astype(np.float32), y.astype(np.float32)[:, None]
+    x = x.astype(np.float32)
+    y = y.astype(np.float32)[:, None]
     known = np.isfinite(depth) & (depth > 0)
     d = 1 / np.where(known, depth, np.float32(1))
     across = np.full((len(y), len(x) + 1), STEEP, np.float32)
@@ -33,7 +34,8 @@ def depth_normals(
 
     sum_a, sum_b, sum_weights = np.zeros((3, *d.shape), np.float32)
     for a in (across[:, :-1], across[:, 1:]):  # to the left, to the right
-        rest, a_squared = d - a * x, a * a
+        rest = d - a * x
+        a_squared = a * a
         for b in (down[:-1], down[1:]):  # up, down
             length = np.sqrt(a_squared + b * b + np.square(rest - b * y))
             weight = (length < longest) / length

@@ -15,6 +15,7 @@ from stereo.model import predict, predict_coarse_to_fine
 from stereo.nets.cost_volume import CostLookup, GatherPlanes
 from stereo.nets.cost_volume import concatenation, group_correlation, soft_argmin
 from stereo.nets.hourglass import DisparityTransformer
+from stereo.nets.shared_norm import SharedBatchNorm, share_batch_norms
 
 TINY = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
 TINY |= {"volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "cnn_depths": (1, 1, 2, 1)}
@@ -238,6 +239,13 @@ def test_lookups_in_a_row_share_one_gradient(used):
     wanted = torch.autograd.grad(expected, leaves)
     for _ in range(2):  # a second backward pass starts from zeros again
         torch.testing.assert_close(torch.autograd.grad(loss, leaves, retain_graph=True), wanted)
+
+
+def test_unusual_batch_norms_are_left_to_pytorch():
+    unusual = [{"affine": False}, {"track_running_stats": False}, {"momentum": None}]
+    norms = nn.Sequential(*(nn.BatchNorm2d(3, **options) for options in [{}, *unusual]))
+    kinds = [type(norm) for norm in share_batch_norms(norms)]
+    assert kinds == [SharedBatchNorm, *3 * [nn.SyncBatchNorm]]
 
 
 def test_the_lookup_finds_the_match():

@@ -125,8 +125,8 @@ class Attention(nn.Module):
         kv = F.linear(slots, weight_kv, bias_kv)
         if time is not None:  # slots + time would be kept for the backward pass: 0.8 GiB
             kv = kv + F.pad(F.linear(time, weight_kv[:dim]), (0, dim))
-        k, v = kv.chunk(2, -1)
-        q, k, v = self.by_head(q[:, :, None]), self.by_head(k), self.by_head(v)
+        q = self.by_head(q[:, :, None])
+        k, v = map(self.by_head, kv.chunk(2, -1))
         if mask is not None:
             mask = mask.flatten(0, 1)[:, None, None]
         dropout = self.dropout.p if self.training else 0.0

@@ -122,7 +122,8 @@ class CostLookup:
     def read(self, disparity: Tensor) -> tuple[Tensor, "CostLookup"]:
         """What is near, and the lookup for the next iteration, which shares this one's gradient."""
         following = copy.copy(self)
-        following.volumes, following.correlations = [], []
+        following.volumes = []
+        following.correlations = []
         features = []
         match = self.columns - disparity
         for level, (volume, pairs) in enumerate(zip(self.volumes, self.correlations, strict=True)):

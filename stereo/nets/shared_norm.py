@@ -23,10 +23,14 @@ class SharedBatchNorm(nn.SyncBatchNorm):
 
 
 def share_batch_norms(model: nn.Module) -> nn.Module:
-    """The model, which is on a GPU, with a `SharedBatchNorm` in place of each batch norm."""
+    """The model, which is on a GPU, with a `SharedBatchNorm` in place of each batch norm. Those
+    without weights, running statistics or a momentum become PyTorch's own SyncBatchNorm.
+    """
     model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
     for module in model.modules():
-        if isinstance(module, nn.SyncBatchNorm):
+        if not isinstance(module, nn.SyncBatchNorm):
+            continue
+        if module.affine and module.track_running_stats and module.momentum is not None:
             module.__class__ = SharedBatchNorm
     return model
 
@@ -64,5 +68,7 @@ class Normalize(torch.autograd.Function):
 
 def dense(x: Tensor) -> Tensor:
     """x in a layout that the kernels take: contiguous, with the channels first or last."""
-    layouts = torch.channels_last, torch.channels_last_3d
-    return x if any(x.is_contiguous(memory_format=it) for it in layouts) else x.contiguous()
+    for layout in (torch.channels_last, torch.channels_last_3d):
+        if x.is_contiguous(memory_format=layout):
+            return x
+    return x.contiguous()
