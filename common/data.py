@@ -50,6 +50,31 @@ def samples_a_step(cfg) -> int:
     return cfg.batch_size * cfg.accumulation * dist.world_size()
 
 
+def fit_accumulation(cfg) -> None:
+    """Set `accumulation` so that a step has `total_batch_size` samples, if that is given.
+    ValueError names a `batch_size` that reaches it.
+    """
+    total = cfg.total_batch_size
+    ranks = dist.world_size()
+    if total is None:
+        return
+    if type(total) is not int or total < 1:
+        raise ValueError(f"total_batch_size must be a whole number above 0, or null, not {total}")
+    if total % ranks:
+        remedy = f"use a number of GPUs that divides it, or set it to {total + -total % ranks}"
+        raise ValueError(f"total_batch_size {total} cannot be split among {ranks} GPUs: {remedy}")
+    share = total // ranks
+    if share % cfg.batch_size:
+        fits = max(size for size in range(1, cfg.batch_size) if share % size == 0)
+        fault = f"total_batch_size {total} is no multiple of {cfg.batch_size} a batch x {ranks} GPUs"
+        raise ValueError(f"{fault}: set batch_size {fits}")
+    accumulation = share // cfg.batch_size
+    if "accumulation" in cfg.typed and cfg.accumulation != accumulation:
+        fault = f"total_batch_size {total} needs accumulation {accumulation}, not {cfg.accumulation}"
+        raise ValueError(f"{fault}: leave accumulation out, or set total_batch_size null")
+    cfg.accumulation = accumulation
+
+
 def plan(cfg, first_step: int, last_step: int) -> Iterator[list[int]]:
     """The positions of each of this rank's micro-batches, from one step up to another."""
     size = cfg.batch_size

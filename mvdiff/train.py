@@ -65,6 +65,7 @@ def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
+    data.fit_accumulation(cfg)
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     log = Logger(cfg.workspace)

@@ -49,6 +49,7 @@ def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
+    data.fit_accumulation(cfg)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)

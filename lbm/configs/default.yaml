@@ -57,6 +57,7 @@ loss_after_query: true               # compute the losses only for frames after 
 epochs: 150                          # passes over the training sequences: the length of the schedule
 batch_size: 4                        # clips a GPU
 accumulation: 1                      # batches of one optimizer step
+total_batch_size: null               # clips of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-4                           # AdamW; a warm-up over 1 % of the steps, then a cosine to 0
 backbone_lr: 1.0                     # factor on it for the backbone; 0 freezes it with its batch statistics
 weight_decay: 1.0e-5

@@ -88,6 +88,7 @@ steps: 1000000
 low_resolution_training_steps: 50000 # until this step use the lowest number of tokens, then any in num_tokens_range
 batch_size: 8                        # images a GPU
 accumulation: 1                      # batches of one optimizer step
+total_batch_size: null               # images of one step on all GPUs together; sets `accumulation` for any number of GPUs
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 amp: "off"                           # bf16 | fp16 | on (bf16 where the device has it) | off; losses are float32 in any case
 allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published

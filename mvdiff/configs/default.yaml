@@ -80,6 +80,7 @@ steps: 30000                         # length of the schedule
 epochs: 100                          # the same, where steps is null
 batch_size: 32                       # objects a GPU
 accumulation: 2                      # batches of one optimizer step
+total_batch_size: null               # objects of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 1.0e-4                           # AdamW
 camera_lr: 10.0                      # factor on it for the camera embedding
 scale_lr: false                      # multiply lr by the objects of a step

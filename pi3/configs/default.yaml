@@ -191,6 +191,7 @@ epochs: 80                           # the schedule has epochs x iters_per_epoch
 iters_per_epoch: 800
 batch_size: 64                       # IMAGES a GPU: as many samples as fit
 accumulation: 1                      # batches of one optimizer step
+total_batch_size: null               # images, at most, of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-5                           # AdamW; a cosine to lr / 100000
 encoder_lr: 5.0e-6                   # where the encoder trains
 weight_decay: 0.05                   # not on biases and other vectors

@@ -64,6 +64,7 @@ loss:
 steps: 200000                        # optimizer steps: the length of the schedule
 batch_size: 4                        # pairs a GPU
 accumulation: 1                      # batches of one optimizer step
+total_batch_size: null               # pairs of one step on all GPUs together; sets `accumulation` for any number of GPUs
 optimizer:                           # a class of torch.optim; a parameter goes to the first group that names it
   type: AdamW
   no_decay_1d: true                  # no weight decay of norms and biases
