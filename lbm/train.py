@@ -1,7 +1,7 @@
 """Train LBM, an online tracker of any pixel in a video.
 
 one process    python lbm/train.py --config lbm/configs/tiny.yaml
-four GPUs      torchrun --nproc_per_node 4 lbm/train.py --movi_f_root data/kubric_lbm
+four GPUs      torchrun --nproc_per_node 4 lbm/train.py --movi_f_root DATA --total_batch_size 16
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 4 ...
 resume         the same command again
 """
@@ -52,6 +52,7 @@ def main() -> None:
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
     saved = checkpoints.find(cfg.checkpoint)
+    earlier.keep_random_backbone(cfg, saved, log)
 
     # Data
     if cfg.init:

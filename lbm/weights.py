@@ -10,7 +10,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common.weights import fit_weights, read_named, read_weights, unused_weights
+from common.zoo import hub
 from common.zoo.hub import Network, source_of
+from common.zoo.pretrained import fitting, start_lines
 
 from .dataset import KubricDataset
 from .model import LBM, resize_time_embedding
@@ -27,6 +29,11 @@ QUALITY = {  # of the included models, docs/results.md
     " tracks, and 75 % without (--no-refine)",
 }
 NETWORKS = [Network("official", "ZhengGuangze/LBM/lbm.pt", "18 M parameters, 71 MB", "Apache-2.0")]
+# torchvision's IMAGENET1K_V1, from which the official code starts
+IMAGENET = Network("ResNet-18", "timm/resnet18.tv_in1k", "12 M parameters, 47 MB", "BSD-3-Clause")
+RESNET_WIDTH = 256
+_STAGES = ("backbone.layer1", "backbone.layer2", "backbone.layer3")
+_PARTS = {"ResNet": _STAGES, "feature fusion": "backbone.", "transformer": ""}
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
@@ -52,12 +59,32 @@ def initial_weights(model: LBM, cfg, dataset: KubricDataset, say: Callable[[str]
         for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
             say(line)
         say(load_weights(model, cfg.init, cfg.init_allow))
-        return
-    if cfg.resnet18:
-        load_resnet18(model, cfg.resnet18)
-        say(f"backbone: ResNet-18 from {cfg.resnet18}")
-    if teacher is not None:
-        say(f"weights from {cfg.init}, {imitate(model, teacher, dataset, cfg.init_allow)}")
+        origins = fitting(model, adapt(model, read_network(cfg.init)[0], True), cfg.init)
+    else:
+        resnet = cfg.resnet18 or _fetch_imagenet(model, cfg)
+        origins = {}
+        if resnet:
+            load_resnet18(model, resnet)
+            origins = dict.fromkeys(_STAGES, resnet)
+        if teacher is not None:
+            say(f"weights from {cfg.init}, {imitate(model, teacher, dataset, cfg.init_allow)}")
+            taken = fitting(model, adapt(model, teacher.state_dict()), cfg.init)
+            origins |= {name: cfg.init for name in taken if not name.startswith("backbone.")}
+            fusion = [f"backbone.{name}" for name, _ in model.backbone.named_children()]
+            origins = dict.fromkeys([*fusion, PLACES], f"fitted to {cfg.init}") | origins
+    for line in start_lines(model, _PARTS, origins):
+        say(line)
+
+
+def _fetch_imagenet(model: LBM, cfg) -> str | None:
+    """Download the recipe's ResNet-18 and return its name; None where it is not to be used."""
+    if model.backbone.width != RESNET_WIDTH or cfg.allow_random_backbone or cfg.validation:
+        return None
+    try:
+        return hub.fetch(IMAGENET, "resnet18")
+    except FileNotFoundError as error:
+        remedy = "or start from random weights with --allow_random_backbone"
+        raise FileNotFoundError(f"{error}; {remedy}") from None
 
 
 def imitate(model: LBM, teacher: LBM, dataset: KubricDataset, allow: Sequence[str] = ()) -> str:

@@ -32,7 +32,8 @@ from common.files.disk import safe_join
 from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
-from common.progress import Result
+from common.progress import Measure, Result
+from common.state import TrainState
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
@@ -263,6 +264,26 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
         for name, result in results.items():
             scores |= {f"{name}/{metric}": value for metric, value in result.items()}
     return Result(scores, samples, pictures)
+
+
+def changing_first(measures: list[Measure], state: TrainState) -> list[Measure]:
+    """The measures that the trained parts can change, then the others; [] if none can change. The
+    first one chooses the best weights.
+    """
+    groups = [group for group in state.optimizer.param_groups if group["base_lr"]]
+    moving = {p for group in groups for p in group["params"] if p.requires_grad}
+    trained = {name.split(".")[0] for name, p in state.model.named_parameters() if p in moving}
+    trunk = {"backbone", "encoder", "neck", "head"}
+    if not trained or trained & trunk:
+        return measures
+    heads = {  # that a measure depends on; one of the user's may depend on any
+        "depth_scale_invariant.rel": {"points_head"},
+        "points_affine_invariant.rel": {"points_head"},
+        "depth_metric.rel": {"points_head", "scale_head"},
+        "normal.mae": {"normal_head"},
+    }
+    changing = [measure for measure in measures if trained & heads.get(measure.name, trained)]
+    return changing and changing + [measure for measure in measures if measure not in changing]
 
 
 def means(rows: list[dict]) -> dict[str, float]:

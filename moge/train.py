@@ -2,7 +2,9 @@
 metres.
 
 one process    python moge/train.py --config moge/configs/tiny.yaml
-eight GPUs     torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v1.json
+MoGe-1         torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v1.json
+                   --total_batch_size 256 --steps 160000
+MoGe-2         ... --config moge/configs/v2.json --total_batch_size 128 --steps 120000
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
 resume         the same command again
 """
@@ -31,10 +33,11 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
+from . import earlier
 from .baselines import constant_plane
 from .dataset import open_data, with_replay
 from .draw import draw_predictions, draw_truth
-from .eval import open_held_out, predictor, reference_source, validate
+from .eval import changing_first, open_held_out, predictor, reference_source, validate
 from .loss import check_table, total_loss
 from .loss_table import losses_for
 from .model import MoGe
@@ -53,6 +56,7 @@ def main() -> None:
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
     saved = checkpoints.find(cfg.checkpoint)
+    earlier.keep_zoom(cfg, saved, log)
     if cfg.init:
         adopt_arguments(cfg, saved)
     else:
@@ -152,6 +156,11 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     ]
     if getattr(model, "normal_head", None) is not None:
         measures.append(Measure("normal.mae", "error of the normals", "degrees"))
+    measures = changing_first(measures, state)
+    if not measures:
+        state.log.text("no validation score depends on what is trained: the last weights are used")
+        checkpoints.set_best_aside()
+        return NoValidation(cfg, state.log)
     return Validation(
         cfg,
         state,

@@ -14,7 +14,7 @@ from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
-from common.zoo.pretrained import published_names
+from common.zoo.pretrained import fitting, published_names, start_lines
 
 from .model import MoGe, kind_and_arguments
 from .nets.dinov2 import SIZES
@@ -41,6 +41,13 @@ NETWORKS = [
     Network("vitl-plain", "Ruicheng/moge-2-vitl", "326 M parameters, without normals", MIT),
     Network("v1", "Ruicheng/moge-vitl", "314 M parameters, MoGe-1", MIT),
 ]
+_ENCODER = ("backbone", "encoder.backbone")  # of version 1, of version 2
+_PARTS = {
+    "encoder": _ENCODER,
+    "normal head": "normal_head.",
+    "scale head": "scale_head.",
+    "decoder": "",
+}
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
@@ -79,19 +86,26 @@ def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
     """Load what a new run starts from, by the config, and say so."""
     if cfg.init:
         lines = unused_weights(cfg, ["backbone_weights"], "init has an encoder")
-        for line in lines + load_weights(model, cfg.init, cfg.model, cfg.init_allow):
-            say(line)
-        return
+        lines += load_weights(model, cfg.init, cfg.model, cfg.init_allow)
+        origins = fitting(model, read_network(cfg.init)[0], cfg.init)
+    else:
+        lines = []
+        origins = dict.fromkeys(_ENCODER, _load_backbone(model, cfg))
+    for line in lines + start_lines(model, _PARTS, origins):
+        say(line)
+
+
+def _load_backbone(model: MoGe, cfg) -> str | Path:
+    """Load the encoder's pretrained weights. Returns their name, or "random"."""
     encoder = cfg.model.encoder if model.version == "v1" else cfg.model.encoder.backbone
     file = f"{encoder.replace('_reg', '_reg4')}_pretrain.pth"
     published = cfg.backbone_weights or Path(torch.hub.get_dir()) / "checkpoints" / file
     if not cfg.backbone_weights and not published.exists():
         if cfg.allow_random_backbone:
-            say("all weights are random: no init, no backbone_weights")
-            return
+            return "random"
         published = encoder if encoder.startswith(PREFIX) else fetch_dinov2(encoder, cfg)
     load_encoder(model.backbone, published)
-    say(f"encoder: {published}")
+    return published
 
 
 def fetch_dinov2(encoder: str, cfg) -> str:

@@ -2,6 +2,7 @@
 
 one process    python mvdiff/train.py --config mvdiff/configs/tiny.yaml
 eight GPUs     torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/image.yaml
+                   --init variations --total_batch_size 512
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
 resume         the same command again
 """
@@ -41,6 +42,7 @@ from .weights import (
     load_frozen,
     start_pipeline,
     stored_config,
+    tell_start,
     weights_folders,
     write_part,
 )
@@ -97,7 +99,8 @@ def main() -> None:
 
     # Network and optimizer, with the state of a run that goes on
     unet_config = build_unet_config(cfg, roots, frozen)
-    unet = build_unet(unet_config, cfg, roots, log).to(device)
+    unet = build_unet(unet_config, cfg, roots, log, saved).to(device)
+    tell_start(unet, cfg, roots, saved, log)
     state = build_state(unet, cfg, log)
     state.config = stored_config(unet_config, cfg, frozen)
     frozen.to(device).cast(state.dtype)

@@ -30,6 +30,7 @@ from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import add_lora, merge
+from common.zoo.pretrained import fitting, start_lines
 
 from .draw import to_uint8
 from .model import Frozen, UNet, sampler
@@ -260,13 +261,17 @@ def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:
     }
 
 
-def build_unet(unet_config: dict, cfg, roots: dict[str, str], log: Logger) -> UNet:
-    """The network of a training, with its first weights; what does not train is frozen."""
+def build_unet(
+    unet_config: dict, cfg, roots: dict[str, str], log: Logger, saved: dict | None = None
+) -> UNet:
+    """The network of a training, with its first weights unless `saved` will replace them; what
+    does not train is frozen.
+    """
     unet = UNet(**unet_arguments(unet_config), checkpointing=cfg.checkpointing)
     if unet.joins_domains and cfg.data.pred_type != "joint" and not cfg.debug:
         remedy = f"set data.pred_type joint, which is {cfg.data.pred_type}"
         raise ValueError(f"cross-domain attention joins normals and colours: {remedy}")
-    if not cfg.from_scratch:
+    if saved is None and not cfg.from_scratch:
         for line in initial_weights(unet, roots["unet"], cfg.init_allow):
             log.text(line)
     if cfg.lora:
@@ -274,6 +279,29 @@ def build_unet(unet_config: dict, cfg, roots: dict[str, str], log: Logger) -> UN
     if cfg.trainable_modules:
         train_only(unet, cfg.trainable_modules)
     return unet
+
+
+def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: dict | None, log: Logger) -> None:
+    """Log where the weights of each main part came from, unless the run resumes from `saved`."""
+    if saved and "optimizer" in saved:
+        return
+    origins = {}
+    if saved:
+        origins = fitting(unet, saved[""]["model"], cfg.checkpoint)
+    elif not cfg.from_scratch:
+        origins = fitting(unet, read_unet(roots["unet"])[0], roots["unet"])
+        origins["conv_in"] = roots["unet"]  # perhaps with more input channels
+    names = [name for name, _ in unet.named_parameters()]
+    parts = {
+        "LoRA factors": tuple(name for name in names if ".lora_" in name),
+        "cross-domain attention": tuple(name for name in names if "_joint_" in name),
+        "camera embedding": "class_embedding.",
+        "UNet": "",
+    }
+    for line in reversed(start_lines(unet, parts, origins)):
+        log.text(line)
+    log.text(f"start weights of the autoencoder: {roots['vae']}")
+    log.text(f"start weights of the image encoder: {roots['image_encoder']}")
 
 
 def train_only(unet: UNet, endings: list[str]) -> None:

@@ -37,7 +37,7 @@ from common.gpu import DEVICES
 from common.draw import contact_sheet
 from common.files.faults import noting
 from common.images import write_image
-from common.progress import Result
+from common.progress import Measure, Result
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
@@ -185,6 +185,24 @@ def validate(
             means |= {f"{name}/{key}": value for key, value in summary(own).items()}
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
     return Result(means, samples, pictures)
+
+
+def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list[Measure]:
+    """The measures of a validation, led by one that the trained parts can change, as the first one
+    chooses the best weights; [] if there is none. has_depth: of the held-out sequences.
+    """
+    trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
+    trains = lambda *prefixes: any(name.startswith(prefixes) for name in trained)
+    trunk = ("encoder.", "narrow.", "matches.", "register_token", "decoder.")
+    if trains(*trunk, "camera_") or (has_depth and trains("point_")):
+        return measures
+    losses = {
+        "conf_": Measure("loss/confidence", "loss of the confidence"),
+        "metric_": Measure("loss/metric", "loss of the metric scale"),
+        "global_": Measure("loss/global_points", "loss of the global points"),
+    }
+    changing = [measure for head, measure in losses.items() if has_depth and trains(head)]
+    return changing and changing + measures
 
 
 def read_views(

@@ -31,10 +31,10 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import agreement
+from . import agreement, earlier
 from .dataset import open_data, plan, prepare, reference_source, sequences_of, with_replay
 from .draw import draw_batch, points_of
-from .eval import validate
+from .eval import changing_first, validate
 from .model import Pi3
 from .nets import blocks, dinov2
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
@@ -53,10 +53,11 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
+    saved = checkpoints.find(cfg.checkpoint)
+    earlier.keep_init(cfg, saved, log)
 
     # Data
     dataset, held_out = open_data(cfg)
-    saved = checkpoints.find(cfg.checkpoint)
     if cfg.data.check and checkpoints.is_new_run:
         for line in agreement.check(dataset.readers):
             log.text(line)
@@ -150,12 +151,18 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
         Measure("auc@30", "AUC@30 of the cameras", "%", higher_is_better=True),
     ]
     readers = [reader for samples in held_out.values() for reader in samples.readers]
-    if not any(reader.has_depth(item) for reader in readers for item in range(len(reader))):
+    has_depth = any(reader.has_depth(item) for reader in readers for item in range(len(reader)))
+    if not has_depth:
         measures = [
             measures[-1],
             Measure("rot_deg", "median error of the rotations", "degrees"),
             Measure("trans_deg", "median error of the directions of motion", "degrees"),
         ]
+    measures = changing_first(measures, state.model, has_depth)
+    if not measures:
+        state.log.text("no validation score depends on what is trained: the last weights are used")
+        checkpoints.set_best_aside()
+        return NoValidation(cfg, state.log)
     return Validation(
         cfg,
         state,

@@ -6,6 +6,8 @@ from common import config
 from common.checkpoint import Checkpoints
 from common.log import Logger
 
+from .weights import fetches_cnn, started_from_weights
+
 ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up to f27ce82
 
 
@@ -31,3 +33,21 @@ def keep_augmentation(cfg: config.Config, saved: dict | None, log: Logger) -> No
             section["stereo_augmentation"] = list(ONE_WAY)
             kept = f"{' and '.join(ONE_WAY)}, as when this run began"
             log.text(f"{key}: true means {kept}; to change that, give a list")
+
+
+def keep_random_cnn(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+    """Where a resumed run began with a random EdgeNeXt, spell that out in `cfg`. Up to 6f41629 it
+    was only downloaded together with the monocular branch.
+    """
+    if not saved or "folder" not in saved or "optimizer" not in saved:
+        return
+    path = Path(saved["folder"]).with_name("config.yaml")
+    if started_from_weights(cfg, saved) or not fetches_cnn(cfg) or not path.exists():
+        return
+    stored = config.read(path)
+    if stored.get("init") or stored.get("cnn_checkpoint"):
+        return
+    fetched_both = cfg.model.vit_size and not stored.get("vit_checkpoint")
+    if stored.get("allow_random_cnn", not fetched_both):
+        cfg.allow_random_cnn = True
+        log.text("this run began with a random EdgeNeXt; a new run would start from ImageNet")

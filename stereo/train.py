@@ -1,7 +1,7 @@
 """Train FoundationStereo, disparity from a rectified pair of images.
 
 one process  python stereo/train.py --config stereo/configs/tiny.yaml
-eight GPUs   torchrun --nproc_per_node 8 stereo/train.py --vit_checkpoint depth_anything_v2_vitl.pth
+eight GPUs   torchrun --nproc_per_node 8 stereo/train.py --total_batch_size 128
 two machines torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
 resume       the same command again
 """
@@ -53,9 +53,10 @@ def main() -> None:
     log = Logger(cfg.workspace)
     checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
     saved = checkpoints.find(cfg.checkpoint)
+    earlier.keep_augmentation(cfg, saved, log)
+    earlier.keep_random_cnn(cfg, saved, log)
 
     # Data
-    earlier.keep_augmentation(cfg, saved, log)
     pairs = data.samples_a_step(cfg)
     dataset = open_data(cfg, pairs)
     held_out = open_held_out(cfg)

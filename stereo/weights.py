@@ -14,6 +14,7 @@ from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import add_lora
+from common.zoo.pretrained import fitting, start_lines
 
 from .model import FoundationStereo
 from .nets.shared_norm import share_batch_norms
@@ -45,6 +46,11 @@ BRANCHES["cnn"] = Network("convolutional branch", EDGENEXT, "6 M parameters", "s
 VIT_SIZES = {384: "vits", 768: "vitb", 1024: "vitl"}  # by the width of the encoder
 PATCH_KERNEL = "feature.dino.depth_anything.pretrained.patch_embed.proj.weight"
 LOOKUP_KERNEL = "update_block.encoder.convc1.weight"
+_PARTS = {
+    "monocular branch": "feature.dino.",
+    "EdgeNeXt": ("feature.stem.", "feature.stages."),
+    "stereo network": "",
+}
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
@@ -144,16 +150,36 @@ def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, 
     if weights:
         lines = unused_weights(cfg, ["vit_checkpoint", "cnn_checkpoint"], "init has both branches")
         lines += load_weights(model, weights, cfg.init, cfg.init_strict, cfg.init_allow)
-        return [*lines, f"weights from {cfg.init}"]
+        origins = fitting(model, weights, cfg.init)
+        return [*lines, f"weights from {cfg.init}", *start_lines(model, _PARTS, origins)]
     vit, cnn = cfg.vit_checkpoint, cfg.cnn_checkpoint
     if not vit and cfg.model.vit_size and not cfg.allow_random_vit:  # as the recipe has it
-        vit = hub.fetch(BRANCHES[cfg.model.vit_size], "vit_checkpoint")
-        sizes = config.read(DEFAULTS).model
-        if not cnn and all(cfg.model[key] == sizes[key] for key in ("cnn_dims", "cnn_depths")):
-            cnn = hub.fetch(BRANCHES["cnn"], "cnn_checkpoint")
+        vit = _fetch_branch(cfg.model.vit_size, "vit")
+    if not cnn and fetches_cnn(cfg):
+        cnn = _fetch_branch("cnn", "cnn")
+    origins = {}
     if vit:
         fit_weights(model.feature.dino.depth_anything, read_weights(vit)[0], origin=vit)
+        origins["feature.dino"] = vit
     if cnn:  # ImageNet's "edgenext_small.usi_in1k"
         pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
         fit_weights(pyramid, read_weights(cnn)[0], allow=["head.*"], origin=cnn)
-    return [f"branches: {name}" for name in (vit, cnn) if name]
+        origins |= {"feature.stem": cnn, "feature.stages": cnn}
+    return start_lines(model, _PARTS, origins)
+
+
+def fetches_cnn(cfg) -> bool:
+    """Whether a new run without `init` and `cnn_checkpoint` downloads the EdgeNeXt."""
+    if cfg.allow_random_cnn or cfg.allow_random_vit:
+        return False
+    sizes = config.read(DEFAULTS).model
+    return all(cfg.model[key] == sizes[key] for key in ("cnn_dims", "cnn_depths"))
+
+
+def _fetch_branch(name: str, kind: str) -> str:
+    """Download one of BRANCHES and return its name. kind: vit or cnn, as in the options."""
+    try:
+        return hub.fetch(BRANCHES[name], f"{kind}_checkpoint")
+    except FileNotFoundError as error:
+        remedy = f"or start from random weights with --allow_random_{kind}"
+        raise FileNotFoundError(f"{error}; {remedy}") from None

@@ -306,7 +306,10 @@ def test_the_encoder_can_start_from_dinov2(tmp_path):
     words = f"encoder_weights={tmp_path / 'dinov2.pt'} load_vggt=false"
     cfg = config.parse(words.split(), "", DEFAULTS)
     model = tiny(enc_registers=False, dec_dim=24)
-    assert initial_weights(model, cfg) == [f"encoder from {tmp_path / 'dinov2.pt'}"]
+    assert initial_weights(model, cfg)[:2] == [
+        f"start weights of the encoder: {tmp_path / 'dinov2.pt'}",
+        "start weights of the decoder: random",
+    ]
     for name, value in encoder.state_dict().items():
         assert torch.equal(model.encoder.state_dict()[name], value), name
 

@@ -162,6 +162,7 @@ def test_the_third_stage_trains_without_a_sky_network(frames, tmp_path, monkeypa
 
 def test_all_that_is_missing_is_named_at_once(tmp_path, monkeypatch):
     words = ["data.weights.scannet=1", "data.weights.co3d=1", "sky.ckpt=ckpts/sky.pth"]
+    words += ["init=ckpts/Pi3/model.safetensors"]
     with pytest.raises(ValueError) as caught:
         run_script(monkeypatch, train, *TRAIN, *words, f"workspace={tmp_path}")
     for text in (

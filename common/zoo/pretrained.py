@@ -1,4 +1,5 @@
-"""Pretrained encoders of Hugging Face, which the included `base` networks stand on.
+"""Pretrained encoders of Hugging Face, which the included `base` networks stand on, and the log
+lines that say which parts of a new run are pretrained.
 
 A file X/base.safetensors holds what was trained, and in its metadata under "encoder" the prefix of
 the encoder's names. What it lacks of these comes from the hub at first use, and then from the hub's
@@ -7,11 +8,13 @@ cache on this machine.
 
 import math
 import re
+from collections import Counter
 from functools import lru_cache
+from itertools import accumulate
 from pathlib import Path
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ..files.mapped import load_safetensors, read_metadata
 from . import hub, lora
@@ -98,3 +101,33 @@ def included(folder: Path) -> str:
             print(f"the included small network, as {ENCODER} cannot be had: {reason}", flush=True)
             return "small"
     return "base"
+
+
+def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dict[str, object]:
+    """{name: origin} of the model's parameters that `weights` has in the right shape."""
+    shapes = {name: value.shape for name, value in weights.items()}
+    return {name: origin for name, own in model.named_parameters() if shapes.get(name) == own.shape}
+
+
+def start_lines(
+    model: nn.Module, parts: dict[str, str | tuple[str, ...]], origins: dict[str, object]
+) -> list[str]:
+    """A log line for each main part of a network that says where its start weights came from.
+
+    parts: {title: prefixes of its parameters' names}; the first part that matches counts.
+    origins: {name of a parameter or module: where it was loaded from}; all others are random.
+    """
+    counts = {title: Counter[str]() for title in parts}
+    for name, _ in model.named_parameters():
+        title = next(title for title, prefixes in parts.items() if name.startswith(prefixes))
+        paths = accumulate(name.split("."), "{}.{}".format)  # a, a.b, a.b.c
+        origin = next((origins[path] for path in paths if path in origins), "random")
+        counts[title][str(origin)] += 1
+    lines = []
+    for title, count in counts.items():
+        sources = list(count)
+        if len(count) > 1:
+            sources = [f"{origin} ({n} of {count.total()} tensors)" for origin, n in count.items()]
+        if sources:
+            lines.append(f"start weights of the {title}: {', '.join(sources)}")
+    return lines

@@ -1,4 +1,4 @@
-# LBM, the published recipe: 4 clips a GPU on 4 GPUs, 150 epochs of Kubric MOVi-F, two days on four H800.
+# LBM, the published recipe: an ImageNet ResNet-18, 16 clips a step (4 a GPU on 4 GPUs), 150 epochs of Kubric MOVi-F, two days on four H800.
 # Every option is here; `python lbm/train.py --help` prints this file.
 
 data:
@@ -40,8 +40,10 @@ model:
   visibility_threshold: 0.8          # probability above which a point counts as visible
   spatial_penalty: null              # in inference, prefer near matches: weigh them by exp(-distance in cells / this number)
   msda: auto                         # deformable attention: auto | torch | triton | mmcv
-resnet18: null                       # ImageNet weights of torchvision's ResNet-18 for the backbone; null: from scratch;
-                                     # if init has a narrower one, these features first learn to resemble its own
+resnet18: null                       # ImageNet weights of torchvision's ResNet-18 for the backbone; null: timm/resnet18.tv_in1k from
+                                     # Hugging Face, if the backbone is 256 wide and there is no init. If init has a narrower
+                                     # backbone, the features of this one first learn to resemble its own
+allow_random_backbone: false         # download nothing: without resnet18 and init, the backbone starts from random weights
 trained_stages: null                 # of the backbone's three stages, train the last N alone, and keep the batch statistics of
                                      # all, as suits a pretrained ResNet; null: train all
 

@@ -1,4 +1,5 @@
-# MoGe-1: ViT-L, float32, a million steps of 8 images a GPU. v1.json has the published batch: 2 images a GPU x 2 batches x 8 GPUs.
+# MoGe-1 with the defaults of the official trainer: ViT-L, float32, a million steps of 8 images a GPU. The papers' runs differ:
+# --total_batch_size 256 --steps 160000 with v1.json, --total_batch_size 128 --steps 120000 with v2.json.
 # Every option is here; `python moge/train.py --help` prints this file.
 
 data:

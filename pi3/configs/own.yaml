@@ -2,7 +2,7 @@
 # python pi3/tools/data.py convert my_capture my_sequences --val 1    COLMAP, Polycam, Record3D, ARKitScenes, TUM
 # python pi3/tools/data.py check my_sequences
 # python pi3/train.py --config pi3/configs/own.yaml data.folder.root=my_sequences
-# The published weights: https://huggingface.co/yyfz233/Pi3, model.safetensors; `init=base` needs no GPU
+# It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `init=base` needs no GPU
 # Pi3X, for lengths in metres, and known cameras and depth beside the images: `init=x`
 name: pi3_own
 data:
@@ -13,7 +13,7 @@ val:
 model: {train_conf: true}            # keep training the published confidence, which infer.py uses
 conf_freeze: false
 sky: {ckpt: null}
-init: ckpts/Pi3/model.safetensors
+init: official                       # downloaded, 3.8 GB, unless it is in ckpts/Pi3/model.safetensors
 epochs: 20
 iters_per_epoch: 100
 patience: 6

@@ -1,4 +1,4 @@
-# FoundationStereo, the published recipe: 128 pairs a step (4 a GPU on 32), 200,000 steps, ViT-L.
+# FoundationStereo, the published recipe: 200,000 steps of 128 pairs, ViT-L. On fewer than 32 GPUs, add --total_batch_size 128.
 # Every option is here; `python stereo/train.py --help` prints this file.
 
 data:
@@ -50,8 +50,9 @@ model:
   legacy_head_attention: false       # attention as in later versions of the public code
 train_iters: 22                      # iterations in training
 vit_checkpoint: null                 # weights of the monocular branch, depth_anything_v2_{vits,vitb,vitl}.pth; null: from Hugging Face
-cnn_checkpoint: null                 # ImageNet weights of the EdgeNeXt, edgenext_small.usi_in1k; null: if vit_checkpoint is, too, from Hugging Face
-allow_random_vit: false              # train without vit_checkpoint on a random monocular branch, for tests
+cnn_checkpoint: null                 # ImageNet weights of the EdgeNeXt, edgenext_small.usi_in1k; null: from Hugging Face, if it has that size
+allow_random_vit: false              # download neither branch: those without a checkpoint start from random weights; for tests
+allow_random_cnn: false              # do not download the EdgeNeXt: without cnn_checkpoint it starts from random weights
 
 # {label type of a data set: {name: {function, weight, params}}}; functions: foundation_stereo_loss,
 # disparity_l1_loss, disparity_smooth_l1_loss, disparity_epe_loss, multi_scale_loss, gradient_loss

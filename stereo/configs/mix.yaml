@@ -1,6 +1,6 @@
 # Twelve synthetic sets as if they were one: the mix of WAFT-Stereo's published models. Each set gives
 # as many samples as it has pairs. Leave out those that you lack; all else is as in default.yaml.
-# torchrun --nproc_per_node 8 stereo/train.py --config stereo/configs/mix.yaml --vit_checkpoint ...
+# torchrun --nproc_per_node 8 stereo/train.py --config stereo/configs/mix.yaml --total_batch_size 128
 data:
   datasets:
     - {name: sceneflow, path: data/sceneflow, format: sceneflow, weight: pairs}

@@ -1,0 +1,29 @@
+"""What runs of earlier versions need to resume with the same command."""
+
+from pathlib import Path
+
+from common import config
+from common.log import Logger
+
+_ZOOM = "fov_range_relative"
+_CHANGED = ("MegaDepth", "Waymo")  # entries of v1.json that had no such range up to 6f41629
+
+
+def keep_zoom(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+    """Where a resumed run began before v1.json limited the zoom of two data sets, take that limit
+    out of `cfg` again, unless the command line sets it.
+    """
+    if not saved or "folder" not in saved or "optimizer" not in saved:
+        return
+    path = Path(saved["folder"]).with_name("config.yaml")
+    if not path.exists() or "datasets" in cfg.data.typed:
+        return
+    before = config.read(path).get("data", {}).get("datasets") or []
+    unlimited = [entry.get("name") for entry in before if _ZOOM not in entry]
+    for i, entry in enumerate(cfg.data.datasets or []):
+        name = entry.get("name")
+        is_shipped = name in _CHANGED and entry.get(_ZOOM) == [0.5, 1.0]
+        if is_shipped and name in unlimited and _ZOOM not in entry.typed:
+            del entry[_ZOOM]
+            kept = f"{_ZOOM} stays {cfg.data[_ZOOM]}, as when this run began"
+            log.text(f"{name}: {kept}; to change that, add data.datasets.{i}.{_ZOOM}=[0.5,1.0]")

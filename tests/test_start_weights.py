@@ -1,0 +1,218 @@
+"""What a new run starts from and says about it, what a run that has begun keeps, and by which score
+the best weights are chosen where only a head trains.
+"""
+
+import json
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+from runs import ROOT, checkpoint, metrics, script
+from systems import NAMES, SYSTEMS, tiny_data
+from torchvision.models import resnet18
+
+import moge.eval
+import moge.train
+import pi3.earlier
+import pi3.train
+import stereo.train
+from common import config, optim
+from common.progress import Measure
+from common.weights import read_weights
+from common.zoo import hub
+from stereo.model import FoundationStereo
+from stereo.weights import BRANCHES, build_model
+
+SHORT = {"max_steps": 1, "workers": 0, "save_every": 1, "accumulation": 1}
+WIDE = {"model.backbone_dim": 256, "lr": 0}  # lbm with the shape of ResNet-18
+EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]"}
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    """Runs a system's tiniest training in tmp_path/run, and returns its output."""
+
+    def run(name, *options, code=0):
+        data = tiny_data(tmp_path_factory, name)
+        return script(*SYSTEMS[name].words(data, tmp_path / "run", SHORT, *options), code=code)
+
+    return run
+
+
+def starts(output: str) -> dict[str, str]:
+    return dict(re.findall(r"^start weights of the (.*?): (.*)", output, re.MULTILINE))
+
+
+def forget(workspace, key: str) -> None:
+    """Make a run's config.yaml that of a version without this option."""
+    stored = config.read(workspace / "config.yaml")
+    del stored[key]
+    config.save(stored, workspace / "config.yaml")
+
+
+RANDOM = {
+    "lbm": ["ResNet", "feature fusion", "transformer"],
+    "stereo": ["EdgeNeXt", "stereo network"],
+    "moge": ["encoder", "decoder"],
+    "pi3": ["encoder", "decoder", "point head", "camera head", "remaining layers"],
+    "mvdiff": ["UNet", "camera embedding", "cross-domain attention"],
+}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_only_a_new_run_names_the_start_of_each_part(name, train):
+    expected = dict.fromkeys(RANDOM[name], "random")
+    if name == "mvdiff":
+        expected |= dict.fromkeys(["autoencoder", "image encoder"], "mvdiff/tiny")
+    assert starts(train(name)) == expected
+    output = train(name, {"max_steps": 2})
+    assert "resumed at step 1" in output and not starts(output)
+
+
+def test_parts_that_init_lacks_are_called_random(train, tmp_path):
+    train("pi3")
+    first = (tmp_path / "run").rename(tmp_path / "first")
+    found = starts(train("pi3", {"init": first, "model.train_conf": "true", "sky.ckpt": "null"}))
+    assert found == dict.fromkeys(RANDOM["pi3"], str(first)) | {"confidence head": "random"}
+
+
+def test_a_part_that_is_half_new_counts_its_tensors(train, tmp_path):
+    train("lbm")
+    first = (tmp_path / "run").rename(tmp_path / "first")
+    found = starts(train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"}))
+    assert found["ResNet"] == str(first)
+    assert re.fullmatch(r".*first \(\d+ of (\d+) tensors\), random \(\d+ of \1 tensors\)",
+                        found["transformer"])  # fmt: skip
+
+
+def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkeypatch):
+    resnet = resnet18()
+    torch.save(resnet.state_dict(), tmp_path / "resnet.pt")
+    with monkeypatch.context() as patch:
+        patch.setattr(hub, "download", {"timm/resnet18.tv_in1k": tmp_path / "resnet.pt"}.get)
+        assert starts(train("lbm", WIDE))["ResNet"] == "timm/resnet18.tv_in1k"
+    weights = checkpoint(tmp_path / "run", 1)["model"]
+    assert torch.equal(weights["backbone.layer3.1.conv2.weight"], resnet.layer3[1].conv2.weight)
+    monkeypatch.setattr(hub, "download", None)
+    output = train("lbm", WIDE, {"max_steps": 2})
+    assert "resumed at step 1" in output and "random" not in output
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "file", "switch"),
+    [
+        ("lbm", WIDE, "resnet18", "allow_random_backbone"),
+        ("stereo", EDGENEXT, "cnn_checkpoint", "allow_random_cnn"),
+    ],
+)
+def test_without_internet_and_runs_that_began_at_random(
+    name, options, file, switch, train, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
+    line = train(name, options, code=2).splitlines()[-1]
+    assert line.startswith("error: ") and f"--{file}" in line and f"--{switch}" in line
+    assert set(starts(train(name, options, {switch: "true"})).values()) == {"random"}
+    forget(tmp_path / "run", switch)
+    for step in (2, 3):
+        assert "this run began with a random" in train(name, options, {"max_steps": step})
+        assert config.read(tmp_path / "run" / "config.yaml")[switch] is True
+
+
+def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeypatch):
+    source = FoundationStereo(vit_size="vits").feature
+    cnn = torch.nn.ModuleDict({"stem": source.stem, "stages": source.stages})
+    torch.save(cnn.state_dict(), tmp_path / "cnn.pt")
+    torch.save(source.dino.depth_anything.state_dict(), tmp_path / "vit.pt")
+    monkeypatch.setattr(hub, "download", {BRANCHES["cnn"].source: tmp_path / "cnn.pt"}.get)
+    cfg = stereo.train.parse([f"vit_checkpoint={tmp_path / 'vit.pt'}", "model.vit_size=vits"])
+    lines = []
+    model = build_model(cfg, SimpleNamespace(text=lines.append))
+    assert torch.equal(model.feature.stem[0].weight, source.stem[0].weight)
+    assert starts("\n".join(lines)) == {
+        "monocular branch": str(tmp_path / "vit.pt"),
+        "EdgeNeXt": BRANCHES["cnn"].source,
+        "stereo network": "random",
+    }
+
+
+def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_factory):
+    entries = moge.train.parse(["--config", "moge/configs/v1.json"]).data.datasets
+    assert [entry.fov_range_relative for entry in entries] == [[0.5, 1.0]] * 3
+    today = entries[1] | {"label_type": "synthetic"}
+    before = {key: value for key, value in today.items() if key != "fov_range_relative"}
+
+    def zoom_after(step, entry, **options):
+        (tmp_path / "data.json").write_text(json.dumps({"data": {"datasets": [entry]}}))
+        output = train("moge", {"config": tmp_path / "data.json", "max_steps": step}, options)
+        stored = config.read(tmp_path / "run" / "config.yaml").data.datasets[0]
+        return stored.get("fov_range_relative"), "as when this run began" in output
+
+    assert zoom_after(1, before) == (None, False)
+    assert zoom_after(2, today) == zoom_after(3, today) == (None, True)
+    typed = {"data.datasets.0.fov_range_relative": "[0.5,1.0]"}
+    assert zoom_after(4, today, **typed) == ([0.5, 1.0], False)
+
+
+def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeypatch):
+    def init(saved, *words):
+        cfg = pi3.train.parse(["--config", str(ROOT / "pi3/configs/own.yaml"), *words])
+        pi3.earlier.keep_init(cfg, saved, SimpleNamespace(text=print))
+        return cfg.init
+
+    monkeypatch.chdir(tmp_path)
+    file = "ckpts/Pi3/model.safetensors"
+    saved = {"folder": tmp_path / "checkpoint"}
+    assert init(None) == "official"
+    config.save({"init": file}, tmp_path / "config.yaml")
+    assert init(saved) == file
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).touch()
+    assert init(None) == file and init(None, "init=official") == "official"
+    config.save({"init": "official"}, tmp_path / "config.yaml")
+    assert init(saved) == "official"
+
+
+# ------------------------------------------------------------------------------ the best weights
+
+
+def test_the_confidence_stage_is_chosen_by_its_own_loss(train, tmp_path):
+    train("pi3")
+    first = (tmp_path / "run").rename(tmp_path / "first")
+    stage = {"init": first, "model.train_conf": "true", "sky.ckpt": "null", "val.first": "false"}
+    train("pi3", SYSTEMS["pi3"].validate, stage, {"max_steps": 6, "lr": 1e-3})
+    rows = metrics(tmp_path / "run")
+    assert len({rows[step]["val/point_error"] for step in (2, 4, 6)}) == 1
+    assert min((2, 4, 6), key=lambda step: rows[step]["val/loss/confidence"]) == 6
+    assert read_weights(tmp_path / "run")[1]["step"] == 6
+
+
+def test_without_a_score_that_can_change_the_last_weights_count(train, tmp_path):
+    """Pi3X's layers for known cameras: the validation gives it images alone."""
+    x = {"model.network": "pi3x", "model.train_conf": "true", "conf_freeze": "false"}
+    x |= {"model.metric_dim": 16, "model.metric_heads": 1, "model.conv_widths": "[32,32,32]"}
+    x |= {"sky.ckpt": "null", "lora": 2, "lora_layers": "['pose_inject_blk.*']", "max_steps": 4}
+    assert "the last weights are used" in train("pi3", SYSTEMS["pi3"].validate, x)
+    assert read_weights(tmp_path / "run")[1]["step"] == 4
+
+
+@pytest.mark.parametrize(
+    ("trained", "first"),
+    [
+        ("neck", "depth_scale_invariant.rel"),
+        ("points_head", "depth_scale_invariant.rel"),
+        ("scale_head", "depth_metric.rel"),
+        ("normal_head", "normal.mae"),
+        ("mask_head", None),
+    ],
+)
+def test_moge_is_chosen_by_the_score_of_the_head_that_trains(trained, first):
+    parts = ("encoder", "neck", "points_head", "scale_head", "normal_head", "mask_head")
+    model = torch.nn.ModuleDict({part: torch.nn.Linear(1, 1) for part in parts})
+    groups = [{"params": {"include": [f"{trained}.*"]}, "lr": 1e-3}, {"lr": 0}]
+    optimizer = optim.build_optimizer(model, {"type": "AdamW", "params": groups})
+    names = ("depth_scale_invariant.rel", "depth_metric.rel", "normal.mae")
+    measures = [Measure(name, name) for name in names]
+    found = moge.eval.changing_first(measures, SimpleNamespace(model=model, optimizer=optimizer))
+    assert [measure.name for measure in found[:1]] == ([first] if first else [])
+    assert len(found) == (3 if first else 0)
