@@ -88,6 +88,8 @@ def test_every_command_runs(place):
                 place / f"run{number}",
                 "--bs",
                 "1",
+                "--total_batch_size",
+                "2" if number == first else "null",
             ]
             if "own.yaml" in text:
                 extra += ["--movi_f_root", place / "own" / "kubric"]

@@ -15,7 +15,8 @@ from moge.readers import read_index
 
 README = ROOT / "moge" / "README.md"
 SMALL = """--data.image_sizes [[56,42]] --batch_size 1 --accumulation 1 --max_steps 1 --workers 0
-    --val.datasets [] --vis_every 0 --data.replay 0 --val.keep off --val.drawn 1"""
+    --val.datasets [] --vis_every 0 --data.replay 0 --val.keep off --val.drawn 1
+    --total_batch_size null"""
 ENCODER = {"embed_dim": 48, "depth": 2, "num_heads": 2, "img_size": 56}
 V1 = {
     "encoder": "dinov2_vits14",

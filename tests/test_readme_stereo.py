@@ -17,7 +17,7 @@ SMALL = """--model.vit_size null --model.max_disp 32 --model.hidden_dims [16,16,
     --model.volume_dim 8 --model.n_gru_layers 2 --model.cnn_dims [16,24,32,40]
     --model.cnn_depths [1,1,1,1] --data.image_sizes [[64,64]] --accumulation 1 --train_iters 1
     --max_steps 1 --workers 0 --batch_size 1 --val.datasets [] --vis_every 0 --data.check false
-    --data.replay 0 --amp off"""
+    --data.replay 0 --amp off --total_batch_size null"""
 
 
 @pytest.fixture(scope="module")

@@ -1,5 +1,5 @@
 # Fine-tuning on your own objects: meshes with normals, or photographs, which have colours alone. See docs/fine-tuning.md.
-# python mvdiff/train.py --config mvdiff/configs/own.yaml --data.root my_views --init wonder3d-v1.0
+# python mvdiff/train.py --config mvdiff/configs/own.yaml --data.root my_views --init official
 # python mvdiff/train.py --config mvdiff/configs/own.yaml --data.root my_views --init sd-image-variations --data.pred_type color --model.cd_attention_mid false
 # `--init small` needs no GPU
 data: {root: data/own, pred_type: joint}
