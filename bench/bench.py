@@ -102,7 +102,7 @@ def main() -> None:
         system = RECIPES[name].system
         for ranks in args.ranks:
             print(f"{name} ...", end="\r", flush=True)
-            cfg = read_config(system, [*recipe_words(name), *options])
+            cfg = read_config(system, [*recipe_words(name), *options], ranks)
             waits = {}
             if real and ranks == 1:
                 figures = measure(system, cfg)

@@ -31,7 +31,7 @@ import torch
 
 from bench.imagined_gpu import GPUS
 from bench.plan import between, read_plans
-from bench.recipes import FIRST, RECIPES, SMALL
+from bench.recipes import FIRST, RECIPES, SMALL, read_config, recipe_words
 from common import config, dist
 from common.files.disk import write_whole
 
@@ -191,7 +191,11 @@ def step_beside_plan(recipe: str, device: str, small: bool, options: Sequence[st
     plan = read_plans()[recipe]
     card = card_of(device)
     way = plan["checkpointing"][plan["configured"]]
-    planned = f"{between(way['step_s_on'][card])} s, {between(way['memory_gb'])} GB on {card}"
+    seconds = way["step_s_on"][card]
+    if plan.get("total_batch_size"):  # the measured step has only the config file's batches
+        batches = read_config(plan["system"], recipe_words(recipe)).accumulation
+        seconds = [value * batches / plan["accumulation"] for value in seconds]
+    planned = f"{between(seconds)} s, {between(way['memory_gb'])} GB on {card}"
     return result | {"planned": planned}
 
 

@@ -69,7 +69,10 @@ def main() -> None:
     name = FIRST.get(args.system, args.system)
     recipe = RECIPES[name]
     if not any(word.lstrip("-").startswith("config") for word in words):
-        words = [*recipe_words(name), *words]
+        paper = recipe.paper
+        if any("accumulation" in word for word in words):  # then that sets the batch
+            paper = [word for word in paper if not word.startswith("total_batch_size")]
+        words = [*recipe_words(name), *paper, *words]
     result = plan(recipe.system, words, args.gpu, args.gpus or recipe.gpus)
     print(json.dumps(result, indent=2) if args.json else screen(result))
 
@@ -79,7 +82,7 @@ def main() -> None:
 
 def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
     """All estimates for a command line of SYSTEM/train.py. Ranges are [low, high]."""
-    cfg = read_config(system, words)
+    cfg = read_config(system, words, gpus)
     gpu = GPUS[card]
     steps = steps_of(system, cfg, gpus)
     samples = cfg.data.frames if system == "lbm" else cfg.batch_size
@@ -117,6 +120,7 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
         "gpu_needs": gpu.needs,
         "batch_size": cfg.batch_size,
         "accumulation": cfg.accumulation,
+        "total_batch_size": cfg.total_batch_size,
         "steps": steps,
         "configured": "false" if cfg.checkpointing in (False, "off") else "true",
         "checkpointing": ways,
@@ -136,7 +140,7 @@ def count(
     images.
     """
     print(f"counting a step of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
-    cfg = read_config(system, words)
+    cfg = read_config(system, words, gpus)
     cfg.checkpointing = checkpointing
     if system == "lbm":
         cfg.data.frames = size
@@ -234,8 +238,12 @@ def advice(result: dict) -> str:
     answer += " Set checkpointing=true"
     if smaller < 1 or (result["system"] == "pi3" and smaller < 2):
         return f"{answer} and batch_size=1; then {SMALLER[result['system']]}."
-    parts = result["accumulation"] * batch // smaller
-    return f"{answer} batch_size={smaller} accumulation={parts}, the same step in smaller parts."
+    answer += f" batch_size={smaller}"
+    if not result.get("total_batch_size"):  # from which it would follow
+        answer += f" accumulation={result['accumulation'] * batch // smaller}"
+    if result["system"] == "pi3":
+        return f"{answer}. That changes the training: no sample has more views than batch_size."
+    return f"{answer}, the same step in smaller parts."
 
 
 def gain(result: dict) -> float:
@@ -288,7 +296,7 @@ def write_plans(names: list[str]) -> None:
     plans = read_plans()
     for name in names:
         recipe = RECIPES[name]
-        plans[name] = plan(recipe.system, recipe_words(name), "h100", recipe.gpus)
+        plans[name] = plan(recipe.system, [*recipe_words(name), *recipe.paper], "h100", recipe.gpus)
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
     PAGE.write_text(document(plans), encoding="utf-8")

@@ -16,7 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from common import dist
+from bench.imagined_gpu import imagined_ranks
+from common import data, dist
 from common.config import Config
 from common.log import Logger
 from common.state import TrainState
@@ -39,18 +40,21 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 class Recipe(NamedTuple):
-    """A configuration of a system, and the GPUs that its official run had."""
+    """A configuration of a system, and the GPUs that its official run had. paper: options for the
+    paper's batch and length, where the file has others.
+    """
 
     system: str
     file: str
     gpus: int
+    paper: tuple[str, ...] = ()
 
 
 RECIPES = {
     "lbm": Recipe("lbm", "default.yaml", 4),
     "stereo": Recipe("stereo", "default.yaml", 32),
-    "moge-v1": Recipe("moge", "v1.json", 8),
-    "moge-v2": Recipe("moge", "v2.json", 8),
+    "moge-v1": Recipe("moge", "v1.json", 8, ("total_batch_size=256", "steps=160000")),
+    "moge-v2": Recipe("moge", "v2.json", 8, ("total_batch_size=128", "steps=120000")),
     "pi3-lowres": Recipe("pi3", "train_pi3_lowres.yaml", 8),
     "pi3-highres": Recipe("pi3", "train_pi3_highres.yaml", 8),
     "pi3-conf": Recipe("pi3", "train_pi3_conf.yaml", 8),
@@ -200,9 +204,15 @@ PARTS = {"lbm": lbm, "stereo": stereo, "moge": moge, "pi3": pi3, "mvdiff": mvdif
 # ------------------------------------------------------------------------------ steps
 
 
-def read_config(system: str, words: Iterable[str]) -> Config:
-    """The configuration of `python SYSTEM/train.py WORDS`, for a step without any files."""
-    return importlib.import_module(f"{system}.train").parse([*ALONE[system], *words])
+def read_config(system: str, words: Iterable[str], gpus: int = 1) -> Config:
+    """The configuration of `python SYSTEM/train.py WORDS` on so many GPUs, for a step without any
+    files.
+    """
+    cfg = importlib.import_module(f"{system}.train").parse([*ALONE[system], *words])
+    if cfg.total_batch_size is not None:
+        with imagined_ranks(gpus):
+            data.fit_accumulation(cfg)
+    return cfg
 
 
 def recipe_words(name: str) -> list[str]:

@@ -5,6 +5,7 @@ Each folder has its protocols in configs/benchmarks.yaml: under `benchmarks` by 
 
     title         what the paper calls it
     count, unit   the size of the complete set, such as 30 videos
+    count_within  optional: by how many a complete download may differ from that; it gets a note
     options       values for the options of eval.py. They replace its defaults; an option that is
                   typed still counts, and is reported as a deviation
     published     {name: {checkpoint, source, scores}}
@@ -75,7 +76,9 @@ class Benchmark:
         """Warn unless the data has the size of the benchmark, or of a part of it."""
         expected = expected or self.protocol.count
         unit = unit or self.protocol.unit
-        if found < expected:
+        if 0 < abs(found - expected) <= self.protocol.get("count_within", 0):
+            self.notes.append(f"This download has {found} {unit}; the usual one has {expected}.")
+        elif found < expected:
             self.warn(f"incomplete download: {found} of {expected} {unit}")
         elif found > expected:
             self.warn(f"{self.args.data} has {found} {unit}, the benchmark only {expected}")

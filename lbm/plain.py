@@ -1,14 +1,21 @@
 """Train LBM in one file. Start here, then read model.py and loss.py.
 
-torchrun --nproc_per_node 4 lbm/plain.py DATA OUT     the published recipe, from scratch
+torchrun --nproc_per_node 4 lbm/plain.py DATA OUT     from an ImageNet ResNet-18; downloads 47 MB
 python lbm/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
 python lbm/plain.py DATA OUT --init ZhengGuangze/LBM/lbm.pt --lr 5e-5 --steps 2000     fine-tune
 python lbm/infer.py VIDEO --checkpoint OUT
 
+These are the published network, losses and optimizer with simpler augmentation: use train.py to
+reproduce the paper. The differences that change the trained model:
+- crops do not move, and zoom by 1 to 1.3 instead of 0.75 to 1.25; no occluders, blur or vertical
+  flips; brightness and gamma change once per clip, not all four colour properties for each frame
+- points are queried where they are first visible, never later, and need not be visible in frame 0;
+  a crop with few points is not drawn again, and its points repeat
+- clips are drawn with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
+
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: the full augmentation (moving crops, occluders), queries in
-later frames, epochs (clips are drawn with replacement here), packed and remote data, checks of the
-data, replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
+loss.py and nets/. Only train.py has: packed and remote data, checks of the data, replacing
+unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
@@ -42,6 +49,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from .loss import total_loss
 from .model import LBM, resize_time_embedding
+from .nets.backbone import from_torchvision
 from .nets.deform_attn import describe_kernel
 from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
 
@@ -51,7 +59,9 @@ Batch = dict[str, Tensor]
 PUBLISHED: Recipe = {
     "tiny": False,
     "model": {"input_size": (384, 512)},  # arguments of LBM
-    "init": None,  # weights to start from: the recipe has none
+    "init": None,  # weights of a whole LBM, to fine-tune
+    "resnet18": "timm/resnet18.tv_in1k",  # ImageNet weights, for a backbone of that width
+    "allow_random_backbone": False,  # do not load them
     "size": (384, 512),  # height and width of a crop, pixels
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
@@ -79,6 +89,7 @@ TINY: Recipe = PUBLISHED | {
     "workers": 1,
 }
 EARLIER: Recipe = {"init": None}  # for checkpoints of earlier versions, which store no recipe
+_ADDED: Recipe = {"allow_random_backbone": True}  # for runs that began before this entry existed
 LOSS = {
     "classification": 3.0,  # the right cell
     "visibility": 1.0,
@@ -255,8 +266,19 @@ def build_model(recipe: Recipe) -> LBM:
 def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
     """The network of a new run, and the recipe with the sizes that its weights bring along."""
     if not recipe["init"]:
-        return build_model(recipe), recipe
+        model = build_model(recipe)
+        if model.backbone.width != 256 or recipe["allow_random_backbone"]:
+            return model, recipe | {"resnet18": None}
+        try:
+            weights, _ = read_weights(find_file(recipe["resnet18"]))
+        except FileNotFoundError as error:
+            remedy = "with --resnet18; or start from random weights with --allow_random_backbone"
+            raise FileNotFoundError(f"{error} {remedy}") from None
+        others = ["frame_pos_embedding", "proj*", "fusion.*", "*.num_batches_tracked"]
+        load_weights(model.backbone, from_torchvision(weights), recipe["resnet18"], optional=others)
+        return model, recipe
     weights, config = read_weights(find_file(recipe["init"]))
+    recipe = recipe | {"resnet18": None}
     if config:
         arguments = known_arguments(LBM, config)
         recipe = recipe | {"model": arguments | {"msda": "auto"}}  # its kernel may be missing here
@@ -351,12 +373,17 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
     parser.add_argument("--init", help="LBM weights to fine-tune: file, OUT or owner/model/file")
+    parser.add_argument("--resnet18", help="ImageNet weights of the backbone: file or owner/model")
+    words = "start from random weights, and download nothing"
+    parser.add_argument("--allow_random_backbone", action="store_true", default=None, help=words)
     parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
     parser.add_argument("--batch_size", type=int, help="clips per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
     parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
     args = parser.parse_args()
+    if args.resnet18 and (args.init or args.tiny or args.allow_random_backbone):
+        parser.error("--resnet18 has no effect with --init, --tiny or --allow_random_backbone")
     minimums = {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}
     for name, least in minimums.items():
         value = getattr(args, name)
@@ -379,7 +406,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"holds a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
-    return recipe | stored | {"steps": recipe["steps"]} | options
+    return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -395,6 +422,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
         torch.backends.cudnn.benchmark = True  # all batches have one size
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
@@ -456,8 +484,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             model = build_model(recipe)
             load_weights(model, saved["model"], path)
         else:
-            log(f"starting from {recipe['init'] or 'random weights'}")
             model, recipe = initial_model(recipe)
+            log(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
         writer = SummaryWriter(args.out) if rank == 0 else None
     model.to(device).train()
     total = sum(parameter.numel() for parameter in model.parameters())

@@ -290,6 +290,7 @@ _KNOWN |= {
     "collections.OrderedDict": OrderedDict,
     "_codecs.encode": lambda text, _: text.encode("latin1"),  # bytes, in old protocols
     "numpy.ndarray": None,  # only named, never called
+    "mediapy._VideoArray": None,  # a subclass of it, in RoboTAP's files
     "numpy.dtype": _Kind,
     "numpy.core.multiarray._reconstruct": lambda *_: _Array(0),
     "numpy.core.multiarray.scalar": lambda kind, data: np.frombuffer(data, kind.dtype)[0],

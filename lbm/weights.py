@@ -16,6 +16,7 @@ from common.zoo.pretrained import fitting, start_lines
 
 from .dataset import KubricDataset
 from .model import LBM, resize_time_embedding
+from .nets.backbone import from_torchvision
 from .nets.cells import STRIDE
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -173,12 +174,7 @@ def read_training_file(path: str | Path, model: LBM, steps_per_epoch: int) -> di
 def load_resnet18(model: LBM, path: str | Path) -> None:
     """ImageNet weights of torchvision's ResNet-18, but for layer4 and fc, into the backbone."""
     names = ("layer1", "layer2", "layer3")
-    places = {"conv1": "layer1.0", "bn1": "layer1.1", "layer1": "layer1.4"}
-    weights = {}
-    for name, value in read_weights(path)[0].items():
-        first, _, rest = name.partition(".")
-        if first in (*places, *names):
-            weights[f"{places.get(first, first)}.{rest}"] = value
+    weights = from_torchvision(read_weights(path)[0])
     stages = nn.ModuleDict({name: getattr(model.backbone, name) for name in names})
     counts = ["*.num_batches_tracked"]  # older files have none
     fit_weights(stages, weights, allow=counts, origin=path)

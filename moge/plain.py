@@ -1,14 +1,23 @@
 """Train MoGe in one file. Start here, then read model.py and loss.py.
 
-torchrun --nproc_per_node 8 moge/plain.py DATA OUT     the recipe of MoGe-1; downloads 1.2 GB
+torchrun --nproc_per_node 8 moge/plain.py DATA OUT     MoGe-1 from DINOv2; downloads 1.2 GB
 python moge/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
 python moge/plain.py DATA OUT --init Ruicheng/moge-2-vits-normal --depth_unit 1 --lr 1e-5  fine-tune
 python moge/infer.py IMAGE --checkpoint OUT
 
+These are the published network, losses and optimizer with simpler augmentation: use train.py to
+reproduce the paper. The differences that change the trained model:
+- crops are centred and keep 60 to 100 % of the image: no perspective crops; only brightness and
+  gamma change: no contrast, saturation, hue, JPEG, blur or noise; far depth is not clamped
+- images are drawn with replacement from one folder of one label type, not from a weighted mixture;
+  a view without depth is not drawn again
+- with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
+  which needs the sky marked as infinite
+- a GPU computes in 16 bits, not in float32; the average of the weights has a warm-up
+
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: the full augmentation (perspective crops, JPEG, blur), float32
-on a GPU as published, MoGe-2 from scratch, weighted mixtures of data sets, packed and remote data,
-checks of the data, replacing unreadable samples, validation, numbered checkpoints and LoRA.
+loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, checks of the
+data, replacing unreadable samples, validation, numbered checkpoints and LoRA.
 """
 
 import argparse
@@ -64,12 +73,13 @@ PUBLISHED: Recipe = {
     "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise
     "low_resolution_steps": 50_000,  # until then, the fewest tokens
     "label_type": "synthetic",  # how exact the depth is, see PATCH_LEVELS
+    "only_known": ("sfm", "lidar"),  # label types whose pixels without depth do not train the mask
     "depth_unit": None,  # metres per unit of depth, for MoGe-2's scale; None: not metric
     "align_resolution": 32,  # samples per side, from which the global loss finds scale and shift
     "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
-    "steps": 1_000_000,
+    "steps": 160_000,
     "batch_size": 2,  # images per GPU
-    "accumulation": 2,  # batches per step: 32 images on 8 GPUs
+    "accumulation": 16,  # batches per step: 256 images on 8 GPUs
     "lr": 1e-4,  # of the head
     "encoder_lr_scale": 0.1,  # factor on it for the encoder
     "schedule": "halving",  # halving | linear, see set_lr
@@ -113,9 +123,12 @@ VERSION_2: Recipe = {
     "align_resolution": 48,
     "patches": [(4, 24, 16), (16, 12, 256), (64, 6, 4096)],
 }
+_EARLIER_STEPS = 1_000_000  # the default length once, which runs that began with it keep
+_ADDED: Recipe = {"only_known": ()}  # for runs that began before this entry existed
 # For checkpoints of earlier versions, which store no recipe
 EARLIER: Recipe = {
     "init": None,
+    "steps": _EARLIER_STEPS,
     "low_resolution_steps": math.inf,
     "encoder_lr_scale": 1.0,
     "batch_size": 8,
@@ -314,7 +327,8 @@ def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0) ->
 
     sky = batch["depth"].isinf()
     depth = batch["depth"] * (recipe["depth_unit"] or 1)
-    masks = {"depth_mask_fin": ~sky, "depth_mask_inf": sky}
+    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # which does not mark the sky
+    masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
     out, truth = planes(out, batch | {"depth": depth} | masks)
 
     # Points are compared after the best scale and shift, of the whole image and of patches
@@ -460,7 +474,8 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"holds a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
-    return recipe | stored | {"steps": recipe["steps"]} | options
+    steps = _EARLIER_STEPS if stored["steps"] == _EARLIER_STEPS else recipe["steps"]
+    return recipe | _ADDED | stored | {"steps": steps} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -476,6 +491,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")

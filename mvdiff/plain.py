@@ -6,10 +6,16 @@ python mvdiff/plain.py DATA OUT --tiny --steps 300        a small network, for a
 python mvdiff/plain.py DATA OUT --init flamehaze1115/wonder3d-v1.0 --lr 1e-5 --steps 2000  fine-tune
 python mvdiff/infer.py IMAGE --checkpoint OUT
 
+These are the published network, loss and optimizer with simpler data loading: use train.py to
+reproduce the paper. The differences that change the trained model:
+- objects are drawn with replacement from all in DATA: there are no lists of objects to use, to
+  leave out or to hold out
+- CLIP's input is resized without antialiasing, as officially; train.py resizes it as in sampling
+
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/, and tiny/ for --tiny. Only train.py has: cached latents, other views and kinds of
-noise, colours without normals, lists of objects, packed and remote data, checks of the data,
-replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
+noise, colours without normals, packed and remote data, checks of the data, replacing unreadable
+samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
@@ -458,6 +464,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
         torch.backends.cudnn.benchmark = True  # all batches have one size
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))

@@ -25,6 +25,7 @@ from torch import Tensor
 from common import data, dist, replay
 from common.epochs import EpochDataset
 from common.files import storage
+from common.files.disk import tell_once
 from common.log import Logger
 from common.sets.survey import kept_rows
 
@@ -39,6 +40,21 @@ from .x.conditions import given
 
 REFERENCE = 32  # samples of the reference set
 STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more than any has
+_TRIES = 10  # samples in a row with a view without depth, after which that is an error
+
+
+class _NoDepth(ValueError):
+    """A view shows no depth, as happens in sound data: CO3D has empty depth maps."""
+
+
+def _with_depth(draw: Callable[[int], dict]) -> dict:
+    """The first of the samples draw(0), draw(1), ... that has depth in every view."""
+    for skipped in range(_TRIES - 1):
+        try:
+            return draw(skipped)
+        except _NoDepth:
+            tell_once("some views show no depth: their samples are drawn again")
+    return draw(_TRIES - 1)
 
 
 @dataclass
@@ -75,13 +91,20 @@ class Mixture(EpochDataset):
     def __getitem__(self, index: int) -> dict[str, Tensor]:
         """Random views of a sequence as the networks and losses take them: see `unpack`."""
         reader, item = self.epoch_samples[self.checked(index)]
-        batch = data.stack([self.sample(reader, item, self.views, self.size, self.rng(index))])
+        rng = self.rng(index)
+        sample = _with_depth(lambda _: self.sample(reader, item, self.views, self.size, rng))
+        batch = data.stack([sample])
         batch = unpack(batch) | given(batch)
         batch["sky"] = torch.zeros_like(batch["mask"])
         return {name: value[0] for name, value in batch.items() if name != "conditions"}
 
     def read(self, key: tuple[int, int, int, int], attempt: int = 0) -> dict:
-        """The sample of a key; with attempt > 0 another one of the same data set."""
+        """The sample of a key; with attempt > 0 another one of the same data set. So is one with a
+        view that shows no depth replaced, which is no fault of a file.
+        """
+        return _with_depth(lambda skipped: self._draw(key, attempt + skipped))
+
+    def _draw(self, key: tuple[int, int, int, int], attempt: int) -> dict:
         position, views, width, height = key
         shares = np.array(self.weights) / sum(self.weights)
         reader = self.readers[data.rng(self.seed, position).choice(len(shares), p=shares)]
@@ -131,7 +154,7 @@ class Mixture(EpochDataset):
         if masked:
             depth = depth * crop_map(frame.foreground, crop)
         if not depth.any() and reader.has_depth(item):
-            raise ValueError(f"{reader.sequences[item]}, frame {number}: no depth in the view")
+            raise _NoDepth(f"{reader.sequences[item]}, frame {number}: no depth in the view")
         return {"images": image, "depth": depth, "intrinsics": crop.intrinsics, "poses": frame.pose}
 
 

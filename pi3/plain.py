@@ -1,15 +1,23 @@
 """Train Pi3 in one file. Start here, then read model.py and loss.py.
 
-torchrun --nproc_per_node 8 pi3/plain.py DATA OUT     stage 1 of the recipe; downloads VGGT, 5 GB
+torchrun --nproc_per_node 8 pi3/plain.py DATA OUT     stage 1; downloads VGGT, 5 GB
 python pi3/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
 python pi3/plain.py DATA OUT --init yyfz233/Pi3 --lr 1e-5 --steps 2000     fine-tune
 python pi3/infer.py IMAGES --checkpoint OUT
 
+These are the published network, losses and optimizer of stage 1 with simpler augmentation: use
+train.py for the official recipe. The differences that change the trained model:
+- crops are centred on the image, not on the principal point, and zoom by up to 1.15; only
+  brightness and gamma change: no contrast, saturation, hue, JPEG or blur
+- frames are drawn at random from a window as long as train.py's, not spread evenly over it;
+  ScanNet and CO3D have no windows of their own; a view without depth is not drawn again
+- normals are trained on any depth, also on sparse or noisy depth
+- sequences are drawn from one folder, not from a weighted mixture of data sets
+
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, the
-full augmentation (JPEG, blur), weighted mixtures of data sets in more layouts, sequences without
-depth, checks of the data, replacing unreadable samples, validation, numbered checkpoints, LoRA,
-FSDP and torch.compile.
+loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
+data layouts, sequences without depth, checks of the data, replacing unreadable samples, validation,
+numbered checkpoints, LoRA, FSDP and torch.compile.
 """
 
 import argparse
@@ -57,6 +65,9 @@ PUBLISHED: Recipe = {
     "freeze_encoder": True,
     "size": (224, 224),  # height and width of a view, pixels
     "views": (2, 24),  # per sample, drawn for each batch
+    # By layout, own or TartanAir: frames per view of the window that a sample's views come from,
+    # and the share of samples that take them from the whole sequence instead
+    "windows": {"color": (20, 0.1), "image_left": (6, 0.0)},
     "augment": True,  # zoom, colours
     "steps": 64_000,  # 80 epochs of 800
     "batch_size": 64,  # IMAGES per GPU: as many samples as fit
@@ -105,6 +116,8 @@ EARLIER: Recipe = {
     "freeze_encoder": False,
     "warmup": 0.01,
 }
+# For runs that began before this entry existed
+_ADDED: Recipe = {"windows": {"color": (10, 0.0), "image_left": (10, 0.0)}}
 LOSS = {
     "points": 1.0,
     "normals": 1.0,
@@ -130,7 +143,14 @@ class Samples(Dataset):
     Pixel centres are at whole numbers. Frames without depth or a finite pose are left out.
     """
 
-    def __init__(self, root: Path, size: tuple[int, int], views: int = 8, augment: bool = False):
+    def __init__(
+        self,
+        root: Path,
+        size: tuple[int, int],
+        views: int = 8,
+        augment: bool = False,
+        windows: dict[str, tuple[int, float]] = PUBLISHED["windows"],
+    ):
         self.folders: list[Path] = []
         self.files: list[list[Path]] = []  # the usable images of each
         self.left_out: list[Path] = []
@@ -150,6 +170,7 @@ class Samples(Dataset):
         self.size = size
         self.views = views
         self.augment = augment
+        self.windows = windows
 
     def __str__(self) -> str:
         text = f"{len(self)} sequences"
@@ -166,7 +187,10 @@ class Samples(Dataset):
     def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
         """Random views from a stretch of a sequence, so that they overlap: see `read`, stacked."""
         files = self.files[index]
-        window = min(len(files), 10 * views)
+        per_view, whole_share = self.windows[files[0].parent.name]
+        window = min(len(files), per_view * views)
+        if whole_share and rng.random() < whole_share:
+            window = len(files)
         start = rng.integers(len(files) - window + 1)
         frames = []
         for offset in rng.choice(window, views, replace=window < views):
@@ -477,7 +501,7 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
         if key in stored and options.get(key, stored[key]) != stored[key]:
             fault = f"holds a run with {key}={stored[key]}"
             raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
-    return recipe | stored | {"steps": recipe["steps"]} | options
+    return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
 
 
 def start_process() -> tuple[int, int, torch.device]:
@@ -493,6 +517,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))
         dist.init_process_group("nccl" if has_own_gpu else "gloo")
@@ -544,7 +569,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     with one_line_errors():
         saved = read_file(path) if path.exists() else {}  # on the CPU
         recipe = choose_recipe(args, saved)
-        samples = Samples(args.data, recipe["size"], augment=recipe["augment"])
+        options = {"augment": recipe["augment"], "windows": recipe["windows"]}
+        samples = Samples(args.data, recipe["size"], **options)
         log(f"data: {samples}")
         torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
         if saved:

@@ -18,6 +18,7 @@ import numpy as np
 from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
+from common.files.disk import tell_once
 from common.log import Logger
 
 from . import augment
@@ -34,6 +35,11 @@ AUGMENTATIONS = (
     "misalignment",  # the right view up to 2 rows up or down
     "right_perturbation",  # ... or up to a row, and turned by up to half a degree
 )
+_TRIES = 10  # pairs in a row with hardly any ground truth, after which that is an error
+
+
+class _NoTruth(ValueError):
+    """A pair has too little ground truth for a crop, though none of it is out of range."""
 
 
 class StereoSet:
@@ -181,7 +187,17 @@ class StereoDataset(EpochDataset):
         return max(64, height), max(64, width)
 
     def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
-        """The sample of a position; with attempt > 0 another in place of the one that failed."""
+        """The sample of a position; with attempt > 0 another in place of the one that failed. A
+        pair with hardly any ground truth is replaced here, as that is no fault of a file.
+        """
+        for skipped in range(_TRIES - 1):
+            try:
+                return self._draw(position, attempt + skipped)
+            except _NoTruth:
+                tell_once("some pairs have hardly any ground truth: others are drawn instead")
+        return self._draw(position, attempt + _TRIES - 1)
+
+    def _draw(self, position: int, attempt: int) -> dict[str, np.ndarray]:
         rng = data.rng(self.seed, position, 0, attempt)
         source = self.sets[rng.choice(len(self.sets), p=self.shares)]
         if len(self.sets) == 1 and attempt == 0:
@@ -227,7 +243,8 @@ class StereoDataset(EpochDataset):
         else:
             few = f"too few disparities below {self.max_disparity:g} px"
             fault = f"{few}, the largest is {truth.max():.4g}; `codec` may be wrong ({pair.codec})"
-            raise ValueError(f"{pair.disparity}: {fault}")
+            kind = _NoTruth if truth.max() < self.max_disparity else ValueError
+            raise kind(f"{pair.disparity}: {fault}")
 
         rows, degrees = 0.0, 0.0
         if "misalignment" in source.augment and not sparse:

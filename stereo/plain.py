@@ -1,14 +1,21 @@
 """Train FoundationStereo in one file. Start here, then read model.py and loss.py.
 
-torchrun --nproc_per_node 8 stereo/plain.py DATA OUT     the published recipe; downloads 1.4 GB
+torchrun --nproc_per_node 8 stereo/plain.py DATA OUT     the paper's batch; downloads 1.4 GB
 python stereo/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
 python stereo/plain.py DATA OUT --init 23-51-11/model_best_bp2.pth --steps 50000     fine-tune
 python stereo/infer.py LEFT RIGHT --checkpoint OUT
 
+These are the published network, losses and optimizer with simpler augmentation: use train.py to
+reproduce the paper. The differences that change the trained model:
+- only brightness and gamma change, and alike in both views: no contrast, saturation or hue, and no
+  pairs whose views differ in colour (20 % in train.py)
+- no stretching, eraser or vertical misalignment; a crop without ground truth is not drawn again
+- pairs are drawn with replacement from one folder, not from a weighted mixture of data sets
+- the average of the weights has a warm-up, which matters in short runs
+
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: the full augmentation (stretching, eraser, misalignment),
-weighted mixtures of data sets in twenty layouts, packed and remote data, checks of the data,
-replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
+loss.py and nets/. Only train.py has: twenty data layouts, packed and remote data, checks of the
+data, replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
@@ -413,6 +420,7 @@ def start_process() -> tuple[int, int, torch.device]:
     if gpus:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0)) % gpus)
         torch.cuda.set_device(device)
+        torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
         torch.backends.cudnn.benchmark = True  # all batches have one size
     if world_size > 1:
         has_own_gpu = gpus >= int(os.environ.get("LOCAL_WORLD_SIZE", 1))

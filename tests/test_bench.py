@@ -190,6 +190,19 @@ def test_plan_of_a_command_line():
     assert result["steps"] == 1000 and 0 < ways["true"]["gpu_hours"][0] < 1
 
 
+def test_a_plan_has_the_total_batch_size_on_any_number_of_gpus(monkeypatch):
+    counts = {"waits": {}, "summary": lambda: {"host_ms": 50}}
+    probe = lambda cfg: SimpleNamespace(peak=cfg.data.frames * 2**30, work=[], **counts)
+    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    for gpus, accumulation in ((1, 4), (2, 2), (4, 1)):
+        result = plan.plan("lbm", ["total_batch_size=16"], "h100", gpus)
+        assert (result["accumulation"], result["steps"]) == (accumulation, 103_050)
+    with pytest.raises(ValueError, match="batch_size 2"):
+        plan.plan("lbm", ["total_batch_size=16"], "h100", 8)
+    assert "accumulation" not in plan.advice(planned("lbm", 60, 25) | {"total_batch_size": 16})
+    assert "changes the training" in plan.advice(planned("pi3", 60, 25))
+
+
 def test_a_plan_in_epochs_of_unknown_length_asks_for_steps():
     words = ["steps=null", "epochs=3"]
     with pytest.raises(ValueError, match="steps=N"):

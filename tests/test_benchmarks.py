@@ -18,9 +18,10 @@ from runs import ROOT, call, readme_commands, run, run_small
 from stereo_trees import put
 
 from common import config
-from common.benchmarks import read_protocols
+from common.benchmarks import Benchmark, read_protocols
 from common.images import write_image
 from lbm import eval as lbm
+from lbm.readers import load_pickle
 from moge import eval as moge
 from moge.augment import evaluation_sample
 from moge.metrics import compute_metrics
@@ -53,7 +54,7 @@ def forbidden(*arguments, **options):
 
 TAPVID = {  # file, videos, memory, published AJ
     "davis": ("tapvid_davis.pkl", 30, 20, "65.1"),
-    "kinetics": ("0000_of_0010.pkl", 1189, 36, "53.4"),
+    "kinetics": ("0000_of_0010.pkl", 1144, 36, "53.4"),
     "robotap": ("robotap_split0.pkl", 265, 60, "61.4"),
 }
 
@@ -103,6 +104,26 @@ def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
     assert screen.endswith(f"NOT COMPARABLE: {incomplete}\n")
     assert ["aj", f"{share:g}", published] in [line.split() for line in screen.splitlines()]
     assert "published: --checkpoint official, in arXiv 2509.16527" in screen
+
+
+@pytest.mark.parametrize(
+    "found, notes, deviations", [(1144, 1, 0), (1131, 2, 0), (1189, 2, 0), (1035, 1, 1)]
+)
+def test_kinetics_may_lack_some_clips_but_no_file(found, notes, deviations):
+    options = read_protocols(lbm.BENCHMARKS)["kinetics"].options
+    benchmark = Benchmark(lbm.BENCHMARKS, SimpleNamespace(benchmark="kinetics", **options))
+    benchmark.check_count(found)
+    assert (len(benchmark.notes), len(benchmark.deviations)) == (notes, deviations)
+
+
+@pytest.mark.parametrize("protocol", [3, 4, 5])
+def test_robotap_has_arrays_of_mediapy(protocol, tmp_path, monkeypatch):
+    kind = type("_VideoArray", (np.ndarray,), {"__module__": "mediapy"})
+    video = np.arange(24, dtype=np.uint8).reshape(2, 2, 2, 3)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "mediapy", SimpleNamespace(_VideoArray=kind))
+        (tmp_path / "split.pkl").write_bytes(pickle.dumps({"video": video.view(kind)}, protocol))
+    assert np.array_equal(load_pickle(tmp_path / "split.pkl")["video"], video)
 
 
 def test_typed_options_count_and_are_reported(tmp_path, evaluate):
@@ -183,6 +204,12 @@ def predict_with_error(monkeypatch, error):
     return true
 
 
+KITTI = {
+    "this run, mask all": {"d1_kitti": 100 * 14 * 10 / (128 * 40)},
+    "this run, mask noc": {"d1_kitti": 100 * 6 * 10 / (120 * 40)},
+}
+
+
 @pytest.mark.parametrize(
     "name, count, error, expected",
     [
@@ -196,9 +223,9 @@ def predict_with_error(monkeypatch, error):
                 "this run, mask all": {"bp1": 100 * 14 / 32 / 2},
             },
         ),
-        ("kitti12", 194, 4, {"this run": {"d1_kitti": 100 * 14 * 10 / (128 * 40)}}),
-        ("kitti15", 200, 6, {"this run": {"d1_kitti": 100 * 14 * 10 / (128 * 40)}}),
-        ("kitti15", 200, 4, {"this run": {"d1_kitti": 0}}),  # less than 5 % of 100
+        ("kitti12", 194, 4, KITTI),
+        ("kitti15", 200, 6, KITTI),
+        ("kitti15", 200, 4, {"this run, mask all": {"d1_kitti": 0}}),  # less than 5 % of 100
     ],
 )
 @pytest.mark.parametrize("perfect", [True, False])

@@ -275,6 +275,24 @@ def test_rgbd_folder(tmp_path: Path):
     assert len(RGBDFolder(tmp_path)) == 1
 
 
+def test_an_empty_depth_map_is_no_bad_sample(tmp_path: Path):
+    """Its samples are replaced by those of the next attempts, as when they counted as bad."""
+    folder = write_folder(tmp_path)
+    whole = Mixture([RGBDFolder(folder)], views=2, size=SIZE)
+    keys = [(position, 2, *SIZE) for position in range(6)]
+    drawn = [[whole.read(key, attempt)["frames"] for attempt in range(10)] for key in keys]
+    assert any(1 in frames[0] for frames in drawn)
+    write(folder / "depth/001.png", np.zeros((96, 128), np.uint16))
+    samples = Mixture([RGBDFolder(folder)], views=2, size=SIZE)
+    for key, attempts in zip(keys, drawn, strict=True):
+        sample = data.Guarded(samples.read)[key]
+        assert sample["bad"] == []
+        assert sample["frames"] == next(frames for frames in attempts if 1 not in frames)
+    assert all(samples[i]["mask"].all() for i in range(len(samples)))
+    with pytest.raises(ValueError, match="no depth in the view"):  # in any frame
+        Mixture([RGBDFolder(folder, z_far=1.5)]).read(keys[0])
+
+
 def test_broken_frames_are_named(tmp_path: Path):
     folder = write_folder(tmp_path)
     for depth, message in (

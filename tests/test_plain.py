@@ -31,6 +31,7 @@ from safetensors.torch import load_file, save_file
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
+from torchvision.models import resnet18
 
 import moge.loss
 import mvdiff.train
@@ -45,6 +46,7 @@ from moge.readers import read_instance, write_instance
 from mvdiff.augment import compose
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.weights import PARTS, load_frozen, train_only
+from pi3.formats.sampling import tartanair_frames, video_frames
 from pi3.readers import open_reader
 from stereo.formats.codes import read_disparity
 from stereo.nets import depth_anything
@@ -230,7 +232,8 @@ def test_shared_functions_are_alike(name):
 def recipe_of_train(system: str, config: str):
     """train.py's config, network and optimizer, and its learning rate of a group at a step."""
     module = import_module(f"{system}.train")
-    cfg = module.parse(["--config", str(ROOT / system / "configs" / config)])
+    paper = ["steps=160000"] if system == "moge" else []  # as in its README
+    cfg = module.parse(["--config", str(ROOT / system / "configs" / config), *paper])
     if system == "lbm":
         model = module.LBM(**cfg.model)
         rate = lambda group, step: module.rate_at(step, 100_000, cfg.lr)
@@ -386,7 +389,8 @@ def test_published_losses_of_moge(config, row, label_type, tmp_path_factory):
     torch.manual_seed(1)
     loss = plain.compute_loss(lambda *_: out, batch, recipe)
     sky = batch["depth"].isinf()
-    batch |= {"depth_mask_fin": ~sky, "depth_mask_inf": sky, "is_metric": torch.tensor([True])}
+    valid = ~sky if label_type == "synthetic" else batch["depth"].isfinite()
+    batch |= {"depth_mask_fin": valid, "depth_mask_inf": sky, "is_metric": torch.tensor([True])}
     torch.manual_seed(1)
     expected = moge.loss.total_loss(out, batch | {"label_type": [row]}, cfg.loss)["loss"]
     assert loss.item() == pytest.approx(expected.item(), rel=1e-4)
@@ -449,6 +453,80 @@ def test_lbm_starts_from_the_published_file(hub, tmp_path_factory, tmp_path):
     words = [generated(tmp_path_factory, "lbm"), tmp_path / "out", "--steps", 0]
     run = train("lbm", *words, "--init", "Z/LBM/lbm.pt")
     assert has_weights(run.model, {k: v for k, v in weights.items() if "time_emb" not in k})
+
+
+def test_lbm_starts_from_imagenet(hub, tmp_path_factory, tmp_path, monkeypatch):
+    monkeypatch.setitem(NARROW["lbm"][1], "backbone_dim", 256)
+    data = generated(tmp_path_factory, "lbm")
+    line = refusal("lbm", data, tmp_path / "a", "--steps", 0)
+    assert "--resnet18" in line and "--allow_random_backbone" in line
+    words = [data, tmp_path / "random", "--steps", 0]
+    assert "starting from random weights" in train("lbm", *words, "--allow_random_backbone").output
+
+    resnet = resnet18()
+    save_file(resnet.state_dict(), hub("timm/resnet18.tv_in1k/model.safetensors"))
+    run = train("lbm", data, tmp_path / "a", "--steps", 0)
+    assert "starting from timm/resnet18.tv_in1k" in run.output
+    assert has_weights(run.model.backbone.layer3, resnet.layer3.state_dict())
+    assert torch.equal(run.model.backbone.layer1[0].weight, resnet.conv1.weight)
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "kept"),
+    [
+        ("lbm", {}, {"allow_random_backbone": True}),
+        ("moge", {"steps": 1_000_000, "accumulation": 2}, {"only_known": ()}),
+        ("pi3", {}, {"windows": {"color": (10, 0), "image_left": (10, 0)}}),
+    ],
+)
+def test_a_run_of_6f41629_keeps_its_recipe(name, before, kept):
+    """At its second resume too. before: its values of entries that have changed since."""
+    plain = PLAIN[name]
+    recipe = {key: value for key, value in plain.PUBLISHED.items() if key not in kept} | before
+    for _ in range(2):
+        saved = {"optimizer": {}, "step": 500, "recipe": recipe}
+        recipe = plain.choose_recipe(argparse.Namespace(tiny=False), saved)
+        assert recipe == plain.PUBLISHED | before | kept
+
+
+@pytest.mark.parametrize(("label_type", "pushed"), [("synthetic", True), ("lidar", False)])
+def test_unknown_depth_of_a_sensor_does_not_train_the_mask(label_type, pushed):
+    depth = 1 + torch.rand(1, 24, 32)
+    intrinsics = torch.tensor([[[1, 0, 0.5], [0, 1, 0.5], [0, 0, 1]]])
+    mask = torch.zeros(1, 24, 32, requires_grad=True)
+    out = {"points": depth_to_points(depth, intrinsics), "mask": mask}
+    depth[:, :8] = torch.nan
+    batch = {"image": torch.zeros(1, 24, 32, 3), "depth": depth, "intrinsics": intrinsics}
+    recipe = narrow("moge") | {"label_type": label_type}
+    PLAIN["moge"].compute_loss(lambda *_: out, batch, recipe).backward()
+    assert (mask.grad[:, 8:] < 0).all() and bool(mask.grad[:, :8].any()) == pushed
+
+
+@pytest.mark.parametrize(
+    ("layout", "choose"), [("color", video_frames), ("image_left", tartanair_frames)]
+)
+def test_views_of_pi3_are_as_far_apart_as_in_train(layout, choose, tmp_path):
+    write_sequence(tmp_path, ["0", "1"])
+    samples = PLAIN["pi3"].Samples(tmp_path, (28, 28))
+    samples.files = [[Path(layout, str(number)) for number in range(1600)]]
+    samples.read = lambda folder, file, zoom: {"number": int(file.name)}
+    rng = np.random.default_rng(0)
+    ours = [np.ptp(samples.load(0, rng, 8)["number"].numpy()) for _ in range(300)]
+    theirs = [np.ptp(choose(rng, 1600, 8)) for _ in range(300)]
+    assert np.median(ours) == pytest.approx(np.median(theirs), rel=0.15)
+    assert (max(ours) > 1000) == (max(theirs) > 1000)
+
+
+def test_cudnn_attention_is_off_on_a_gpu(tmp_path):
+    (tmp_path / "start.py").write_text(f"""
+import importlib, sys, torch
+sys.path.insert(0, {str(ROOT)!r})
+for system in {SYSTEMS}:
+    torch.backends.cuda.enable_cudnn_sdp(True)
+    device = importlib.import_module(system + ".plain").start_process()[2]
+    print(device.type, torch.backends.cuda.cudnn_sdp_enabled())
+""")
+    assert runs.run(tmp_path / "start.py", gpu="h100").count("cuda False") == len(SYSTEMS)
 
 
 def test_stereo_starts_from_its_branches_or_a_checkpoint(hub, tmp_path_factory, tmp_path):

@@ -4,10 +4,13 @@ reads them.
 The values are those of the official papers, configurations and code.
 """
 
+import re
+import shlex
 from importlib import import_module
 
 import pytest
 import torch
+from runs import ROOT, readme_commands
 
 from bench.plan import steps_of
 from bench.recipes import RECIPES, read_config, recipe_words
@@ -17,8 +20,8 @@ from common import dist, schedule
 PUBLISHED = {
     "lbm": (4, 16, 103_050, True, 1e-5),  # clips; 150 epochs of 687 steps
     "stereo": (32, 128, 200_000, True, 0.0),
-    "moge-v1": (8, 32, 1_000_000, False, 0.01),
-    "moge-v2": (8, 32, 1_000_000, False, 0.01),
+    "moge-v1": (8, 256, 160_000, False, 0.01),
+    "moge-v2": (8, 128, 120_000, False, 0.01),
     "pi3-lowres": (8, 512, 64_000, True, 0.05),  # images
     "pi3-highres": (8, 192, 64_000, True, 0.05),
     "pi3-conf": (8, 384, 16_000, True, 0.05),
@@ -34,7 +37,7 @@ MOGE = {
     2000: [1e-4, 1e-5],
     26_999: [1e-4, 1e-5],
     27_000: [5e-5, 5e-6],
-    999_999: [1e-4 / 2**39, 1e-5 / 2**39],
+    119_999: [1e-4 / 16, 1e-5 / 16],
 }
 PI3 = {0: [5e-5], 31_999: [2.5e-5], 63_999: [5e-10]}
 RATES = {
@@ -69,7 +72,7 @@ def rates_at(system: str, cfg, step: int, steps: int) -> list[float]:
 def test_published_recipe(name):
     assert set(PUBLISHED) == set(RATES) == set(RECIPES)
     recipe = RECIPES[name]
-    cfg = read_config(recipe.system, recipe_words(name))
+    cfg = read_config(recipe.system, [*recipe_words(name), *recipe.paper], recipe.gpus)
     gpus, samples, steps, half, decay = PUBLISHED[name]
     assert recipe.gpus == gpus
     assert cfg.batch_size * cfg.accumulation * gpus == samples
@@ -85,3 +88,52 @@ def test_published_recipe(name):
     for step, rates in RATES[name].items():
         found = rates_at(recipe.system, cfg, step, steps)
         assert found == pytest.approx(rates, rel=1e-3, abs=1e-12), f"step {step}"
+
+
+def readme_command(name: str) -> tuple[int, list[str]]:
+    """The GPUs and the options of the first torchrun command for a recipe in its README."""
+    system, file, *_ = RECIPES[name]
+    for text in readme_commands(ROOT / system / "README.md"):
+        found = re.fullmatch(rf"torchrun --nproc_per_node (\d+) {system}/train.py (.*)", text)
+        if found and (file in text or file == "default.yaml"):
+            return int(found[1]), shlex.split(found[2].replace("--config my_data.yaml", ""))
+    raise AssertionError(f"{system}/README.md has no command for {file}")
+
+
+def table_of(system: str) -> dict[str, list[str]]:
+    """{row: [published value, source, ours]} of the table that opens a section of recipes.md."""
+    page = (ROOT / "docs" / "recipes.md").read_text()
+    lines = page.split(f"## {system}\n\n")[1].split("\n\n")[0].splitlines()
+    rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
+    return {title: cells for title, *cells in rows}
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_the_command_of_the_readme_is_the_recipe_of_the_table(name):
+    system = RECIPES[name].system
+    _, samples, steps, _, _ = PUBLISHED[name]
+    gpus, words = readme_command(name)
+    for count in [gpus] if system == "pi3" else [gpus, 2, 1]:
+        cfg = read_config(system, words, count)
+        assert cfg.batch_size * cfg.accumulation * count == samples
+        assert steps_of(system, cfg, count) == steps
+    for step, rates in RATES[name].items():
+        assert rates_at(system, cfg, step, steps) == pytest.approx(rates, rel=1e-3, abs=1e-12)
+    is_half = dist.autocast_dtype(cfg.amp, torch.device("cpu")) is not None
+    assert is_half == (name != "moge-v1")
+
+    table = table_of(system)
+    assert list(table) == ["start weights", "data", "samples a step", "steps", "rates", "precision"]
+    assert all(len(cells) == 3 and all(cells) for cells in table.values())
+    stage = [key for key in RECIPES if RECIPES[key].system == system].index(name)
+    for row, number in (("samples a step", samples), ("steps", round(steps, -3))):
+        published, _, ours = table[row]
+        for cell in (published, ours):  # stages are separated by semicolons
+            assert re.search(r"\d[\d,]*\d", cell.split(";")[stage])[0] == f"{number:,}", cell
+
+
+def test_the_official_example_of_moge_keeps_its_meaning():
+    for name in ("moge-v1", "moge-v2"):
+        words = "--gradient_accumulation_steps 2 --batch_size_forward 2".split()
+        cfg = read_config("moge", [*recipe_words(name), *words], 8)
+        assert (cfg.batch_size, cfg.accumulation, cfg.steps) == (2, 2, 1_000_000)

@@ -647,7 +647,8 @@ def test_a_bad_pair_is_named_replaced_and_counted(good, what):
         dataset.sample(source, source.pairs[1], (64, 64), np.random.default_rng(0))
     samples = [data.Guarded(dataset.read)[position] for position in range(6)]
     reasons = [reason for sample in samples for reason in sample["bad"]]
-    assert reasons and all("0001" in reason for reason in reasons)
+    assert bool(reasons) == (what != "no truth")  # which is no damage
+    assert all("0001" in reason for reason in reasons)
     assert all(sample["disparity_mask"].any() for sample in samples)
     result = score(lambda left, right, truth: truth, source.pairs)
     assert result["images"] == 2

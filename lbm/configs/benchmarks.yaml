@@ -24,14 +24,15 @@ benchmarks:
         scores: {aj: 65.1, delta_avg: 77.5, oa: 89.5}
   kinetics:
     title: TAP-Vid Kinetics
-    count: 1189
+    count: 1144           # of 1189 labelled clips, those in the archive of Kinetics-700-2020
+    count_within: 50      # fewer than in one of the ten files
     options: {dataset: kinetics, memory_size: 36}
     published:
       official:
         checkpoint: official
         source: *paper
         scores: {aj: 53.4, delta_avg: 66.9, oa: 86.1}
-    note: Clips disappear from YouTube; how many of them the published result covers is not known.
+    note: Not all labelled clips are available; how many the published result covers is not known.
   robotap:
     title: RoboTAP
     count: 265

@@ -107,6 +107,18 @@ class Backbone(nn.Module):
         return self.fusion(torch.cat((x1, x2, x3), 1))
 
 
+def from_torchvision(weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """The weights of torchvision's ResNet-18 by the names of `Backbone`, without layer4 and fc."""
+    modules = {"conv1": "layer1.0", "bn1": "layer1.1", "layer1": "layer1.4"}
+    modules |= {"layer2": "layer2", "layer3": "layer3"}
+    renamed = {}
+    for name, value in weights.items():
+        first, _, rest = name.partition(".")
+        if first in modules:
+            renamed[f"{modules[first]}.{rest}"] = value
+    return renamed
+
+
 @contextmanager
 def fixed_statistics(module: nn.Module):
     """Batch norms keep their running statistics: the second pass must not count a batch twice."""

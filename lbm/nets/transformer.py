@@ -271,7 +271,9 @@ class Layer(nn.Module):
     def recall(self, x: Tensor, memory: Memory, ignore: Tensor) -> Tensor:
         """Attend to both memories, if there are any; the last time embedding is that of now."""
         nothing = ignore.all(-1, keepdim=True)
-        mask = ignore.to(memory.collision.dtype) * IGNORED
+        # A point without memories stays unmasked, as its result is discarded: cuDNN's backward pass
+        # has given NaN for rows that are masked entirely.
+        mask = (ignore ^ nothing).to(memory.collision.dtype) * IGNORED
         length = ignore.shape[-1]
 
         time, now = self.collision_time_emb.split((length, 1), 1)

@@ -34,7 +34,6 @@ shared:
     max_distance: 0.1
     align: l1_scale_shift
     align_lr: 1e-4
-    align_pixels: 0
     scale_only: true
     max_depth: null
     clip: null

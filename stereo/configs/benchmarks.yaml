@@ -39,20 +39,24 @@ benchmarks:
     options: {dataset: eth3d, mask: noc}
     published:
       official: {checkpoint: *weights, source: *paper, scores: {bp1: 0.5}}
-    note: The paper does not say whether occluded pixels count. In RAFT-Stereo's evaluation they do.
+    note: &occluded The paper does not say whether occluded pixels count. In RAFT-Stereo's evaluation they do.
   kitti12:
     title: KITTI 2012, training pairs
     count: 194
     mean: per_pixel
     without: [image_2]    # KITTI 2015, which also unpacks to training/
+    other_mask: noc
     options: {dataset: kitti12, mask: all}
     published:
       official: {checkpoint: *weights, source: *paper, scores: {d1_kitti: 2.3}}
+    note: *occluded
   kitti15:
     title: KITTI 2015, training pairs
     count: 200
     mean: per_pixel
     without: [colored_0]  # KITTI 2012
+    other_mask: noc
     options: {dataset: kitti15, mask: all}
     published:
       official: {checkpoint: *weights, source: *paper, scores: {d1_kitti: 2.8}}
+    note: *occluded
