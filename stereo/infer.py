@@ -103,12 +103,15 @@ def parse_arguments() -> argparse.Namespace:
     add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
     add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
     add("--get_pc", type=int, default=1, help="0: do not write a point cloud")
-    add("--z_far", type=float, default=10.0, help="largest depth in the point cloud, in metres")
+    words = "largest depth in the point cloud, in metres; default: 10; inf keeps all points"
+    add("--z_far", type=float, default=10.0, help=words)
     add("--remove_invisible", type=int, default=1, help="1: no depth outside the right view")
     add("--denoise_cloud", type=int, default=0, help="1: remove points with few neighbours,")
     add("--denoise_nb_points", type=int, default=30, help="that is, fewer than this ...")
     add("--denoise_radius", type=float, default=0.03, help="... within this distance in metres")
     args = parser.parse_args()
+    if args.images and (args.left or args.right):
+        print("--left and --right have no effect: the positional arguments name the images")
     args.images = args.images or [path for path in (args.left, args.right) if path]
     if len(args.images) != 2:
         parser.error("name two images, the left and the right one, or two folders")
@@ -117,12 +120,31 @@ def parse_arguments() -> argparse.Namespace:
     return args
 
 
+def _tell_unused(args: argparse.Namespace, device: torch.device) -> None:
+    """Name the options on the command line that have no effect in this call."""
+    unused = {"--low_memory": "pairs that are too large run at a smaller size"}
+    denoising = ("--denoise_nb_points", "--denoise_radius")
+    if not args.denoise_cloud:
+        unused |= dict.fromkeys(denoising, "it needs --denoise_cloud 1")
+    if not args.intrinsics:
+        cloud = ("--get_pc", "--z_far", "--remove_invisible", "--denoise_cloud", *denoising)
+        camera = ("--baseline", "--camera", "--intrinsics_size")
+        unused |= dict.fromkeys(cloud + camera, "depth and the point cloud need --intrinsics")
+    if args.onnx:
+        fixed = ("--iters", "--valid_iters", "--max_disp", "--hiera")
+        unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
+    if args.amp != "off" and (args.onnx or device.type != "cuda"):
+        unused["--amp"] = "16-bit precision needs --checkpoint and a CUDA GPU"
+    for option in (word.partition("=")[0] for word in sys.argv):
+        if option in unused and dist.is_main():
+            print(f"{option} has no effect: {unused[option]}")
+
+
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)
     pairs = [pair._replace(x_offset=args.x_offset) for pair in find_pairs(*args.images)]
-    if args.low_memory:
-        print("--low_memory has no effect: pairs that are too large run at a smaller size")
+    _tell_unused(args, device)
     if args.onnx:
         model = OnnxStereo(args.onnx)
     else:
@@ -177,7 +199,8 @@ def write_results(
         scale, why = choose_scale(model, size[::-1], farthest, args.scale, bool(args.hiera))
         if why:
             tqdm.write(f"{pair.name}: {why}")
-    run = predictor(model, args.iters, dtype, bool(args.hiera), scale, args.refine)
+    coarse_to_fine = bool(args.hiera) and not args.onnx
+    run = predictor(model, args.iters, dtype, coarse_to_fine, scale, args.refine)
     disparity = run(left, right)
     if getattr(args, "labels", None):
         tqdm.write(write_labels(args.labels, pair.name, (left, right), disparity, run))
@@ -209,13 +232,22 @@ def write_results(
     np.save(f"{base}_depth.npy", depth)
     near = (depth > 0) & (depth <= args.z_far)
     points, colours = points[near], left[near]
+    left_out = []
+    far = depth[depth > args.z_far]
+    if far.size:
+        beyond = f"beyond {args.z_far:g} m, with a median depth of {np.median(far):.3g} m"
+        left_out.append(f"{far.size} {beyond}: raise --z_far to keep them")
+    if args.remove_invisible and not visible.all():
+        left_out.append(f"{(~visible).sum()} outside the right view (--remove_invisible)")
     if args.denoise_cloud:
         counts = cKDTree(points).query_ball_point(points, args.denoise_radius, return_length=True)
         kept = counts > args.denoise_nb_points
         points, colours = points[kept], colours[kept]
+        left_out.append(f"{(~kept).sum()} with few neighbours (--denoise_radius)")
     if args.get_pc:
         write_ply(f"{base}.ply", points, colours)
-        tqdm.write(f"{base}.ply: {len(points)} points")
+        reasons = f"; left out: {'; '.join(left_out)}" if left_out else ""
+        tqdm.write(f"{base}.ply: {len(points)} points{reasons}")
     return points, colours, [np.eye(4)]
 
 

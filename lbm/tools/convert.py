@@ -20,7 +20,10 @@ import torch
 from common import dist
 from common.zoo import convert
 
+from ..model import LBM
 from ..weights import file_of
+
+_SIZES = ("input_size", "embed_dim", "num_layers", "num_heads", "num_neighbors", "memory_size")
 
 
 def main() -> None:
@@ -29,6 +32,15 @@ def main() -> None:
     config = {"config": about["config"]} if "config" in about else {}  # the model's arguments
     torch.save({"model": weights} | config, args.output)
     print(f"{args.output}: {len(weights)} tensors, without the optimizer")
+    published = LBM.__init__.__kwdefaults__
+    arguments = published | about.get("config", {})
+    arguments["input_size"] = tuple(arguments["input_size"])
+    own = [key for key in _SIZES if arguments[key] != published[key]]
+    if arguments["backbone_dim"] not in (None, arguments["embed_dim"]):
+        own.append("backbone_dim")
+    if own:
+        reason = f"the published network differs in {', '.join(own)}"
+        print(f"WARNING: these weights do not fit the official code's default network: {reason}")
 
 
 if __name__ == "__main__":

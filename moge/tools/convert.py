@@ -19,14 +19,33 @@ import torch
 from common import dist
 from common.zoo import convert
 
+from ..nets.timm_vit import PREFIX
 from ..weights import arguments_of, file_of
+
+
+def _unofficial_parts(arguments: dict) -> list[str]:
+    """What a network with these arguments has that the official code does not."""
+    encoder = arguments.get("encoder", "")
+    section = encoder if isinstance(encoder, dict) else arguments | {"backbone": encoder}
+    own = []
+    if section.get("encoder_options"):
+        own.append("encoder_options")
+    if section["backbone"].startswith(PREFIX):
+        own.append("an encoder of timm")
+    if "neck" in arguments and len(arguments["neck"]["dim_res_blocks"]) != 5:
+        own.append("a neck that does not have five levels")
+    return own
 
 
 def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
-    torch.save({"model_config": arguments_of(about, args.input), "model": weights}, args.output)
+    arguments = arguments_of(about, args.input)
+    torch.save({"model_config": arguments, "model": weights}, args.output)
     print(f"{args.output}: {len(weights)} tensors, without optimizer")
+    own = _unofficial_parts(arguments)
+    if own:
+        print(f"WARNING: the official code cannot load these weights: they use {' and '.join(own)}")
 
 
 if __name__ == "__main__":

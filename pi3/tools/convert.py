@@ -20,7 +20,11 @@ from safetensors.torch import save_file
 from common import dist
 from common.zoo import convert
 
+from ..model import Pi3
 from ..weights import file_of
+
+# Arguments of the network that change neither its tensors nor its results, or only add a head
+_NEUTRAL = ("checkpoint", "keep_features", "train_conf", "use_global_points", "rope_angles")
 
 
 def main() -> None:
@@ -31,6 +35,14 @@ def main() -> None:
         sizes = {"config": json.dumps(about["config"])}
     save_file({name: value.contiguous() for name, value in weights.items()}, args.output, sizes)
     print(f"{args.output}: {len(weights)} tensors")
+    published = Pi3.__init__.__kwdefaults__
+    own = []
+    for key, value in about.get("config", {}).items():
+        if value != published.get(key, value) and not any(word in key for word in _NEUTRAL):
+            own.append(key)
+    if own:
+        reason = f"the published network differs in {', '.join(own)}"
+        print(f"WARNING: the official inference code cannot load these weights: {reason}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Write any checkpoint in the published form, FILE with {"model": weights} and cfg.yaml beside it.
+"""Write any checkpoint in the published form: FILE with model, global_step and epoch, and cfg.yaml.
 
 python stereo/tools/convert.py -i workspace/stereo -o released/model.pth
 python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_only    LoRA factors
@@ -19,21 +19,52 @@ import yaml
 
 from common import dist
 from common.zoo import convert
+from common.zoo.find import find_weights
 
+from ..model import FoundationStereo
 from ..weights import arguments_of, file_of
+
+_DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults__))  # with lists
+# The official code reads these from cfg.yaml and has no defaults for them
+_SIZES = ("max_disp", "corr_levels", "corr_radius", "hidden_dims", "n_gru_layers")
+_REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed_precision": True}
+
+
+def _read_config(path: Path) -> dict:
+    """The content of a cfg.yaml, empty if there is none."""
+    if not path.is_file():
+        return {}
+    return yaml.safe_load(path.read_text(encoding="utf-8")) or {}
+
+
+def _network(cfg: dict) -> dict:
+    """All arguments of the network that a cfg.yaml describes."""
+    return {key: cfg.get(key, default) for key, default in _DEFAULTS.items()}
 
 
 def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
-    arguments = arguments_of(weights, about, args.input)
-    args.output.parent.mkdir(parents=True, exist_ok=True)
+    arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
     beside = args.output.with_name("cfg.yaml")
-    if beside.exists() and yaml.safe_load(beside.read_text(encoding="utf-8")) != arguments:
+    existing = _read_config(beside)
+    if existing and _network(existing) != _network(arguments):
         raise ValueError(f"{beside} belongs to another network: choose another folder")
-    torch.save({"model": weights, "config": arguments}, args.output)
-    beside.write_text(yaml.safe_dump(arguments), encoding="utf-8")
+    original = _read_config(find_weights(args.input).with_name("cfg.yaml"))
+    cfg = _REQUIRED | original | existing | arguments
+    step = about.get("global_step", about.get("step", 0))
+    progress = {"global_step": int(step), "epoch": int(about.get("epoch", 0))}
+    torch.save({"model": weights, "config": arguments} | progress, args.output)
+    if cfg != existing:
+        beside.write_text(yaml.safe_dump(cfg), encoding="utf-8")
     print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is beside it")
+    fixed = ("volume_dim", "cnn_dims", "cnn_depths")
+    own = [key for key in fixed if _network(cfg)[key] != _DEFAULTS[key]]
+    if cfg["vit_size"] is None:
+        own.append("vit_size")
+    if own:
+        settings = ", ".join(f"{key}={cfg[key]}" for key in own)
+        print(f"WARNING: the official code cannot load these weights: it has no {settings}")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,60 @@
+"""stereo's results for other programs: weights for the official code, and what a cloud lacks."""
+
+import numpy as np
+import torch
+import yaml
+from runs import script
+
+from stereo.weights import LOOKUP_KERNEL, PATCH_KERNEL, load_model
+
+PAIR = "stereo/infer.py demo/left.jpg demo/right.jpg --checkpoint small --iters 1 --scale 0.25"
+VITS = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # what tells the network
+
+
+def convert(source, target, code=0) -> str:
+    return script("stereo/tools/convert.py", "-i", source, "-o", target, code=code)
+
+
+def test_converted_weights_have_what_the_official_code_reads(tmp_path):
+    source, target = tmp_path / "in.pth", tmp_path / "out/model.pth"
+    torch.save({"model": VITS, "config": {"max_disp": 192}, "step": 7}, source)
+    assert "WARNING" not in convert(source, target)
+    expected = {"vit_size": "vits", "max_disp": 192, "corr_levels": 2, "corr_radius": 4}
+    expected |= {"hidden_dims": [128] * 3, "n_gru_layers": 3, "n_downsample": 2}
+    beside = target.with_name("cfg.yaml")
+    assert yaml.safe_load(beside.read_text()) == expected | {"mixed_precision": True}
+    stored = torch.load(target, weights_only=True)
+    assert (stored["global_step"], stored["epoch"]) == (7, 0)
+
+    # A published file keeps its values, also in a folder that an earlier version has written
+    published = expected | {"mixed_precision": False, "valid_iters": 16}
+    (tmp_path / "cfg.yaml").write_text(yaml.safe_dump(published))
+    torch.save({"model": VITS, "global_step": 9, "epoch": 3}, source)
+    beside.write_text("vit_size: vits\nmax_disp: 192\n")
+    convert(source, target)
+    assert yaml.safe_load(beside.read_text()) == published
+    stored = torch.load(target, weights_only=True)
+    assert (stored["global_step"], stored["epoch"]) == (9, 3)
+    assert "belongs to another network" in convert("small", target, code=2)
+
+
+def test_a_network_that_the_official_code_lacks_is_named(tmp_path):
+    for _ in range(2):
+        assert "cannot load these weights" in convert("small", tmp_path / "model.pth")
+    assert load_model(tmp_path / "model.pth").max_disp == 64
+
+
+def test_points_beyond_z_far_are_counted(tmp_path):
+    (tmp_path / "K.txt").write_text("720 0 180 0 720 120 0 0 1\n0.54\n")
+    words = [*PAIR.split(), "--out", tmp_path, "--intrinsics", tmp_path / "K.txt"]
+    output = script(*words, "--denoise_radius", 1)
+    depth = np.load(tmp_path / "left_depth.npy")
+    assert f"left out: {(depth > 10).sum()} beyond 10 m" in output and "--z_far" in output
+    assert "--denoise_radius has no effect: it needs --denoise_cloud 1" in output
+    output = script(*words, "--z_far", "inf")
+    assert f"left.ply: {(depth > 0).sum()} points" in output and "--z_far" not in output
+
+
+def test_options_of_the_cloud_need_a_calibration(tmp_path):
+    output = script(*PAIR.split(), "--out", tmp_path, "--get_pc", 1, "--z_far=20")
+    assert output.count("no effect: depth and the point cloud need --intrinsics") == 2
