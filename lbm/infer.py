@@ -3,10 +3,15 @@ picture (.png).
 
 python lbm/infer.py clip.mp4 --grid 10 --out tracks/
 python lbm/infer.py --checkpoint lbm.pt frames/ --points points.csv --out tracks/
+python lbm/infer.py clip.mp4 --points points.csv --backward --csv --out tracks/
+
+Frames count from 0. The centre of the first pixel is at (0.5, 0.5).
 """
 
 import sys
-from collections.abc import Iterator
+from argparse import Namespace
+from collections.abc import Iterable, Iterator
+from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import islice
 from pathlib import Path
@@ -33,11 +38,13 @@ from common.zoo import hub
 from common.zoo.messages import NAMES, advise
 
 from . import baselines
+from .backward import _read_backwards
 from .draw import Drawing, colours
 from .eval import add_model_options, open_model
 from .export import OnnxLBM
 from .labels import write_labels
-from .model import at_frame, check_points, point_grid, track
+from .model import _track_backward, at_frame, check_points, point_grid, track
+from .table import _write_csv
 from .weights import NETWORKS, QUALITY
 
 
@@ -87,6 +94,24 @@ class Video:
         return next(islice(self, number, None), None) is not None
 
 
+class _Backwards:
+    """The first `count` frames of a `Video` that has been read before, the last one first."""
+
+    def __init__(self, video: Video, count: int):
+        self.video = video
+        self.count = count
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        video = self.video
+        if video.names is None:
+            yield from _read_backwards(video.path, self.count, video.size)
+            return
+        for number in reversed(range(self.count)):
+            while video.names[number] in video.damaged:
+                number -= 1
+            yield read_visible(video.path / video.names[number])[0]
+
+
 def read_points(path: Path, video: Video) -> np.ndarray:
     """Query points (N, 3) float32 (frame, x, y) from a table, or an .npy array."""
     columns = ("frame", "x", "y")
@@ -126,6 +151,21 @@ def draw(out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queri
     writer.release()
 
 
+def _tell_unused(args: Namespace, device: torch.device) -> None:
+    """Name the options on the command line that have no effect in this call."""
+    unused = {}
+    if args.points:
+        unused["--grid"] = "--points gives the points"
+    if args.onnx:
+        fixed = ("--memory_size", "--vis_threshold", "--config")
+        unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
+    if args.amp != "off" and (args.onnx or device.type != "cuda"):
+        unused["--amp"] = "16-bit precision needs --checkpoint and a CUDA GPU"
+    for option in (word.partition("=")[0] for word in sys.argv):
+        if option in unused:
+            print(f"{option} has no effect: {unused[option]}")
+
+
 def main() -> None:
     parser = config.parser(__doc__, hub.table(NETWORKS))
     add = parser.add_argument
@@ -139,8 +179,11 @@ def main() -> None:
     words = "also write the results there as training data, without the uncertain ones"
     add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--grid", type=positive, default=10, help="track GRID x GRID points of the first frame")
-    table = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
-    add("--points", type=Path, help=f"track these points instead: {table}")
+    words = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
+    add("--points", type=Path, help=f"track these points instead: {words}")
+    words = "also track each point through the frames before its query"
+    add("--backward", action="store_true", help=words)
+    add("--csv", action="store_true", help="also write tracks.csv: frame, point, x, y, visible")
     add("--memory_size", type=positive, default=20, help="frames that a point remembers")
     add("--max_frames", type=positive, help="use only the first MAX_FRAMES frames")
     add_model_options(parser, amp="on")
@@ -149,6 +192,12 @@ def main() -> None:
         parser.error("give one video file or folder of frames")
 
     device = dist.start(chosen=args.device)
+    _tell_unused(args, device)
+    table = args.out / "tracks.csv"
+    inputs = {args.video or args.named: args.out / "tracks.mp4", args.points: args.csv and table}
+    for given, written in inputs.items():
+        if given and written and given.resolve() == written.resolve():
+            raise ValueError(f"{given} would be overwritten: choose another folder for --out")
     # The picture of an earlier call may lie among the frames
     video = Video(args.video or args.named, args.max_frames, but=args.out / "tracks.png")
     labels = args.labels and args.labels / video.path.resolve().stem
@@ -158,27 +207,42 @@ def main() -> None:
         queries = read_points(args.points, video)
     else:
         queries = at_frame(0, point_grid(args.grid, *video.size))[0].numpy()
+    if args.backward and not queries[:, 0].any():
+        print("--backward has no effect: all points start in frame 0; --points gives later ones")
     model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    with torch.autocast(device.type, dtype, enabled=dtype is not None):
-        frames = tqdm(video, "track", unit="frame", disable=None)
-        result = track(model, frames, queries, args.spatial_penalty)
     if args.refine is None:
         args.refine = args.checkpoint == "base" and not args.onnx
-    if args.refine:
-        result["tracks"] = baselines.refine(video, queries, result["tracks"])
+
+    def follow(frames: Iterable[np.ndarray], points: np.ndarray) -> dict[str, np.ndarray]:
+        with torch.autocast(device.type, dtype, enabled=dtype is not None):
+            bar = tqdm(frames, "track", unit="frame", disable=None)
+            found = track(model, bar, points, args.spatial_penalty)
+        if args.refine:
+            found["tracks"] = baselines.refine(frames, points, found["tracks"])
+        return found
+
+    result = follow(video, queries)
+    if args.backward:
+        _track_backward(follow, partial(_Backwards, video), queries, result)
     tracks, visible, uncertainty = result.values()
 
     args.out.mkdir(parents=True, exist_ok=True)
-    result |= {"queries": queries, "fps": video.fps}
+    result |= {"queries": queries, "fps": video.fps, "pixel_center": 0.5}
     if video.names is not None:
         result["frames"] = np.array(video.names)
     np.savez_compressed(args.out / "tracks.npz", **result)
+    if args.csv:
+        _write_csv(table, tracks, visible)
     draw(args.out, video, tracks, visible & (uncertainty < 0.5), queries)
     share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
     print(f"{len(queries)} points tracked through {len(tracks)} frames; {share:.0%} visible")
     content = "tracks (T, N, 2) px, visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
     print(f"{args.out / 'tracks.npz'}: {content}")
+    if args.csv:
+        print(f"{table}: frame, point, x, y, visible")
+    elif table.exists():
+        print(f"{table} is from an earlier call: --csv updates it")
     print(f"{args.out / 'tracks.mp4'}, {args.out / 'tracks.png'}")
     if args.labels:
         print(write_labels(labels, video, result))

@@ -23,8 +23,9 @@ def write_labels(folder: Path, frames: Iterable[np.ndarray], result: dict[str, n
     np.savez_compressed(
         folder / "tracks.npz",
         frames=np.array(names),
-        tracks=result["tracks"],
+        tracks=result["tracks"] - np.float32(0.5),  # the network has pixel centres at halves
         visible=result["visible"] & ~unsure,
         known=started & ~unsure,
+        pixel_center=0.0,
     )
     return f"{folder}: labels, {unsure.sum() / started.sum():.0%} left out as uncertain"

@@ -11,9 +11,11 @@ B batch, T frames, N points, C width. Queries are (t, x, y).
 """
 
 import copy
-from collections.abc import Iterable, Iterator
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -143,19 +145,25 @@ class LBM(nn.Module):
         points: ArrayLike | int = 10,
         memory_size: int = 20,
         spatial_penalty: float | None = None,
+        backward: bool = False,
     ) -> dict[str, np.ndarray]:
         """Track points through frames (H, W, 3) uint8 RGB, which may come one at a time.
 
         points: (N, 3), rows of frame, x, y; or a number, for a grid of so many by so many in the
-        first frame. Returns what `track` does, and "queries", the points.
+        first frame. backward: also track each point through the frames before its query; these are
+        kept uncompressed in a temporary folder, not in memory. Returns what `track` does, and
+        "queries", the points.
         """
         frames = iter(frames)
         first = next(frames)
+        frames = chain([first], frames)
         if isinstance(points, int | np.integer):
             points = at_frame(0, point_grid(points, *first.shape[:2]))[0].numpy()
         check_points(points, *first.shape[:2])
         model = self.with_memory_size(memory_size)
-        found = track(model, chain([first], frames), np.float32(points), spatial_penalty)
+        queries = np.float32(points)
+        follow = partial(track, model, spatial_penalty=spatial_penalty)
+        found = _track_both_ways(follow, frames, queries) if backward else follow(frames, queries)
         return found | {"queries": points}
 
     @torch.no_grad()
@@ -267,6 +275,51 @@ def track(
     tracks[~started] = np.nan
     uncertainty[~started] = np.nan
     return {"tracks": tracks, "visible": visible & started, "uncertainty": uncertainty}
+
+
+def _track_backward(
+    follow: Callable[[Iterable[np.ndarray], np.ndarray], dict[str, np.ndarray]],
+    backwards: Callable[[int], Iterable[np.ndarray]],
+    queries: np.ndarray,
+    found: dict[str, np.ndarray],
+) -> None:
+    """Fill in the frames before each query in `found`, the result of follow(frames, queries).
+    backwards(count) yields the first `count` frames, the last one first.
+    """
+    late = np.flatnonzero((queries[:, 0] > 0) & (queries[:, 0] < len(found["tracks"])))
+    if not len(late):
+        return
+    mirrored = queries[late]
+    last = int(mirrored[:, 0].max())
+    mirrored[:, 0] = last - mirrored[:, 0]
+    earlier = follow(backwards(last + 1), mirrored)
+    frame, point = np.nonzero(np.arange(last)[:, None] < queries[late, 0])
+    for name, values in earlier.items():
+        found[name][frame, late[point]] = values[last - frame, point]
+
+
+def _track_both_ways(
+    follow: Callable[[Iterable[np.ndarray], np.ndarray], dict[str, np.ndarray]],
+    frames: Iterable[np.ndarray],
+    queries: np.ndarray,
+) -> dict[str, np.ndarray]:
+    """follow(frames, queries) and `_track_backward`, for frames that can be read only once."""
+    last = queries[:, 0].max(initial=0)
+    with tempfile.TemporaryDirectory() as folder:
+
+        def forwards() -> Iterator[np.ndarray]:
+            for number, frame in enumerate(frames):
+                if number <= last:
+                    np.save(Path(folder, f"{number}.npy"), frame)
+                yield frame
+
+        def backwards(count: int) -> Iterator[np.ndarray]:
+            for number in reversed(range(count)):
+                yield np.load(Path(folder, f"{number}.npy"))
+
+        found = follow(forwards(), queries)
+        _track_backward(follow, backwards, queries, found)
+    return found
 
 
 class Tracker:

@@ -14,6 +14,7 @@ import numpy as np
 
 from . import storage
 from .cells import UNIT, Rows, cells_of, is_number, matrix_of, read_numbers, split
+from .disk import tell_once
 
 # Released versions had these here
 from .calibration import NAMES  # noqa: F401
@@ -35,7 +36,7 @@ SYNONYMS = {
 
 def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.ndarray:
     """(N, columns): the columns whose titles match these patterns. Without a header or without
-    patterns, the first columns with numbers.
+    patterns, the first columns with numbers. A column "frame" is returned counted from 0.
     """
     titles, rows = read_cells(path, names)
     if titles and names:
@@ -51,7 +52,32 @@ def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.
         if len(row) < columns or not all(map(is_number, row)):
             raise ValueError(f"{path}, line {line}: {row} is not {columns} numbers")
         numbers.append([float(cell) for cell in row])
-    return np.array(numbers)
+    table = np.array(numbers)
+    if titles and "frame" in names:
+        column = names.index("frame")
+        table[:, column] -= _first_frame(path, titles, rows, places[column])
+    return table
+
+
+def _first_frame(path: str | Path, titles: list[str], rows: Rows, column: int) -> int:
+    """The number of the first frame in a column of frames: 1 in ImageJ's tables, otherwise 0."""
+    title = titles[column]
+    seconds = rf"(?i)\b{title}\s*[\[(]\s*(m?s|sec|seconds|min)\s*[\])]"
+    if re.search(seconds, storage.read_text(path)):
+        remedy = "add a column frame that counts from 0"
+        raise ValueError(f"{path}: the column {title} has times, not frame numbers: {remedy}")
+    lowest = min(float(cells[column]) for cells in rows.values())
+    if title == "slice" and lowest < 1:
+        remedy = "rename the column to frame if it counts from 0"
+        raise ValueError(f"{path}: slice {lowest:g}, but ImageJ counts slices from 1: {remedy}")
+    # For a hyperstack ImageJ writes Frame. Its other columns and its row numbers identify it.
+    is_numbered = titles[0] == "" and next(iter(rows.values()))[0] == "1"
+    is_imagej = is_numbered and bool({"area", "mean", "ch", "slice"} & set(titles))
+    is_imagej |= {"area", "mean", "min", "max"} <= set(titles)
+    if title == "slice" or (title == "frame" and is_imagej and lowest >= 1):
+        tell_once(f"{path}: read as a table of ImageJ, whose {title} 1 is frame 0 here")
+        return 1
+    return 0
 
 
 def find_column(path: str | Path, titles: list[str], name: str) -> int:

@@ -13,6 +13,7 @@ import io
 import pickle
 import pickletools
 import sys
+import zipfile
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import spec_from_file_location
@@ -202,7 +203,7 @@ def pickled(videos: Iterable[tuple[str, dict]]) -> Iterator[bytes | memoryview]:
 
 def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Your own clip (lbm/README.md): video (T, H, W, 3) uint8, tracks (T, N, 2) float32, with pixel
-    centres at halves, not at whole numbers as in the file, visible and known (T, N) bool.
+    centres at halves wherever the file has them, visible and known (T, N) bool.
     """
     path = folder / "tracks.npz"
     content = read_npz(path)
@@ -212,6 +213,8 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
     visible, known = read_flags(path, content["visible"])
     if "known" in content:
         known = content["known"].astype(bool)
+    elif {"queries", "uncertainty"} <= content.keys():  # of infer.py: unknown before the query
+        known = np.isfinite(content["uncertainty"])
     found = {"frames": names, "tracks": tracks, "visible": visible, "known": known}
     shapes = [value.shape for value in found.values()]
     if shapes != [visible.shape[:1], (*visible.shape, 2), visible.shape, visible.shape]:
@@ -229,8 +232,40 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
     if visible.sum() < marked:
         count = marked - visible.sum()
         tqdm.write(f"{path}: {count} visible points are at (0, 0) or nowhere: taken as unknown")
-    tracks = np.where(np.isfinite(tracks), tracks, 0).astype(np.float32) + np.float32(0.5)
+    tracks = np.where(np.isfinite(tracks), tracks, 0).astype(np.float32)
+    tracks += np.float32(0.5 - _pixel_center(path, content))
     return np.stack(pictures), tracks, visible, known
+
+
+def _pixel_center(path: Path, content: dict[str, np.ndarray]) -> float:
+    """The x and y that the centre of the first pixel has in a tracks.npz: 0 or 0.5."""
+    if "pixel_center" in content:
+        center = content["pixel_center"].tolist()
+        if center not in (0, 0.5):
+            raise ValueError(f"{path}: pixel_center is {center}, expected 0 or 0.5")
+        return center
+    if {"queries", "uncertainty", "fps"} <= content.keys() or _is_earlier_label(path, content):
+        origin = "recognised as written by an earlier infer.py, with pixel centres at halves"
+        tqdm.write(f"{path}: {origin}; if that is wrong, add pixel_center=0 to the file")
+        return 0.5
+    return 0.0
+
+
+def _is_earlier_label(path: Path, content: dict[str, np.ndarray]) -> bool:
+    """Whether a file is exactly as `infer.py --labels` wrote it before it stored pixel_center."""
+    if list(content) != ["frames", "tracks", "visible", "known"]:
+        return False
+    names, tracks, visible, known = content.values()
+    if (tracks.dtype, visible.dtype, known.dtype) != (np.float32, bool, bool):
+        return False
+    if names.tolist() != [f"{number:06d}.jpg" for number in range(len(names))]:
+        return False
+    with zipfile.ZipFile(io.BytesIO(storage.read_bytes(path))) as file:
+        is_compressed = file.infolist()[0].compress_type == zipfile.ZIP_DEFLATED
+    # A point is NaN until its query, is visible there, and has a position from then on
+    started = np.logical_or.accumulate(visible)
+    has_position = np.isfinite(tracks).all(-1)
+    return is_compressed and np.array_equal(has_position, started) and not known[~started].any()
 
 
 def write_sequence(
