@@ -1,6 +1,8 @@
-"""Depth, points, normals, mask and camera of images with a trained MoGe.
+"""Depth, points, normals, mask and camera of images, and the depth of videos, with a trained MoGe.
 
 python moge/infer.py photo.jpg --out geometry
+python moge/infer.py photo.jpg --out geometry --glb        also a textured mesh
+python moge/infer.py video.mp4 --out geometry
 python moge/infer.py --checkpoint model.pt photos/ --out geometry --fov_x 60
 python moge/infer.py --checkpoint model.pt panorama.jpg --out geometry --panorama
 
@@ -8,12 +10,14 @@ Each image becomes a folder OUT/NAME: image.jpg, depth.png and meta.json, an ins
 format (readers.py); depth.npy, points.npy and normal.npy, float32, infinite and 0 where masked;
 mask.png, 255 where valid; fov.json in degrees, depth_vis.png, normal_vis.png, overview.jpg and
 pointcloud.ply. Images above two megapixels are resized first, as the network sees half of one.
+A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, depth_vis.mp4 and fov.json.
 """
 
 import argparse
 import json
 import math
 import sys
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -24,13 +28,14 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import cv2
 import numpy as np
+import torch
 from tqdm import tqdm
 
 from common import config, dist
 from common.draw import sheet, write_points
 from common.files.depth import fit_depth
 from common.files.faults import noting
-from common.files.images import IMAGES, read_visible
+from common.files.images import IMAGES, VIDEOS, read_visible
 from common.files.photographs import list_photographs, result_names
 from common.images import write_image, write_ply
 from common.memory import free_memory
@@ -42,8 +47,11 @@ from .draw import normal_picture, write_point_cloud
 from .eval import add_model_options, model_options, open_model
 from .export import OnnxMoGe
 from .labels import consistent, write_labels
+from .mesh import _require_trimesh, _write_image_mesh, _write_panorama_mesh
+from .model import MoGe
 from .nets.panorama import infer_panorama
 from .readers import write_depth, write_instance
+from .video import _write_video
 from .weights import NETWORKS, QUALITY
 
 SHOWN = 8  # images in TensorBoard's 3-D view
@@ -101,7 +109,18 @@ def write_geometry(
             np.save(folder / f"{name}.npy", values)
     if args.ply:
         write_point_cloud(folder / "pointcloud.ply", out["points"], image, keep, normal)
-    return f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
+    text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
+    if args.ply:
+        text += f", {(mask & ~keep).mean():.0%} left out at depth edges (--threshold)"
+    if getattr(args, "glb", False):
+        text += _about_mesh(_write_image_mesh(folder / "mesh.glb", image, out, args.threshold))
+    return text
+
+
+def _about_mesh(triangles: int) -> str:
+    if not triangles:
+        return ", no mesh.glb, as no triangle is left: try a larger --threshold"
+    return f", mesh.glb with {triangles} triangles"
 
 
 def overview(image: np.ndarray, depth: np.ndarray, normal: np.ndarray, unit: str) -> np.ndarray:
@@ -126,13 +145,37 @@ def write_panorama(folder: Path, image: np.ndarray, out: dict, args: argparse.Na
         np.save(folder / "points.npy", out["points"])
     if args.ply:
         write_ply(folder / "pointcloud.ply", out["points"][mask], image[mask])
-    return f"panorama, {mask.mean():.0%} valid"
+    text = f"panorama, {mask.mean():.0%} valid"
+    if getattr(args, "glb", False):
+        text += _about_mesh(_write_panorama_mesh(folder / "mesh.glb", image, out, args.threshold))
+    return text
+
+
+def _tell_unused(args: argparse.Namespace, model: MoGe, device: torch.device, videos: int) -> None:
+    """Name the options on the command line that have no effect in this call."""
+    unused = {"--show": "there is no viewer; open pointcloud.ply or mesh.glb (--glb) in MeshLab"}
+    if args.panorama:
+        unused["--fov_x"] = "a panorama covers 360 degrees"
+        if not args.glb:
+            unused["--threshold"] = "for a panorama it applies to the mesh of --glb only"
+    if args.num_tokens:
+        unused["--resolution_level"] = "--num_tokens sets the resolution"
+    if isinstance(model, OnnxMoGe) and model.file.about["size"]:
+        unused |= dict.fromkeys(("--resolution_level", "--num_tokens"), "the ONNX file fixes it")
+    if args.amp != "off" and (args.onnx or device.type != "cuda"):
+        precision = "16-bit precision needs --checkpoint and a CUDA GPU"
+        unused |= dict.fromkeys(("--amp", "--fp16"), precision)
+    for option in (word.partition("=")[0] for word in sys.argv):
+        if option in unused:
+            print(f"{option} has no effect: {unused[option]}")
+        elif videos and option in ("--glb", "--ply", "--labels", "--threshold"):
+            print(f"{option} has no effect on a video: extract its frames as images")
 
 
 def main() -> None:
     parser = config.parser(__doc__, hub.table(NETWORKS))
     add = parser.add_argument
-    add("images", nargs="*", action="extend", type=Path, help="images, or folders of images")
+    add("images", nargs="*", action="extend", type=Path, help="images, their folders, or videos")
     add("-i", "--input", dest="images", nargs="+", action="extend", type=Path, help="the same")
     network = parser.add_mutually_exclusive_group()
     network.add_argument("--checkpoint", "--pretrained", help=NAMES)
@@ -145,21 +188,33 @@ def main() -> None:
     add("--fov_x", type=fov, help="horizontal field of view in degrees, if known")
     words = "largest length of the longer side; 0: any; default: at most 1920 x 1080 pixels"
     add("--resize", type=config.number(int, 0), help=words)
-    add("--threshold", type=float, default=0.04, help="point cloud: largest relative step in depth")
+    words = "point cloud and mesh: largest relative step in depth; default: 0.04"
+    add("--threshold", type=float, default=0.04, help=words)
+    add("--glb", action="store_true", help="also write mesh.glb, a textured mesh; needs trimesh")
     add("--no_maps", dest="maps", action="store_false", help="do not write the .npy files")
     add("--no_ply", dest="ply", action="store_false", help="do not write point clouds")
-    for flag in ("--maps", "--ply", "--glb", "--show"):  # of the official command
+    for flag in ("--maps", "--ply"):  # of the official command, and the default here
         add(flag, action="store_true", default=True, help=argparse.SUPPRESS)
+    add("--show", action="store_true", help=argparse.SUPPRESS)
     add_model_options(parser, amp="fp16")
     args = parser.parse_args()
     if not args.images:
-        parser.error("name images, or folders of images")
+        parser.error("name images, folders of images, or videos")
     if args.labels and args.panorama:
         parser.error("--labels needs ordinary images, not --panorama")
 
     device = dist.start(chosen=args.device)
     images = find_images(args.images)
+    videos = [path for path in images if path.suffix.lower() in VIDEOS]
+    if videos and args.panorama:
+        raise ValueError(f"{videos[0]}: --panorama takes images: extract the video's frames")
+    if args.glb:
+        _require_trimesh()
     model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device)
+    if args.version not in (None, model.version):
+        raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
+    if dist.is_main():
+        _tell_unused(args, model, device, len(videos))
     options = model_options(args, device)
     unit = " m" if getattr(model, "scale_head", None) is not None else ""  # else up to scale
     failed, scenes = [], {}
@@ -167,8 +222,14 @@ def main() -> None:
     for path, name in tqdm(named[dist.rank() :: dist.world_size()], unit="image"):
         folder = args.out / name
         with noting(failed, remedy=f"lower --resize for {path}, for example to 1000"):
-            photo, visible = read_visible(path)
             fitting = max(free_memory(device) / MEMORY, 500 * 500)
+            if path in videos:
+                infer = partial(model.infer, **options)
+                resize = partial(shrink, longest=args.resize, most=fitting)
+                text = _write_video(folder, path, infer, resize, args.fov_x, args.maps)
+                tqdm.write(f"{folder}: {text}")
+                continue
+            photo, visible = read_visible(path)
             image = shrink(photo, args.resize, fitting)
             visible = fit_depth(visible, image.shape)
             if args.panorama:
@@ -193,8 +254,10 @@ def main() -> None:
                 if image.shape[0] * image.shape[1] > 0.99 * fitting:
                     text += ", as many as fit into memory"
             tqdm.write(f"{folder}: {text}")
-    if args.maps and len(failed) < len(named) and dist.is_main():
+    if args.maps and len(failed) + len(videos) < len(named) and dist.is_main():
         print("depth.npy: depth, infinite where unknown; depth.png: the same, coded for training")
+    if videos and dist.is_main():
+        print("each frame's depth is estimated separately; pi3/infer.py gives consistent geometry")
     if scenes and dist.is_main():
         write_points(args.out / "tb", scenes)
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0])

@@ -40,6 +40,14 @@ def main() -> None:
     for flag in ("--depth_vis", "--fov", "--version", "--show"):  # of the official command
         add(flag, action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
+    if args.show:
+        print("--show has no effect: there is no viewer; open the files of --ply in MeshLab")
+    if args.fov:
+        print("--fov has no effect: the field of view is always printed")
+    if args.version:
+        print("--version has no effect: both versions of MoGe have the same data format")
+    if not args.ply and (args.inf or args.max_depth < math.inf):
+        print("--inf and --max_depth have no effect without --ply")
 
     folders = sorted({meta.parent for path in args.paths for meta in path.rglob("meta.json")})
     if not folders:
