@@ -1,12 +1,14 @@
 """Cameras and points of images or a video: poses and depth (.npz), a point cloud (.ply), pictures.
 
 python pi3/infer.py photos/ --out scene/
+python pi3/infer.py photos/ --colmap --out scene/          also a project for COLMAP and splatting
 python pi3/infer.py --checkpoint model.safetensors walk.mp4 --interval 10 --chunk 64 --out scene/
 python pi3/infer.py --checkpoint x photos/ --conditions my_sequences/NAME --out scene/
 """
 
 import sys
 from argparse import BooleanOptionalAction, Namespace
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -39,21 +41,26 @@ from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
 
+from .colmap import _earlier_files, _views_of, _write_project
 from .draw import depth_limits, depth_pictures, top_down
 from .eval import predict_scene
 from .metrics import align_poses, umeyama
 from .model import Pi3, Pi3X, resized
-from .nets.edges import depth_edge, depth_normal_edge
+from .nets.edges import depth_edge, depth_normal_edge, point_normals
 from .nets.given import Given, known_views
 from .nets.geometry import intrinsics_from_points, scale_intrinsics
 from .refine import MOST_VIEWS, is_wanted, refine
 from .weights import NETWORKS, QUALITY, file_of, load_model
 
 PICTURES = ("overview.jpg", "cameras.png")  # that this script writes beside cameras.npz
+_COLMAP_POINTS = 100_000  # at most, as a start for Gaussian splatting; points.ply has the others
 
 
 def find_inputs(paths: list[Path]) -> list[Path]:
     """The files of an input; of a folder the images, without those that this script writes."""
+    for path, count in Counter(path.absolute() for path in paths).items():
+        if count > 1:
+            raise ValueError(f"{path} is named {count} times: name each image once")
     if len(paths) != 1 or not paths[0].is_dir():
         return paths
     folder = paths[0]
@@ -85,20 +92,32 @@ def read_inputs(
     failed: gets a line for each image that cannot be read; ValueError if none can. visible: gets
     the mask (h, w) of each image that has transparent parts.
     """
-    if len(paths) == 1 and paths[0].suffix.lower() not in IMAGES:
+    if _is_video(paths):
         for number, frame in enumerate(read_video(paths[0])):
             if number % (interval or 10) == 0:
                 yield f"{number:06d}", frame
         return
-    paths = paths[:: interval or 1]
-    for name, path in zip(result_names(paths), paths, strict=True):
+    files = _files_by_name(paths, interval)
+    for name, path in files.items():
         with noting(failed):
             image, mask = read_visible(path)
             if visible is not None and not mask.all():
                 visible[name] = mask
             yield name, image
-    if len(failed) == len(paths):
+    if len(failed) == len(files):
         raise ValueError(failed[0])
+
+
+def _is_video(paths: list[Path]) -> bool:
+    return len(paths) == 1 and paths[0].suffix.lower() not in IMAGES
+
+
+def _files_by_name(paths: list[Path], interval: int | None) -> dict[str, Path]:
+    """{name: file} of the images that `read_inputs` reads; empty for a video."""
+    if _is_video(paths):
+        return {}
+    paths = paths[:: interval or 1]
+    return dict(zip(result_names(paths), paths, strict=True))
 
 
 def to_one_size(
@@ -215,6 +234,20 @@ def usable(out: dict[str, np.ndarray], confidence: float, edge: str) -> np.ndarr
     return smooth if smooth.sum() > 0.3 * mask.sum() else mask
 
 
+def _normals(out: dict[str, np.ndarray], keep: np.ndarray) -> np.ndarray:
+    """Unit normals (n, 3) of the points in `keep` (N, H, W), in the world, facing their camera. A
+    point without neighbours gets the direction to the camera.
+    """
+    found = []
+    for points, mask, pose in zip(out["local_points"], keep, out["camera_poses"], strict=True):
+        normals = point_normals(torch.from_numpy(points), torch.from_numpy(mask))[0].numpy()[mask]
+        to_camera = -points[mask] / np.linalg.norm(points[mask], axis=1, keepdims=True)
+        normals[np.vecdot(normals, to_camera) < 0] *= -1
+        is_unit = np.linalg.norm(normals, axis=1, keepdims=True) > 0.999
+        found.append(np.where(is_unit, normals, to_camera) @ pose[:3, :3].T)
+    return np.concatenate(found)
+
+
 def overview(
     images: np.ndarray, maps: list[np.ndarray], names: list[str], depth: np.ndarray, unit: str
 ) -> np.ndarray:
@@ -228,12 +261,40 @@ def overview(
     return sheet(pictures, columns=len(shown), scale=values)
 
 
+def _tell_unused(args: Namespace, device: torch.device, has_confidence: bool) -> None:
+    """Name the options on the command line that have no effect in this call."""
+    unused = {}
+    if not has_confidence:
+        unused["--conf"] = "this network predicts no confidence"
+    if not args.conditions:
+        options = ("--camera", "--given_unit", "--no-given_unit")
+        unused |= dict.fromkeys(options, "it needs --conditions")
+    if args.amp != "off" and (args.onnx or device.type != "cuda"):
+        unused["--amp"] = "16-bit precision needs --checkpoint and a CUDA GPU"
+    for option in (word.partition("=")[0] for word in sys.argv):
+        if option in unused:
+            print(f"{option} has no effect: {unused[option]}")
+
+
+def _tell_matches(out: dict[str, np.ndarray], names: list[str]) -> None:
+    """Say which cameras the refinement could not improve."""
+    if "matched" not in out:
+        print("WARNING: the images have too few matches to refine: the results are the network's")
+    elif not out["matched"].all():
+        alone = np.array(names)[~out["matched"]]
+        listed = ", ".join(alone[:5]) + " ..." * (len(alone) > 5)
+        print(f"WARNING: {len(alone)} images match no other and keep the network's pose: {listed}")
+
+
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     inputs = find_inputs(args.input)
     refuse_to_overwrite(inputs, args.out)
+    project = args.out / "colmap"
+    if args.colmap:
+        _earlier_files(project, inputs)  # a refusal need not wait for the network
     if args.onnx:
         model = OnnxFile(args.onnx)
         pixel_limit = model.about.get("pixel_limit", 255_000)
@@ -249,6 +310,10 @@ def main() -> None:
     images, shapes = to_one_size(read_inputs(inputs, args.interval, failed, visible), pixel_limit)
     names = list(shapes)
     size = images.shape[2:0:-1]
+    files = _files_by_name(inputs, args.interval)
+    views = _views_of(shapes, files, size)
+    if _is_video(inputs) and not args.interval:
+        print(f"{inputs[0]}: every 10th frame is used; --interval sets another step")
     given = None
     if args.conditions:
         if not unit:
@@ -267,7 +332,11 @@ def main() -> None:
     refined = is_wanted(args.refine, args.checkpoint, len(images))
     if refined:
         print("refining them by bundle adjustment with SIFT matches", flush=True)
-        out = refine((image for _, image in read_inputs(inputs, args.interval, [])), out)
+        originals = (image for _, image in read_inputs(inputs, args.interval, []))
+        out = refine(originals, out, [view.camera for view in views])
+        _tell_matches(out, names)
+        refined = "matched" in out
+    _tell_unused(args, device, "conf" in out)
     # The patches of `base` do not join smoothly: all their borders would count as edges.
     edge = args.edge or ("none" if args.checkpoint == "base" else "depth_normal")
     keep = usable(out, args.conf, edge)
@@ -277,13 +346,17 @@ def main() -> None:
     depth = out["local_points"][..., 2]
     poses = out["camera_poses"]
     points, colours = out["points"][keep], images[keep]
+    normals = _normals(out, keep)
     if len(points) > args.max_points:
+        print(f"points.ply has {args.max_points} of {len(points)} points: --max_points sets that")
         chosen = np.linspace(0, len(points) - 1, args.max_points).astype(int)
-        points, colours = points[chosen], colours[chosen]
+        points, colours, normals = points[chosen], colours[chosen], normals[chosen]
 
     args.out.mkdir(parents=True, exist_ok=True)
-    write_ply(args.out / "points.ply", points, colours, normals=np.zeros_like(points))
-    K = intrinsics_from_points(torch.from_numpy(out["local_points"])).numpy()
+    write_ply(args.out / "points.ply", points, colours, normals)
+    K = out.get("intrinsics")  # of the refinement, whose poses fit no others
+    if K is None:
+        K = intrinsics_from_points(torch.from_numpy(out["local_points"])).numpy()
     arrays = {"names": np.array(names), "camera_to_world": poses, "intrinsics": K}
     arrays |= {"size": np.array(size), "depth": depth, "keep": keep}
     np.savez_compressed(args.out / "cameras.npz", **arrays)
@@ -299,6 +372,15 @@ def main() -> None:
         print("for more points, use --edge none or a smaller --conf")
     print(f"{args.out}/cameras.npz: camera_to_world (N, 4, 4), intrinsics (N, 3, 3), depth, keep")
     print(f"{args.out}/points.ply, cameras.png (from above), overview.jpg, depth/")
+    if args.colmap:
+        again = read_inputs(inputs, args.interval, [])
+        sources = ((image, files.get(name)) for name, image in again)
+        most = min(args.max_points, _COLMAP_POINTS)
+        print(_write_project(project, views, sources, arrays, images, most))
+        if not refined:
+            print("WARNING: unrefined cameras may be too inaccurate for splatting: see --refine")
+    elif (project / "files.json").exists():
+        print(f"{project} is from an earlier call: --colmap updates it")
     print(f"lengths are in {'metres, or the unit of --conditions' if unit else 'an unknown unit'}")
     write_points(args.out / "tb", {"scene": (points, colours, poses)})
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], refined)
@@ -323,6 +405,8 @@ def parse_arguments() -> Namespace:
     add("--given_unit", action=BooleanOptionalAction, default=True, help=words)
     add("--interval", type=count, help="use every INTERVAL-th image; default: 1, for a video 10")
     add("--conf", type=float, default=0.1, help="keep points with at least this confidence, 0 to 1")
+    words = "also write OUT/colmap: the full-size images, cameras and points as a COLMAP project"
+    add("--colmap", action="store_true", help=words)
     words = f"bundle adjustment by SIFT matches; default: with `base` and up to {MOST_VIEWS} images"
     add("--refine", action=BooleanOptionalAction, help=words)
     words = "remove points at edges of this kind; default: depth_normal, with `base` none"

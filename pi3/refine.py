@@ -1,28 +1,29 @@
 """Cameras and points made to fit what the images share, by bundle adjustment.
 
 A network's cameras are rough, those of a small one most of all. SIFT finds the same points in
-several images; cameras, the scale of each view's depth, the focal length and the places of these
+several images; cameras, the scale of each view's depth, the focal lengths and the places of these
 points are changed until each point is seen where SIFT found it. The network's depth gives the
 points their first places and a weak pull back to them. In the end it is bent towards the points.
 
 Poses are world-to-camera here. N views, n sights of P points.
 """
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Hashable, Iterable, Sequence
 from itertools import combinations
 from typing import NamedTuple
 
 import cv2
 import numpy as np
 import torch
+from PIL import Image
 from scipy import sparse
 from scipy.ndimage import gaussian_filter
 from scipy.spatial.transform import Rotation
 from tqdm import tqdm
 
 from .baselines import matched, motion, sift
-from .model import resized
-from .nets.geometry import intrinsics_from_points, transform
+from .nets.geometry import Window, intrinsics_from_points, transform, unproject, window
 
 # Expected errors: of SIFT's places in pixels; of the network's depth within a view, of a view's
 # scale and of the focal length as shares of them.
@@ -30,6 +31,7 @@ PIXEL_ERROR = 0.5
 DEPTH_ERROR = 0.5
 SCALE_ERROR = 0.1
 FOCAL_ERROR = 0.02
+_OTHER_FOCAL_ERROR = 0.5  # of further cameras: given the first, the matches determine theirs
 
 PIXELS = 307_200  # of the images in which SIFT looks, at most
 FEATURES = 2000  # of an image, at most
@@ -46,7 +48,15 @@ class Cameras(NamedTuple):
     rotation: np.ndarray  # (N, 3, 3)
     place: np.ndarray  # (N, 3)
     scale: np.ndarray  # (N,), of the depth
-    focal: float  # in pixels, the same in all views
+    focal: float | np.ndarray  # in pixels: the same in all views, or (C,) for C cameras
+    camera: np.ndarray | None = None  # (N,), which of these has taken each view
+
+    def _cameras(self) -> np.ndarray:
+        return np.zeros(len(self.scale), int) if self.camera is None else self.camera
+
+    def _focals(self) -> np.ndarray:
+        """The focal length (N,) of each view."""
+        return np.atleast_1d(self.focal)[self._cameras()]
 
 
 class Sights(NamedTuple):
@@ -64,28 +74,42 @@ def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
     return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked
 
 
-def refine(images: Iterable[np.ndarray], out: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+def refine(
+    images: Iterable[np.ndarray],
+    out: dict[str, np.ndarray],
+    camera_ids: Sequence[Hashable] | None = None,
+) -> dict[str, np.ndarray]:
     """The output of `Pi3.infer` for images (H, W, 3) uint8 with better cameras and points, or as it
     is where the images have too little in common.
+
+    Views with equal `camera_ids` share a focal length; by default those of one image size do. Adds
+    "intrinsics" (N, 3, 3), in pixels of the point maps, which lie on their rays, and "matched"
+    (N,), false for views that share no point with another one and keep the network's pose.
     """
     points = out["local_points"]
     views = len(points)
     unit = float(np.median(points[..., 2]))
-    features = []
-    shape = None
+    grid = (points.shape[2], points.shape[1])
+    features, sizes, shapes = [], [], []
     for image in tqdm(images, "find features", views, **BAR):
-        shape = shape or image.shape
-        image = resized(image, shape, PIXELS)
-        features.append(sift(image, FEATURES))
-    size = np.array(image.shape[1::-1])
+        shapes.append(image.shape)
+        found, size = _find_features(image, window(image.shape, shapes[0], grid))
+        features.append(found)
+        sizes.append(size)
+    size = np.array(sizes)
+    if camera_ids is None:
+        camera_ids = [tuple(sorted(shape[:2])) for shape in shapes]
+    ranked = [name for name, _ in Counter(camera_ids).most_common()]
+    camera = np.array([ranked.index(name) for name in camera_ids])
     intrinsics = intrinsics_from_points(torch.from_numpy(points)).numpy()
-    focal = float(np.median(intrinsics[:, 0, 0])) * size[0] / points.shape[2]
-    sights = find_sights(features, size, points[..., 2] / unit, focal)
+    guesses = intrinsics[:, 0, 0] * size[:, 0] / grid[0]
+    focal = np.array([np.median(guesses[camera == number]) for number in range(len(ranked))])
+    sights = find_sights(features, size, points[..., 2] / unit, focal[camera])
     if not len(sights.view):
         return out
     poses = np.linalg.inv(out["camera_poses"].astype(np.float64))
     poses[:, :3, 3] /= unit
-    first = Cameras(poses[:, :3, :3], poses[:, :3, 3], np.ones(views), focal)
+    first = Cameras(poses[:, :3, :3], poses[:, :3, 3], np.ones(views), focal, camera)
     counts = np.bincount(sights.view, minlength=views)
     starts = [start for start in np.argsort(-counts)[: max(1, TRIALS // views)] if counts[start]]
     with tqdm(total=len(starts) * views, desc="place cameras", **BAR) as bar:
@@ -96,30 +120,52 @@ def refine(images: Iterable[np.ndarray], out: dict[str, np.ndarray]) -> dict[str
     poses[:, :3, 3] = cameras.place * unit
     poses = np.linalg.inv(poses).astype(np.float32)
     scale = cameras.scale[:, None, None] * bends(cameras, places, sights, size, points.shape[:3])
-    local = points * scale[..., None].astype(np.float32)
-    local[..., :2] *= focal / cameras.focal
-    world = transform(torch.from_numpy(poses), torch.from_numpy(local)).numpy()
-    return out | {"camera_poses": poses, "local_points": local, "points": world}
+    depth = points[..., 2] * scale.astype(np.float32)
+    intrinsics[:, [0, 1], [0, 1]] = cameras._focals()[:, None] * grid / size
+    local = unproject(torch.from_numpy(depth), torch.from_numpy(intrinsics))
+    world = transform(torch.from_numpy(poses), local)
+    out = out | {"camera_poses": poses, "local_points": local.numpy(), "points": world.numpy()}
+    return out | {"intrinsics": intrinsics, "matched": counts > 0}
 
 
-def find_sights(features: list[tuple], size: np.ndarray, depth: np.ndarray, focal: float) -> Sights:
-    """The points that several images share. depth: (N, h, w)."""
+def _find_features(image: np.ndarray, seen: Window) -> tuple[tuple, np.ndarray]:
+    """What `sift` finds in the window of an image that the network saw, and the window's width and
+    height. Both are in square pixels, of which the whole image would have PIXELS.
+    """
+    zoom = (PIXELS / (image.shape[0] * image.shape[1])) ** 0.5
+    size = zoom * np.subtract(seen[2:], seen[:2])
+    width, height = np.rint(size).astype(int).tolist()
+    part = Image.fromarray(image).resize((width, height), Image.Resampling.LANCZOS, seen)
+    places, descriptors = sift(np.asarray(part), FEATURES)
+    places = (places + 0.5) * size / (width, height) - 0.5
+    return (places, descriptors), size
+
+
+def find_sights(
+    features: list[tuple], size: np.ndarray, depth: np.ndarray, focal: float | np.ndarray
+) -> Sights:
+    """The points that several images share. depth: (N, h, w); size, focal: of all or of each."""
     first = np.cumsum([0] + [len(places) for places, _ in features])  # all features are numbered
     places = np.concatenate([places for places, _ in features])
-    a, b = find_links(features, first, places - (size - 1) / 2, focal)
+    view_of = np.repeat(np.arange(len(features)), np.diff(first))
+    sizes = np.broadcast_to(size, (len(features), 2))[view_of]
+    centred = places - (sizes - 1) / 2
+    focals = np.broadcast_to(focal, len(features))
+    usual = float(np.median(focals))
+    a, b = find_links(features, first, centred * (usual / focals[view_of, None]), usual)
     links = sparse.coo_matrix((np.ones(len(a)), (a, b)), (len(places), len(places)))
     point = sparse.csgraph.connected_components(links, directed=False)[1]
     seen = np.unique([a, b])
-    view = np.searchsorted(first, seen, "right") - 1
+    view = view_of[seen]
     # A point that is twice in one image comes from a wrong match.
     keys = point[seen] * len(features) + view
     _, inverse, counts = np.unique(keys, return_inverse=True, return_counts=True)
     kept = ~np.isin(point[seen], point[seen][counts[inverse] > 1])
     seen = seen[kept]
     view = view[kept]
-    column, row = pixels(places[seen], size, depth.shape)
+    column, row = pixels(places[seen], sizes[seen], depth.shape)
     number = np.unique(point[seen], return_inverse=True)[1]
-    return Sights(view, number, places[seen] - (size - 1) / 2, depth[view, row, column])
+    return Sights(view, number, centred[seen], depth[view, row, column])
 
 
 def pixels(places: np.ndarray, size: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
@@ -186,6 +232,7 @@ def bends(
     """Factors (N, h, w) that bend the network's depth towards the points around their places."""
     errors = errors_of(cameras, points, sights)
     weights = 1 / (1 + np.square(errors).sum(1))  # what fits badly hardly counts
+    size = np.broadcast_to(size, (shape[0], 2))[sights.view]
     column, row = pixels(sights.place + (size - 1) / 2, size, shape)
     sums = np.zeros((2, *shape))  # of the logarithms, and of their weights
     np.add.at(sums[0], (sights.view, row, column), weights * DEPTH_ERROR * errors[:, 2])
@@ -207,7 +254,8 @@ def place_view(
     rotation[new] = turn @ rotation[start]
     place[new] = first.place[new] + turn @ (place[start] - first.place[start])
     if len(points) >= 6:
-        K = np.diag([cameras.focal, cameras.focal, 1])
+        focal = cameras._focals()[new]
+        K = np.diag([focal, focal, 1])
         options = {"iterationsCount": 1000, "reprojectionError": DEPTH_PIXELS}
         options["flags"] = cv2.SOLVEPNP_SQPNP
         found, turn, way, _ = cv2.solvePnPRansac(points, places, K, None, **options)
@@ -220,7 +268,7 @@ def place_view(
 def places_of_points(cameras: Cameras, sights: Sights, count: int) -> np.ndarray:
     """(count, 3): the mean of where the views that see a point have it, by the network's depth."""
     view = sights.view
-    rays = np.c_[sights.place / cameras.focal, np.ones(len(view))]
+    rays = np.c_[sights.place / cameras._focals()[view, None], np.ones(len(view))]
     seen = rays * (sights.depth * cameras.scale[view])[:, None] - cameras.place[view]
     world = np.einsum("nba,nb->na", cameras.rotation[view], seen)
     sums = np.zeros((count, 3))
@@ -229,7 +277,12 @@ def places_of_points(cameras: Cameras, sights: Sights, count: int) -> np.ndarray
 
 
 def fit(
-    cameras: Cameras, points: np.ndarray, sights: Sights, reach: float, steps: int, focal: float
+    cameras: Cameras,
+    points: np.ndarray,
+    sights: Sights,
+    reach: float,
+    steps: int,
+    focal: float | np.ndarray,
 ) -> tuple[Cameras, np.ndarray, float]:
     """Levenberg-Marquardt with reweighting: cameras, points and their cost. reach: errors in the
     image above it count less and less; focal: the network's.
@@ -238,7 +291,9 @@ def fit(
     views = len(cameras.scale)
     count = len(points)
     rows = np.arange(n + 1)
-    expected = np.r_[np.tile([0, 0, 0, 0, 0, 0, SCALE_ERROR**-2], views), FOCAL_ERROR**-2]
+    camera = cameras._cameras()[sights.view]
+    focal_errors = np.r_[FOCAL_ERROR, np.full(np.size(focal) - 1, _OTHER_FOCAL_ERROR)]
+    expected = np.r_[np.tile([0, 0, 0, 0, 0, 0, SCALE_ERROR**-2], views), focal_errors**-2]
 
     def judge(cameras: Cameras, points: np.ndarray) -> tuple[float, np.ndarray, np.ndarray]:
         """The cost; errors (n, 3) and their weights (n, 3)."""
@@ -257,7 +312,8 @@ def fit(
         of_cameras, of_focal, of_points = (roots * J for J in derivatives(cameras, points, sights))
         E = (roots[..., 0] * errors).ravel()
         A = sparse.bsr_matrix((of_cameras, sights.view, rows), (3 * n, 7 * views))
-        A = sparse.hstack([A, of_focal.reshape(-1, 1)], "csr")
+        of_focal = sparse.bsr_matrix((of_focal, camera, rows), (3 * n, np.size(focal)))
+        A = sparse.hstack([A, of_focal], "csr")
         B = sparse.bsr_matrix((of_points, sights.point, rows), (3 * n, 3 * count)).tocsr()
         H = (A.T @ A).toarray() + np.diag(expected)
         slope = A.T @ E + expected * logarithms(cameras, focal)
@@ -287,7 +343,7 @@ def fit(
     return cameras, points, lowest
 
 
-def logarithms(cameras: Cameras, focal: float) -> np.ndarray:
+def logarithms(cameras: Cameras, focal: float | np.ndarray) -> np.ndarray:
     """How far scales and focal length are from the network's, in the order of `move`."""
     changes = np.zeros((len(cameras.scale), 7))
     changes[:, 6] = np.log(cameras.scale)
@@ -295,13 +351,15 @@ def logarithms(cameras: Cameras, focal: float) -> np.ndarray:
 
 
 def move(cameras: Cameras, change: np.ndarray) -> Cameras:
-    """change: for each view a rotation, a place and a scale; and the focal length."""
-    of_views = change[:-1].reshape(-1, 7)
+    """change: for each view a rotation, a place and a scale; and the focal lengths."""
+    of_views, of_focal = np.split(change, [7 * len(cameras.scale)])
+    of_views = of_views.reshape(-1, 7)
     return Cameras(
         Rotation.from_rotvec(of_views[:, :3]).as_matrix() @ cameras.rotation,
         cameras.place + of_views[:, 3:6],
         cameras.scale * np.exp(of_views[:, 6]),
-        cameras.focal * float(np.exp(change[-1])),
+        cameras.focal * np.exp(of_focal).reshape(np.shape(cameras.focal)),
+        cameras.camera,
     )
 
 
@@ -319,21 +377,23 @@ def errors_of(cameras: Cameras, points: np.ndarray, sights: Sights) -> np.ndarra
     """(n, 3): of the two places in the image and of the depth, in units of what is expected."""
     _, places, z = project(cameras, points, sights)
     depth = np.log(z / (sights.depth * cameras.scale[sights.view]))
-    return np.c_[(cameras.focal * places - sights.place) / PIXEL_ERROR, depth / DEPTH_ERROR]
+    focal = cameras._focals()[sights.view, None]
+    return np.c_[(focal * places - sights.place) / PIXEL_ERROR, depth / DEPTH_ERROR]
 
 
 def derivatives(cameras: Cameras, points: np.ndarray, sights: Sights) -> tuple[np.ndarray, ...]:
     """Of the errors by camera (n, 3, 7), by focal length (n, 3, 1) and by point (n, 3, 3)."""
     world, places, z = project(cameras, points, sights)
+    focal = cameras._focals()[sights.view, None]
     of_seen = np.zeros((len(z), 3, 3))
     of_seen[:, [0, 1], [0, 1]] = 1
     of_seen[:, :2, 2] = -places
-    of_seen[:, :2] *= cameras.focal / PIXEL_ERROR
+    of_seen[:, :2] *= focal[..., None] / PIXEL_ERROR
     of_seen[:, 2, 2] = 1 / DEPTH_ERROR
     of_seen /= z[:, None, None]
     of_cameras = np.zeros((len(z), 3, 7))  # rotation, place and scale
     of_cameras[:, :, :3] = of_seen @ np.cross(world[:, None], np.eye(3))
     of_cameras[:, :, 3:6] = of_seen
     of_cameras[:, 2, 6] = -1 / DEPTH_ERROR
-    of_focal = np.c_[cameras.focal * places / PIXEL_ERROR, np.zeros(len(z))][..., None]
+    of_focal = np.c_[focal * places / PIXEL_ERROR, np.zeros(len(z))][..., None]
     return of_cameras, of_focal, of_seen @ cameras.rotation[sights.view]

@@ -1,0 +1,239 @@
+"""Images, cameras and points as a COLMAP project, for `infer.py --colmap`.
+
+images/                                    full size and upright
+sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
+files.json                                 the files above, which a later call may replace
+
+COLMAP's poses are world-to-camera, and its pixel centres lie at halves.
+"""
+
+import json
+import os
+import shutil
+import struct
+from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from PIL import ExifTags, Image
+from scipy.spatial.transform import Rotation
+
+from common.files.disk import blame, write_bytes
+from common.images import write_image
+
+from .nets.geometry import window
+
+_PINHOLE = 1  # COLMAP's number for the camera model with fx, fy, cx, cy
+_MODEL = ("sparse/0/cameras.bin", "sparse/0/images.bin", "sparse/0/points3D.bin")
+_JPEG = (".jpg", ".jpeg")
+_NEIGHBOURS = 8  # views in which a point is looked up besides its own, the nearest ones
+_TOLERANCE = 0.03  # relative difference in depth within which another view confirms a point
+
+
+class _View(NamedTuple):
+    name: str  # of its file in images/
+    camera: Hashable  # equal for the views of one camera
+    size: tuple[int, int]  # width and height of the full image
+    window: np.ndarray  # (2,), width and height of the central part that the network saw
+
+
+def _lens_of(path: Path | None) -> tuple[str, ...]:
+    """What an image's EXIF data say about its camera and zoom; empty for a video's frame."""
+    if path is None:
+        return ()
+    tag = ExifTags.Base
+    wanted = (tag.Make, tag.Model, tag.FocalLength, tag.FocalLengthIn35mmFilm, tag.DigitalZoomRatio)
+    with suppress(Exception), Image.open(path) as image:  # damaged EXIF data raise anything
+        exif = image.getexif()
+        tags = {**exif, **exif.get_ifd(ExifTags.IFD.Exif)}
+        return tuple(str(tags[key]) for key in wanted if key in tags)
+    return ()
+
+
+def _views_of(
+    shapes: dict[str, tuple[int, ...]], files: dict[str, Path], size: tuple[int, int]
+) -> list[_View]:
+    """Describe the images of these names and shapes, which the network saw at `size`. Images are
+    of one camera if they have the same size, in portrait or landscape, and the same `_lens_of`.
+    """
+    first = next(iter(shapes.values()))
+    views = []
+    for name, shape in shapes.items():
+        file = files.get(name)
+        suffix = file.suffix if file and file.suffix.lower() in _JPEG else ".png"
+        camera = (*sorted(shape[:2]), *_lens_of(file))
+        left, top, right, bottom = window(shape, first, size)
+        seen = np.array([right - left, bottom - top])
+        views.append(_View(name + suffix, camera, (shape[1], shape[0]), seen))
+    return views
+
+
+def _earlier_files(folder: Path, inputs: Iterable[Path]) -> list[Path]:
+    """The files of an earlier export. ValueError if other files or inputs are in their folders."""
+    for path in inputs:
+        if path.resolve().is_relative_to((folder / "images").resolve()):
+            raise ValueError(f"{path} would be overwritten: choose another folder for --out")
+    record = folder / "files.json"
+    written = set()
+    if record.exists():
+        with blame(record, f"damaged: remove {folder}"):
+            written = {folder / name for name in json.loads(record.read_text(encoding="utf-8"))}
+    found = [*folder.glob("images/[!.]*"), *folder.glob("sparse/0/[!.]*")]
+    for path in found:
+        if path not in written:
+            remedy = "remove it, or choose another folder for --out"
+            raise ValueError(f"{path} was not written by --colmap: {remedy}")
+    return found
+
+
+def _write_project(
+    folder: Path,
+    views: Sequence[_View],
+    images: Iterable[tuple[np.ndarray, Path | None]],
+    scene: dict[str, np.ndarray],
+    colours: np.ndarray,
+    most: int,
+) -> str:
+    """Write the project in place of an earlier one, and return a line about it.
+
+    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of cameras.npz. colours:
+    (N, h, w, 3) uint8, for its depth maps. most: the largest number of points.
+    """
+    depth = np.where(scene["keep"], scene["depth"], np.nan)
+    poses = scene["camera_to_world"].astype(np.float64)
+    focals = _shared_focals(views, scene["intrinsics"], scene["size"])
+    chosen = np.flatnonzero(scene["keep"])
+    if len(chosen) > most:  # at random: a fixed stride would line the points up in stripes
+        chosen = np.sort(np.random.default_rng(0).choice(chosen, most, replace=False))
+    points, observations = _observe(views, focals, poses, depth, chosen)
+
+    cameras = [(*view.size, focal) for view, focal in zip(views, focals, strict=True)]
+    ids = {camera: number for number, camera in enumerate(dict.fromkeys(cameras), 1)}
+    contents = (
+        _pack_cameras(ids),
+        _pack_images(views, [ids[camera] for camera in cameras], poses, observations),
+        _pack_points(points, colours.reshape(-1, 3)[chosen], observations),
+    )
+
+    for path in _earlier_files(folder, []):
+        path.unlink()
+    names = [f"images/{view.name}" for view in views]
+    write_bytes(folder / "files.json", json.dumps([*names, *_MODEL]).encode())
+    for name, (image, file) in zip(names, images, strict=True):
+        _write_upright(folder / name, image, file)
+    for name, records in zip(_MODEL, contents, strict=True):
+        write_bytes(folder / name, struct.pack("<Q", len(records)), *records)
+    counts = f"{len(views)} images, {len(ids)} camera{'s' * (len(ids) > 1)}, {len(points)} points"
+    return f"{folder}: a COLMAP project of {counts}"
+
+
+def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
+    """Copy a colour JPEG that needs no rotation, and encode any other image again: programs differ
+    in whether they apply the EXIF orientation.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if file and file.suffix.lower() in _JPEG:
+        with suppress(Exception), Image.open(file) as stored:  # as in `_lens_of`
+            is_upright = stored.getexif().get(ExifTags.Base.Orientation, 1) == 1
+            if is_upright and stored.format == "JPEG" and stored.mode == "RGB":
+                shutil.copyfile(file, path)
+                return
+    write_image(path, image)
+
+
+def _shared_focals(views: Sequence[_View], intrinsics: np.ndarray, size: np.ndarray) -> list[float]:
+    """Each view's focal length in pixels of its full image: the median over its camera's views and
+    both axes. intrinsics: (N, 3, 3) for the network's `size`. After refinement they all agree.
+    """
+    found: dict[Hashable, list[float]] = {}
+    for view, K in zip(views, intrinsics, strict=True):
+        found.setdefault(view.camera, []).extend(K.diagonal()[:2] * view.window / size)
+    focals = [float(np.median(found[view.camera])) for view in views]
+    for view, focal in zip(views, focals, strict=True):
+        if not focal > 0:
+            remedy = "the network's points fit no camera: use other weights"
+            raise ValueError(f"{view.name}: a focal length of {focal:.3g} px: {remedy}")
+    return focals
+
+
+def _observe(
+    views: Sequence[_View],
+    focals: Sequence[float],
+    poses: np.ndarray,
+    depth: np.ndarray,
+    chosen: np.ndarray,
+) -> tuple[np.ndarray, list[np.ndarray]]:
+    """Lift the `chosen` pixels, sorted flat indices into depth (N, h, w), to points (P, 3).
+
+    Also returns for each view the records (x, y, point id) of the points that it observes: its own,
+    and those of nearby views that agree with its depth map. These are projections, not keypoints.
+    """
+    grid = np.array(depth.shape[:0:-1])  # columns and rows
+    owner, row, column = np.unravel_index(chosen, depth.shape)
+    points = np.empty((len(chosen), 3))
+    owned = [np.flatnonzero(owner == number) for number in range(len(views))]
+    for view, focal, pose, own in zip(views, focals, poses, owned, strict=True):
+        offsets = ((np.c_[column[own], row[own]] + 0.5) / grid - 0.5) * view.window
+        local = np.c_[offsets / focal, np.ones(len(own))] * depth.ravel()[chosen[own], None]
+        points[own] = local @ pose[:3, :3].T + pose[:3, 3]
+
+    observations = []
+    for number, (view, focal, pose) in enumerate(zip(views, focals, poses, strict=True)):
+        distances = np.linalg.norm(poses[:, :3, 3] - pose[:3, 3], axis=1)
+        nearby = {number, *np.argsort(distances)[: 1 + _NEIGHBOURS].tolist()}
+        ids = np.concatenate([owned[other] for other in sorted(nearby)])
+        local = (points[ids] - pose[:3, 3]) @ pose[:3, :3]
+        offsets = focal * local[:, :2] / local[:, 2:].clip(1e-9)
+        cells = (offsets / view.window + 0.5) * grid
+        inside = ((cells >= 0) & (cells < grid)).all(1)
+        x, y = cells.clip(0, grid - 1).astype(int).T
+        agrees = inside & (np.abs(depth[number, y, x] - local[:, 2]) < _TOLERANCE * local[:, 2])
+        seen = agrees | (owner[ids] == number)
+        pixels = offsets[seen] + np.divide(view.size, 2)
+        records = np.empty(len(pixels), [("xy", "<f8", 2), ("point", "<i8")])
+        records["xy"] = pixels
+        records["point"] = ids[seen] + 1
+        observations.append(records)
+    return points, observations
+
+
+def _pack_cameras(ids: dict[tuple[int, int, float], int]) -> list[bytes]:
+    """The records of cameras.bin. ids: {(width, height, focal length): id}."""
+    records = []
+    for (width, height, focal), number in ids.items():
+        parameters = (focal, focal, width / 2, height / 2)
+        records.append(struct.pack("<IiQQ4d", number, _PINHOLE, width, height, *parameters))
+    return records
+
+
+def _pack_images(
+    views: Sequence[_View], cameras: list[int], poses: np.ndarray, observations: list[np.ndarray]
+) -> list[bytes]:
+    """The records of images.bin, with ids from 1."""
+    records = []
+    for number, view in enumerate(views):
+        rotation = Rotation.from_matrix(poses[number, :3, :3].T)
+        x, y, z, w = rotation.as_quat()
+        translation = -rotation.apply(poses[number, :3, 3])
+        record = struct.pack("<I7dI", number + 1, w, x, y, z, *translation, cameras[number])
+        record += os.fsencode(view.name) + b"\0"
+        record += struct.pack("<Q", len(observations[number])) + observations[number].tobytes()
+        records.append(record)
+    return records
+
+
+def _pack_points(
+    points: np.ndarray, colours: np.ndarray, observations: list[np.ndarray]
+) -> list[bytes]:
+    """The records of points3D.bin, with ids from 1. Projections have a reprojection error of 0."""
+    tracks: list[list[bytes]] = [[] for _ in points]
+    for image, seen in enumerate(observations, 1):
+        for index, point in enumerate(seen["point"].tolist()):
+            tracks[point - 1].append(struct.pack("<II", image, index))
+    records = []
+    for number, track in enumerate(tracks):
+        values = (number + 1, *points[number], *colours[number], 0.0, len(track))
+        records.append(struct.pack("<Q3d3BdQ", *values) + b"".join(track))
+    return records
