@@ -17,6 +17,8 @@ from runs import ROOT
 
 from common import dist
 from common.finetune.progress import today
+from common.weights import read_weights
+from common.zoo.find import find_weights
 from lbm.model import LBM
 from moge.draw import normals_of
 from pi3.model import Pi3
@@ -27,7 +29,7 @@ sys.path.append(str(HERE))
 import outputs
 import surface
 
-VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621")
+VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621", "6f41629")
 # Widths that 8b84466 had no option for; make.py wrote them into its code
 WIDTHS = {
     "lbm": ["model.embed_dim=8"],
@@ -95,6 +97,36 @@ def check_third_step(home: Path) -> None:
     assert runs.metrics(home / "run")[3]["loss/loss"] == pytest.approx(expected, rel=ROUNDING["3"])
 
 
+@pytest.mark.parametrize("system", ["lbm", "moge", "pi3"])
+def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
+    """Those of moge and pi3 are fine-tunings, whose start weights are gone."""
+    home = tmp_path / "home"
+    run = home / "run"
+    words = stored_run("6f41629", system, data, home)
+    surface.unpack(home, home, data, finished=True)
+    expected = json.loads((home / "finished.json").read_text())
+    words += expected["words"].split()
+    before = scores(run)
+    weights = find_weights(run)
+    content = weights.read_bytes()
+
+    assert "the run is finished" in runs.script(*words)
+    assert "holds a finished run with" in runs.script(*words, "seed=5", code=2)
+    assert scores(run) == before
+    assert find_weights(run) == weights and weights.read_bytes() == content
+
+    assert "resumed at step 4" in runs.script(*words, expected["more"])
+    rows = runs.metrics(run)
+    for step, tolerance in zip(("5", "6"), ROUNDING.values(), strict=True):
+        assert rows[int(step)]["train/lr"] == pytest.approx(expected["rates"][step])
+        loss = expected["losses"][step]
+        assert rows[int(step)]["loss/loss"] == pytest.approx(loss, rel=tolerance)
+    assert before.items() <= scores(run).items()
+    if before:
+        assert read_weights(run)[1]["step"] == expected["best"]
+    assert not list(run.glob("earlier_*"))
+
+
 # What makes a stored run open data to mix in, and validate
 EXTRAS = {
     "lbm": "data.replay_from={data}/lbm/movi_f val.root={home}/clips/tapvid_davis.pkl",
@@ -107,7 +139,7 @@ EXTRAS = {
 CLIPS = "--scenes 0 --size 64x64 --val_scenes 1 --val_frames 2 --val_points 4"
 
 
-@pytest.mark.parametrize("version", ["776e621"])
+@pytest.mark.parametrize("version", VERSIONS[4:])
 @pytest.mark.parametrize("system", surface.SYSTEMS)
 def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
     """A released train.py beside today's files resumes its run, to the same loss, and validates."""
@@ -198,7 +230,7 @@ def test_weights_give_what_they_gave(version, system, data, tmp_path, monkeypatc
         words = surface.filled(command.replace("{out}", str(out)), home, data, home / "run")
         assert start(*words) == 0
         found = outputs.numbers(out)
-        if system == "moge" and version != "776e621":  # since then normals of points are smoother
+        if system == "moge" and version in VERSIONS[:4]:  # later normals of points are smoother
             found["normal"] = normals_of(found["points"])
         for name, expected in np.load(home / "outputs" / f"{number}.npz").items():
             limits = {"rtol": 1e-3, "atol": 1e-4}

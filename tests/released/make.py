@@ -11,6 +11,9 @@ VERSION/SYSTEM/ holds
     run.yaml        the config that it has written
     next.json       what step 3 starts from, see first_step.py
     losses.json     the losses of steps 3 and 4, to which the same version goes on
+    finished.tar.xz run/, a run that has reached the end of its schedule
+    finished.json   the words that it adds to the command; those that extend it, and the losses,
+                    learning rates and best step that the same version then reaches
     cache.tar.xz    mvdiff: cache/, the latents of the run's data
     plain.tar.xz    plain/, what plain.py has written after two steps, without mvdiff's frozen parts
     plain.json      its data, what was changed in its TINY, and the losses of steps 3 and 4
@@ -154,10 +157,19 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-for version in ("9c32a4c", "f27ce82", "776e621"):
+for version in ("9c32a4c", "f27ce82", "776e621", "6f41629"):
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
     FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
+# Runs to the end of their schedule: what is added to the command, and then to extend them. Those of
+# moge and pi3 are fine-tunings, with scores and best weights.
+FINISHED = {
+    "6f41629": {
+        "lbm": ("epochs=2 batch_size=1", "epochs=3"),
+        "moge": ("steps=4", "steps=6"),
+        "pi3": ("epochs=2 iters_per_epoch=2", "epochs=3"),
+    },
+}
 # These have no plain.py, and only their module paths are stored, not their signatures or train.py
 EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
 # The data of plain.py below data/, and what replaces arguments of its TINY["model"]
@@ -288,6 +300,9 @@ def make_runs(checkout: Path, version: str, systems: list[str]) -> None:
             text += f" {FROM_WEIGHTS[version][system]}"
         (home / "command.txt").write_text(text + "\n")
         commands.append([*filled(text, home, DATA, home / "run"), "max_steps=2"])
+        if system in FINISHED.get(version, {}):
+            words = filled(text, home, DATA, home / "finished")
+            commands.append([*words, *FINISHED[version][system][0].split()])
     run(checkout, commands)
     for system in systems:
         pack(HERE / version / system)
@@ -306,6 +321,23 @@ def go_on(checkout: Path, place: Path) -> None:
         (place / "losses.json").write_text(json.dumps(losses))
 
 
+def extend(checkout: Path, place: Path, added: str, more: str) -> None:
+    """What the finished run reaches when it is given more steps."""
+    with tempfile.TemporaryDirectory() as folder:
+        home = shutil.copytree(place, Path(folder, "home"))
+        unpack(place, home, DATA, finished=True)
+        words = filled((place / "command.txt").read_text(), home, DATA, home / "run")
+        run(checkout, [[*words, *added.split(), *more.split()]])
+        lines = (home / "run" / "metrics.jsonl").read_text().splitlines()
+        rows = [row for row in map(json.loads, lines) if row["step"] > 4 and "loss/loss" in row]
+        about = {"words": added, "more": more}
+        about["losses"] = {row["step"]: row["loss/loss"] for row in rows}
+        about["rates"] = {row["step"]: row["train/lr"] for row in rows}
+        if (home / "run" / "progress.json").exists():
+            about["best"] = json.loads((home / "run" / "progress.json").read_text())["best"]
+        (place / "finished.json").write_text(json.dumps(about) + "\n")
+
+
 def make_cache(checkout: Path, place: Path) -> None:
     """The latent cache for the stored run of mvdiff."""
     with tempfile.TemporaryDirectory() as folder:
@@ -322,7 +354,7 @@ def make_plain(checkout: Path, place: Path) -> None:
     about = PLAIN[place.name]
     script = checkout / place.name / "plain.py"
     main = 'if __name__ == "__main__":'
-    narrow = f'TINY["batch"] = 1\nTINY["model"] |= {about["model"]!r}\n'
+    narrow = f'TINY["batch"] = TINY["log_every"] = 1\nTINY["model"] |= {about["model"]!r}\n'
     text = script.read_text().replace(main, narrow + main)
     script.write_text(text.replace("step % 20", "step % 1"))
     with tempfile.TemporaryDirectory() as folder:
@@ -344,17 +376,26 @@ def make_plain(checkout: Path, place: Path) -> None:
     (place / "plain.json").write_text(json.dumps(about | {"losses": losses}) + "\n")
 
 
-def pack(home: Path) -> None:
-    """Run and data to one file, without what no later version reads, and this machine's paths."""
+def tidy(run: Path, home: str, data: str) -> None:
+    """Remove what no later version reads, and replace this machine's paths by `home` and `data`."""
     for name in ("tb", "vis", "pipeline"):
-        shutil.rmtree(home / "run" / name, ignore_errors=True)
-    (home / "run" / "lock").unlink(missing_ok=True)
-    for name in ("config.yaml", "log.txt"):
-        path = home / "run" / name
-        path.write_text(path.read_text().replace(str(HERE), "released"))
-    path = home / "run" / "progress.json"
+        shutil.rmtree(run / name, ignore_errors=True)
+    (run / "lock").unlink(missing_ok=True)
+    for path in (run / "config.yaml", run / "log.txt"):
+        path.write_text(path.read_text().replace(str(DATA), data).replace(str(run.parent), home))
+    path = run / "progress.json"
     if path.exists():  # its scores count for the validation sets that it names
         path.write_text(path.read_text().replace(str(DATA), "{data}"))
+
+
+def pack(home: Path) -> None:
+    """Run and data to one file, and a finished run to another."""
+    if (home / "finished").exists():
+        tidy(home / "finished", "{home}", "{data}")
+        with tarfile.open(home / "finished.tar.xz", "w:xz") as file:
+            file.add(home / "finished", "run")
+        shutil.rmtree(home / "finished")
+    tidy(home / "run", f"released/{home.parent.name}/{home.name}", "released/data")
     shutil.rmtree(home / "first", ignore_errors=True)
     shutil.copy(home / "run" / "config.yaml", home / "run.yaml")
     with tarfile.open(home / "stored.tar.xz", "w:xz") as file:
@@ -388,6 +429,8 @@ def main(checkout: str, version: str, *systems: str) -> None:
         for system in names:
             place = HERE / version / system
             go_on(copy, place)
+            if system in FINISHED.get(version, {}):
+                extend(copy, place, *FINISHED[version][system])
             if system == "mvdiff" and version != "8b84466":
                 make_cache(copy, place)
             if version not in EARLY:

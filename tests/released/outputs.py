@@ -113,7 +113,7 @@ WEIGHTS = {
         "mvdiff": ["--unet {home}/run", "--unet {home}/weights/unet"],
     },
 }
-for version in ("9c32a4c", "f27ce82", "776e621"):
+for version in ("9c32a4c", "f27ce82", "776e621", "6f41629"):
     EXPORT[version] = EXPORT["4edcd63"] | {
         "moge": ["moge/tools/convert.py -i {home}/weights/run -o {home}/weights/published.pt"],
     }
@@ -186,6 +186,7 @@ def store(checkout: Path, version: str, system: str) -> None:
         if system == "mvdiff":  # a run writes it, and make.py leaves it out
             copy = shutil.copytree(home, Path(folder, "copy"))
             shutil.copy(place / "unet.json", copy)
+            (copy / "run/config.yaml").unlink()  # a finished run refuses other paths
             words = (place / "command.txt").read_text().replace("{home}/config", f"{place}/config")
             run(checkout, [[*filled(words, copy, DATA, copy / "run"), "max_steps=2"]])
             shutil.copytree(copy / "run/pipeline/unet", home / "weights/unet")

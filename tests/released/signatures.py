@@ -57,7 +57,7 @@ def taken_from_common(path: Path) -> set[tuple[str, str]]:
                 place = Path(*node.module.split("."), alias.name)
                 if place.is_dir() or place.with_suffix(".py").exists():
                     modules[alias.asname or alias.name] = f"{node.module}.{alias.name}"
-                else:
+                elif alias.name != "*":  # of a forwarding file
                     found.add((node.module, alias.name))
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) in modules:

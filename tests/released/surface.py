@@ -24,12 +24,16 @@ def filled(text: str, home: Path, data: Path, run: Path) -> list[str]:
     return text.split()
 
 
-def unpack(stored: Path, home: Path, data: Path) -> None:
-    """The stored run and what belongs to it; {data} in what the run says of its validation too."""
+def unpack(stored: Path, home: Path, data: Path, finished: bool = False) -> None:
+    """The stored run, or the finished one, and what belongs to it, with today's paths."""
     shutil.unpack_archive(stored / "stored.tar.xz", home)
-    progress = home / "run" / "progress.json"
-    if progress.exists():
-        progress.write_text(progress.read_text().replace("{data}", str(data)))
+    if finished:
+        shutil.rmtree(home / "run")
+        shutil.unpack_archive(stored / "finished.tar.xz", home)
+    for path in (home / "run" / "progress.json", home / "run" / "config.yaml"):
+        if path.exists():
+            text = path.read_text().replace("{data}", str(data))
+            path.write_text(text.replace("{home}", str(home)))
 
 
 class Found(BaseException):
@@ -102,7 +106,8 @@ if __name__ == "__main__":
     found = {}
     for folder in (*SYSTEMS, "synth"):
         for script in sorted(Path(folder).rglob("*.py")):
-            if "__main__" in script.read_text() and script.name not in ("train.py", *MOVED):
+            is_script = '__name__ == "__main__"' in script.read_text()
+            if is_script and script.name not in ("train.py", *MOVED):
                 found[str(script)] = options_of(str(script))
     keys = {name: keys_of(name) for name in SYSTEMS}
     print(json.dumps({"options": found, "keys": keys}, indent=1))

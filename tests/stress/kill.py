@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[i]) for i in (1, 2)]
@@ -47,9 +48,10 @@ def logged(workspace: Path) -> dict[int, dict]:
     }
 
 
-def newest(workspace: Path) -> dict:
-    """The state that the next start would go on from; step 0 where there is none."""
-    return Checkpoints(workspace / "checkpoint", say=lambda _: None).load("latest") or {"step": 0}
+def content(workspace: Path, which: int | str = "latest") -> dict:
+    """What a checkpoint holds, without the path of its folder; step 0 where there is none."""
+    saved = Checkpoints(workspace / "checkpoint", say=lambda _: None).load(which) or {"step": 0}
+    return {part: value for part, value in saved.items() if part != "folder"}
 
 
 def wait_and_kill(
@@ -102,8 +104,8 @@ def drill(name: str, kills: int, ranks: int = 2, seed: int = 0) -> dict:
         start = time.monotonic()
         launch(folder / "again", 2).end(timeout=1200)
         span, straight = time.monotonic() - start, logged(folder / "straight")
-        reference = Checkpoints(folder / "straight" / "checkpoint")
-        places = difference(newest(folder / "again"), reference.load(STEPS))
+        reference = partial(content, folder / "straight")
+        places = difference(content(folder / "again"), reference(STEPS))
         assert not places and logged(folder / "again") == straight, (
             f"two uninterrupted runs differ: {places[:3]}"
         )
@@ -124,8 +126,8 @@ def drill(name: str, kills: int, ranks: int = 2, seed: int = 0) -> dict:
                     wrong.append(f"resumed at {resumed[1]}, not {step}")
                 wrong += ["began anew"] if step and not resumed and not killed else []
                 half = bool(_unfinished(workspace / "checkpoint"))
-                state, seen = newest(workspace), max(logged(workspace), default=0)
-                wrong += difference(state, reference.load(state["step"])) if state["step"] else []
+                state, seen = content(workspace), max(logged(workspace), default=0)
+                wrong += difference(state, reference(state["step"])) if state["step"] else []
                 rows = {s: row for s, row in logged(workspace).items() if s <= state["step"]}
                 wrong += [f"metrics of step {s}" for s, row in rows.items() if row != straight[s]]
                 counts["bit_exact"] += pending and not wrong
