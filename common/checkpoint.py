@@ -3,7 +3,7 @@ background.
 
 {step:08d}.pt            weights, and the arguments of the model
 {step:08d}_ema.pt        averaged weights, where there are any
-{step:08d}_optimizer.pt  all else that the run needs to go on exactly
+{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record (record.py)
 latest.pt                the last step, and which files belong to each one
 best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained
@@ -18,17 +18,20 @@ import zipfile
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from . import dist, system
+from . import aside, dist, system
 from .files.disk import tell_once
 from .files.mapped import load_torch
 from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
+from .record import Command, Record, began_with
+from .saved import Saved
 from .state import TrainState
 from .weights import fit_weights, read_weights
 from .zoo.find import find_checkpoint
@@ -36,7 +39,7 @@ from .zoo.find import find_checkpoint
 # Released versions had these here
 from .optim import REMEDY, numbered  # noqa: F401
 
-FORMAT = 2  # 1: without the names of the optimizer's parameters
+FORMAT = 3  # 2: without the run's record; 1: also without the names of the optimizer's parameters
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 
@@ -53,8 +56,13 @@ class Checkpoints:
         self.jobs = []  # writes that `wait` has not seen end
         self.error = None  # of the last save
         self.committed = None  # the step that this object has saved or loaded last
-        self.started_from = "latest"
-        self.is_new_run = False  # one that has saved nothing in this folder yet
+        self.run: Record | None = None  # what is saved about the run; set by `Run.decide`
+        # What `find` has found
+        self.started_from = "latest"  # the last starting point that a command has named
+        self.is_named = False  # this command names one
+        self.is_new_run = False  # none of the folder's checkpoints belongs to the run
+        self.goes_back = False  # it starts from an earlier one of them
+        self.keeps_until = None  # the last step of the folder that belongs to it, until `make_room`
 
     # ------------------------------------------------------------------------------ of a run
 
@@ -70,77 +78,116 @@ class Checkpoints:
             "skipped": state.guard.skipped,
             **state.log.state_dict(),
         }
+        if self.run:
+            run["record"] = asdict(self.run)
         weights = {"model": state.model.state_dict(), "config": state.config}
         parts = {"": weights, "optimizer": run}
         if state.ema is not None:
             parts["ema"] = weights | {"model": state.ema.state_dict()}
         dist.check_drift(state.model, step)
-        if self.is_new_run:
-            self.set_best_aside()
+        self.make_room()
         self.save_parts(step, parts, interim)
         if state.guard.stopping:
             self.say(f"stop signal: writing the checkpoint of step {step}")
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
 
-    def find(self, which) -> dict | None:
-        """What `save` has saved, as `load` returns it; None for a new run, which alone needs the
-        weights that a run begins with. Call it on every rank.
+    def find(self, which, command: Command | None = None) -> Saved | None:
+        """What a run starts from; None if that is what its config says. Call it on every rank.
 
-        which: "latest" goes on where the folder's last checkpoint is, if there is one; "none"
-        begins anew; a step, a run's folder or a checkpoint goes on from there; other weights begin
-        a run. The same command always goes on: where the folder's last checkpoint comes from a run
-        that was started from `which`, it counts.
+        which: "latest" is the folder's last checkpoint, if there is one; "none" is nothing; else a
+        step, a run's folder, a checkpoint, or other weights. The command that began the folder's
+        run gets that run's last checkpoint, whatever it names. Without `command`, every one that
+        names the same counts as that command.
         """
-        self.started_from = str(which or "none")
-        if len(set(dist.gather(self.record()["step"]))) > 1:
+        which = str(which or "none")
+        steps = dist.gather(self.record()["step"])
+        if len(set(steps)) > 1:
             fault = f"the processes do not find the same checkpoints in {self.folder}"
             raise ValueError(f"{fault}: put the workspace on a disk that all machines share")
-        if self.started_from == "latest":
+        saved = None
+        own_folder = self.folder.resolve()
+        named = find_checkpoint(which)
+        names_itself = named and named[0].resolve() == own_folder and named[1] == "latest"
+        if which == "latest" or names_itself:
             saved = self.load("latest")
         else:
-            saved = None
             with suppress(ValueError):  # all are damaged, which is no matter to this run
                 saved = self.load("latest")
-            if not saved or saved.get("optimizer", {}).get("started_from") != self.started_from:
+            record = saved.record if saved and saved.resumes else Record()
+            is_same = began_with(record, command) if command else record.checkpoint == which
+            if not is_same:
                 saved = self.load(which)
-        goes_on = saved is not None and "optimizer" in saved
-        self.is_new_run = not goes_on or saved.get("folder") != str(self.folder.resolve())
+                self.is_named = True
+        own = saved if saved and saved.resumes and saved.folder == own_folder else None
+        self.is_new_run = own is None
+        self.goes_back = own is not None and self.is_named and own.step < steps[0]
+        self.keeps_until = own.step if own else -1
+        self.committed = own.step if own else None
+        self.started_from = which
+        if own and not self.is_named:
+            self.started_from = own.training.get("started_from", "latest")
         return saved
 
     def restore(self, saved: dict | None, state: TrainState) -> int:
         """Load what `find` has found into `state`; returns its step, 0 for a new run."""
         if saved is None:
             return 0
-        moments = saved.get("optimizer", {}).get("optimizer")
+        saved = Saved(saved)
+        moments = saved.training.get("optimizer")
         if moments and "param_names" not in moments["param_groups"][0]:
-            saved = migrate(saved, state.model, state.optimizer)
-        step = saved["step"]
-        fit_weights(state.model, saved[""]["model"], origin=f"step {step}")
+            saved = Saved(migrate(saved, state.model, state.optimizer))
+        fit_weights(state.model, saved.weights, origin=f"step {saved.step}")
         state.guard.keep_statistics()
         if state.ema is not None:
-            averaged = saved.get("ema", saved[""])["model"]
-            fit_weights(state.ema, averaged, origin=f"step {step}, averaged")
-        if "optimizer" not in saved:
+            fit_weights(state.ema, saved.averaged, origin=f"step {saved.step}, averaged")
+        if not saved.resumes:
             self.say(f"weights from {self.started_from}, starting at step 0")
             return 0
-        run = {"scaler": None, "skipped": 0, "window": []} | saved["optimizer"]  # others lack these
+        run = {"scaler": None, "skipped": 0, "window": []} | saved.training  # others lack these
         load_optimizer(state.model, state.optimizer, run["optimizer"])
         if state.scaler.is_enabled() and run["scaler"]:
             state.scaler.load_state_dict(run["scaler"])
         state.guard.skipped = run["skipped"]
         state.log.load_state_dict(run)
-        self.say(f"resumed at step {step}; to start over, choose another workspace")
-        return step
+        self.say(f"resumed at step {saved.step}; to start over, choose another workspace")
+        return saved.step
+
+    def make_room(self) -> Path | None:
+        """Once, before a run first writes: set aside the weights and scores that follow the point
+        which `find` has found. Returns their folder, None if there were none.
+        """
+        step, self.keeps_until = self.keeps_until, None
+        if step is None or not dist.is_main():
+            return None
+        steps = sorted(self.folder.glob(8 * "[0-9]" + "*.pt"))
+        best = sorted(self.folder.glob("best*.pt"))
+        others = [self.folder / "start.pt", self.folder.with_name("progress.json")]
+        latest = self.folder / "latest.pt"
+        later = [path for path in steps if int(path.name[:8]) > step]
+        if step < 0:
+            later += [path for path in [*best, *others] if path.exists()]
+        # Parts without their weights are what a killed save has left
+        if all(path in steps and not path.stem.isdigit() for path in later):
+            return None
+
+        earlier = aside.next_folder(self.folder.parent)
+        if step < 0:
+            later.append(latest)
+        else:
+            later += [path for path in best if _step_in(path) > step]
+            shared = [path for path in [*steps, *best, *others, latest] if path not in later]
+            aside.copy(shared, earlier)
+            kept = {old: files for old, files in self.record()["steps"].items() if old <= step}
+            write_file(latest, {"format": FORMAT, "step": step, "steps": kept, "interim": False})
+        aside.move(later, earlier)
+        self.say(f"the earlier run is kept in {earlier}")
+        return earlier
 
     def set_best_aside(self) -> None:
-        """Rename the best weights of earlier runs in the folder."""
-        self.is_new_run = False
-        if not dist.is_main():
-            return
-        for path in self.folder.glob("best*.pt"):
-            time = int(path.stat().st_mtime)
-            path.rename(path.with_name(f"earlier_{time}_{path.name}"))
+        """Move the best weights and the scores to earlier_N, so that the last weights are used."""
+        if dist.is_main():
+            aside.move_scores(self.folder, self.say)
 
     # ------------------------------------------------------------------------------ of parts
 
@@ -186,7 +233,7 @@ class Checkpoints:
         files = {file_name(step, part): parts[part] for part in sorted(parts, reverse=True)}
         before = self.record()
         steps = before["steps"] | {step: dict.fromkeys(files)}
-        # What an abandoned branch of the run has left of this step goes, the weights first
+        # What an interrupted save has left of this step goes, the weights first
         for path in sorted(self.folder.glob(f"{step:08d}*.pt")):
             path.unlink()
         try:
@@ -197,13 +244,13 @@ class Checkpoints:
                 with suppress(OSError):
                     (self.folder / name).unlink()
             raise
-        # Later steps belong to an abandoned branch of the run: they are left alone
         past = sorted(old for old in steps if old <= step)
         replaced = [before["step"]] if before["interim"] and before["step"] < step else []
         past = [old for old in past if old not in replaced]
         surplus = past[: -self.keep_last] if self.keep_last and not interim else []
         dropped = [old for old in surplus if not self.keep_every or old % self.keep_every]
         dropped += replaced
+        dropped = [old for old in dropped if not self.run or old != self.run.went_back_to]
         kept = {old: files for old, files in steps.items() if old not in dropped}
         record = {"format": FORMAT, "step": step, "steps": kept, "interim": interim}
         write_file(self.folder / "latest.pt", record)
@@ -228,10 +275,9 @@ class Checkpoints:
         steps |= record.get("steps", {})
         return {"step": last, "steps": steps, "interim": record.get("interim", False)}
 
-    def load(self, which="latest") -> dict | None:
-        """{"step", "folder", "": weights and config, "optimizer": ..., ...} of a checkpoint; other
-        weights have no "folder". which: as in `find`. All ranks call it. A damaged latest one is
-        reported and the one before it used; a damaged one that was asked for is a ValueError.
+    def load(self, which="latest") -> Saved | None:
+        """A checkpoint, or other weights. which: as in `find`. All ranks call it. A damaged latest
+        one is reported and the one before it used; ValueError for a damaged one that is named.
         """
         which = str(which or "none")
         if which == "none":
@@ -239,13 +285,17 @@ class Checkpoints:
         if which != "latest" and not which.isdigit():
             found = find_checkpoint(which)
             if found is None:
-                return {"step": 0, "": {"model": read_weights(which)[0]}}
+                return Saved.of(read_weights(which)[0])
             folder, step = found
             return Checkpoints(folder, say=self.say).load(step)
         record = self.record()
         steps = record["steps"]
         if which != "latest":
-            return self.load_step(int(which), steps.get(int(which), {}))
+            if int(which) not in steps:
+                kept = ", ".join(map(str, sorted(steps))) or "none"
+                fault = f"{self.folder / file_name(int(which), '')} is missing"
+                raise ValueError(f"{fault}: name one of the steps that are kept ({kept})")
+            return self.load_step(int(which), steps[int(which)])
         past = sorted((step for step in steps if step <= record["step"]), reverse=True)
         for step in past:
             try:
@@ -257,7 +307,7 @@ class Checkpoints:
             raise ValueError(f"{damaged}; --checkpoint none starts over")
         return None
 
-    def load_step(self, step: int, files: Iterable[str]) -> dict:
+    def load_step(self, step: int, files: Iterable[str]) -> Saved:
         """All parts of a step, verified once a machine. All ranks call it: all take it or none."""
         present = [path.name for path in self.folder.glob(f"{step:08d}_*.pt")]
         paths = [self.folder / name for name in {file_name(step, ""), *files, *present}]
@@ -269,11 +319,19 @@ class Checkpoints:
                 raise ValueError(found)
         parts = {path.stem[len(f"{step:08d}_") :]: load_file(path) for path in paths}
         self.committed = step
-        return {"step": step, "folder": str(self.folder.resolve())} | parts
+        return Saved({"step": step, "folder": str(self.folder.resolve())} | parts)
 
 
 def file_name(step: int, part: str) -> str:
     return f"{step:08d}_{part}.pt" if part else f"{step:08d}.pt"
+
+
+def _step_in(path: Path) -> int:
+    """The step that a file of weights was written at; 0 if it does not say."""
+    try:
+        return load_file(path).get("step", 0)
+    except ValueError:
+        return 0
 
 
 def snapshot(value, name: str = "checkpoint"):

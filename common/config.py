@@ -9,6 +9,7 @@ import math
 import os
 import re
 import sys
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import yaml
@@ -183,7 +184,19 @@ def adopt(section: Config, defaults: Config, stored: dict) -> None:
 # ------------------------------------------------------------------------------ command line
 
 
-def parse(argv, doc: str, defaults_file: Path, free: tuple = ()) -> Config:
+# Options of all five trainers for which null means never, none or off
+NULLABLE = ("*_every", "keep_last", "grad_clip", "patience", "timeout", "max_bad_steps")
+NULLABLE += ("data.replay",)
+# For scripts that do not name theirs, such as copies of an earlier train.py. Do not add to it.
+OPTIONAL = re.compile(
+    "every|keep_last|clip|patience|timeout|steps|gamma|interval|replay|offset|perturbation|objects"
+    "|samples|guidance|backbone_lr|betas|num_views|not_to_checkpoint"
+)
+
+
+def parse(
+    argv, doc: str, defaults_file: Path, free: tuple = (), nullable: tuple | None = None, counts=()
+) -> Config:
     """The defaults, with the values of every `--config FILE` and then of the command line.
 
     argv: words such as --key value, --key=value, key=value, --switch, --no-switch; section.key
@@ -191,7 +204,9 @@ def parse(argv, doc: str, defaults_file: Path, free: tuple = ()) -> Config:
     `doc` and the defaults file. Names that the options have elsewhere stand in aliases.yaml beside
     it; null there means that the option has no meaning here, and a "?" behind the option that null
     in a file leaves it as it is. A file's sections `small` and `base` hold for runs from the
-    included network of that name alone (`init: small`). ValueError names what is wrong.
+    included network of that name alone (`init: small`). nullable: patterns of the numbers that may
+    be null. counts: numbers that must be at least 1, as `batch_size` and `accumulation` must.
+    ValueError names what is wrong.
     """
     if "--help" in argv or "-h" in argv:
         print(doc.strip())
@@ -234,11 +249,21 @@ def parse(argv, doc: str, defaults_file: Path, free: tuple = ()) -> Config:
             assign(config, key, value_of(text, find(defaults, key)), free, typed=True)
     if ignored and os.environ.get("RANK", "0") == "0":
         print(f"without effect here: {', '.join(ignored)}")
-    for key in ("batch_size", "accumulation", "train_iters", "val.iters", "val.batch_size"):
+    values = flatten(config, free)
+    for key, default in flatten(defaults, free).items():
+        if type(default) in (int, float) and values.get(key) is None and not _allows(nullable, key):
+            raise ValueError(f"'{key}' is empty: give it a number, or leave it out")
+    for key in ("batch_size", "accumulation", *counts):
         value = find(config, key)
         if value is not MISSING and (value or 0) < 1:
             raise ValueError(f"{key} must be at least 1, not {value}")
     return config
+
+
+def _allows(nullable: tuple | None, key: str) -> bool:
+    if nullable is None:
+        return bool(OPTIONAL.search(key))
+    return any(fnmatchcase(key, pattern) for pattern in nullable)
 
 
 def split_arguments(argv, defaults: Config, aliases: dict) -> list[tuple[str, str]]:
@@ -331,18 +356,13 @@ def nearest(key: str, defaults: Config) -> str:
 
 
 QUOTED = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")  # a number, as in lr: "1e-4"
-# Numbers that may be null: what is left out then, or follows from other options
-OPTIONAL = re.compile(
-    "every|keep_last|clip|patience|timeout|steps|gamma|interval|replay|offset|perturbation|objects"
-    "|samples|guidance|backbone_lr|betas|num_views|not_to_checkpoint"
-)
 
 
 def fit(value, default, key: str):
     """The value in the type of the default, or ValueError; the items of plain lists alike."""
     kind = type(default)
     if value is None:
-        if kind in (int, float) and not OPTIONAL.search(key):
+        if kind in (int, float) and key.endswith("]"):  # in a list
             raise ValueError(f"'{key}' is empty: give it a number, or leave it out")
         return [] if default == [] else None
     if kind in (int, float) and isinstance(value, str) and QUOTED.fullmatch(value):

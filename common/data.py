@@ -54,7 +54,7 @@ def fit_accumulation(cfg) -> None:
     """Set `accumulation` so that a step has `total_batch_size` samples, if that is given.
     ValueError names a `batch_size` that reaches it.
     """
-    total = cfg.total_batch_size
+    total = cfg.get("total_batch_size")
     ranks = dist.world_size()
     if total is None:
         return
@@ -66,12 +66,12 @@ def fit_accumulation(cfg) -> None:
     share = total // ranks
     if share % cfg.batch_size:
         fits = max(size for size in range(1, cfg.batch_size) if share % size == 0)
-        fault = f"total_batch_size {total} is no multiple of {cfg.batch_size} a batch x {ranks} GPUs"
-        raise ValueError(f"{fault}: set batch_size {fits}")
+        fault = f"is not a multiple of batch_size {cfg.batch_size} x {ranks} processes"
+        raise ValueError(f"total_batch_size {total} {fault}: set batch_size {fits}")
     accumulation = share // cfg.batch_size
     if "accumulation" in cfg.typed and cfg.accumulation != accumulation:
-        fault = f"total_batch_size {total} needs accumulation {accumulation}, not {cfg.accumulation}"
-        raise ValueError(f"{fault}: leave accumulation out, or set total_batch_size null")
+        fault = f"needs accumulation {accumulation}, not {cfg.accumulation}"
+        raise ValueError(f"total_batch_size {total} {fault}: leave one of the two out")
     cfg.accumulation = accumulation
 
 

@@ -11,8 +11,8 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +21,12 @@ from torch import Tensor
 from tqdm import tqdm
 
 from . import config, dist, system
+from .decision import Decision, Start, decide
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
-from .finished import copy_if_changed, keeps_options
+from .progress import is_out_of_patience
+from .record import Record, command_of, record_in_folder, training_options
 
 # Released versions had these here
 from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
@@ -35,16 +37,9 @@ def on_main_rank(write):
 
     @functools.wraps(write)
     def method(self, *args):
-        if not self.main:
-            return
-        try:
-            write(self, *args)
-        except OSError as error:
-            if not self.failed:
-                self.failed = True
-                line = f"ERROR: cannot log in {self.folder}: {error}; training continues"
-                with suppress(OSError):  # stderr may lie on the same disk
-                    print(line, file=sys.stderr, flush=True)
+        if self.main:
+            with self.writing():
+                write(self, *args)
 
     return method
 
@@ -58,6 +53,9 @@ class Logger:
         self.started = False
         self.failed = False
         self.early_lines = []
+        self.lock: Any = None  # an open file, see `lock`
+        self.decision: Decision | None = None  # this and the next are set by `Run.decide`
+        self.keeps_config = False  # whether config.yaml stays as it is
         self.board: Any = None  # TensorBoard
         self.bar = None
         self.waited = 0.0  # seconds for data since the last log line
@@ -78,11 +76,33 @@ class Logger:
         self.began = self.seen_time = time.perf_counter()
         self.printed = 0.0  # seconds from the first step to the last line about one
 
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """A block that writes logs or images. A full disk is reported once, and ends no run."""
+        try:
+            yield
+        except OSError as error:
+            if not self.failed:
+                self.failed = True
+                line = f"ERROR: cannot log in {self.folder}: {error}; training continues"
+                with suppress(OSError):  # stderr may lie on the same disk
+                    print(line, file=sys.stderr, flush=True)
+
+    def take_folder(self) -> None:
+        """Lock the workspace against other runs."""
+        try:
+            self.lock = self.lock or lock(self.folder)
+        except OSError as error:
+            fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
+            raise OSError(f"{fault}: choose a workspace on another disk") from None
+
     def open(self, cfg: dict, model: torch.nn.Module) -> None:
         """Take the folder, and note what is about to happen."""
-        keeps_config = keeps_options(self.folder, cfg, self.first_step, self.last_step)
+        if self.decision is None:
+            steps = (self.first_step, self.last_step)
+            self.decision, self.keeps_config = decide_by_config(self.folder, cfg, *steps)
+        self.take_folder()
         try:
-            self.lock = lock(self.folder)
             self.started = True
             for line in self.early_lines:
                 self.write_line(line)
@@ -90,13 +110,14 @@ class Logger:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
         path = self.folder / "config.yaml"
-        if keeps_config:
+        if self.keeps_config and path.exists():
             self.text(f"the run is finished: {path} stays as it is")
             self.open_board(path.read_text(encoding="utf-8"), {})
         else:
             for line in config.diff(config.read(path), cfg) if path.exists() else []:
                 self.text(f"config changed: {line}")
-            copy_if_changed(path, cfg, self.first_step)
+            if self.decision.changes_options:
+                keep_config(path, self.first_step)
             config.save(cfg, path)
             self.open_board(path.read_text(encoding="utf-8"), rates(cfg) | config.changes(cfg))
         if sys.stderr.isatty():
@@ -183,7 +204,7 @@ class Logger:
             self.bar.close()
         if self.board:
             self.board.close()
-            self.text(f"curves and pictures: tensorboard --logdir {system.quote(self.folder)}")
+            self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
 
     # ------------------------------------------------------------------------------ means
 
@@ -274,6 +295,27 @@ class Logger:
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
 
 
+def decide_by_config(workspace: Path, cfg: Any, step: int, last_step: int) -> tuple[Decision, bool]:
+    """For a copy of an earlier train.py, which has no `Run`: the decision by the workspace's
+    config.yaml, and whether that file stays as it is. ValueError if the command is refused.
+    """
+    then = record_in_folder(workspace, step, {})
+    now = Record(options=training_options(cfg))
+    ended = is_out_of_patience(workspace / "progress.json", cfg.get("patience"), step)
+    start = Start(str(workspace), "newest" if step else "none", step, last_step, ended)
+    decision = decide(then, now, command_of(cfg), start)
+    if decision.action == "refuse":
+        raise ValueError(decision.reason)
+    return decision, decision.is_finished and then.options != now.options
+
+
+def keep_config(path: Path, step: int) -> None:
+    """Before a run continues with other options, keep those of its steps so far beside `path`."""
+    copy = path.with_name(f"config_until_{step}.yaml")
+    if step and path.exists() and not copy.exists():
+        write_whole(copy, [path.read_bytes()])
+
+
 def rates(cfg: dict) -> dict[str, float]:
     """{dotted key: value} of the learning rates in a config."""
     leaves = config.flatten(cfg, lists=True)
@@ -289,7 +331,8 @@ def due(step: int, every: int | None) -> bool:
 def warn_if_short(log: Logger, rate_at: Callable[[int], float], last_step: int) -> None:
     """Warn where the learning rate still rises when the run ends."""
     if rate_at(last_step - 1) < rate_at(last_step):
-        log.text(f"WARNING: the run ends after {last_step} steps in its warm-up: the rate rises")
+        ends = f"the run ends after {last_step} steps in its warm-up"
+        log.text(f"WARNING: {ends}, before the learning rate reaches its peak")
 
 
 def lock(folder: Path):

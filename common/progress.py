@@ -11,9 +11,11 @@ trained on. Between 0 and 1 a "step" is a share of the way from the first weight
 see `blends`.
 """
 
+import hashlib
 import json
 import math
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import numpy as np
 
@@ -72,17 +74,25 @@ class Progress:
     count: dict[str, int] = field(default_factory=lambda: {"own": 0, "reference": 0})  # samples
     baseline: dict = field(default_factory=dict)
     best: float | None = None
+    run: str = ""  # `Record.name`
+    scored_on: str = ""  # `Record.scored_on`
+    gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
+    waited: int = 0  # validations since the last one that brought better weights
+    last_scored: int = -1  # the last step that has counted for that
 
     # ------------------------------------------------------------------------------ the file
 
     def content(self, verdict: str = "") -> str:
         value = {"best": self.best, "verdict": verdict, "scores": self.scores, "first": self.first}
         value |= {"count": self.count, "baseline": self.baseline, "val": self.options}
-        value["ended"] = self.ended
+        value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
+        value |= {"waited": self.waited, "ended": self.ended}
         return json.dumps(value, indent=1)
 
-    def load(self, content: str) -> bool:
-        """Take up the scores of an earlier start; False where they are of other options."""
+    def load(self, content: str, any_options: bool = False) -> bool:
+        """Take up the scores of an earlier start of this run. False where they are of other
+        options: then they are only taken with `any_options`.
+        """
         try:
             stored = json.loads(content)
         except ValueError:  # damaged
@@ -91,7 +101,10 @@ class Progress:
         options = json.loads(options) if isinstance(options, str) else options  # of 9c32a4c
         then = flatten(options)
         now = flatten(self.options)
-        if any(then[key] != now[key] for key in then.keys() & now.keys()):  # others are new
+        is_alike = all(then[key] == now[key] for key in then.keys() & now.keys())  # others are new
+        if self.run and stored.get("run") not in (None, "", self.run):
+            return True
+        if not is_alike and not any_options:
             return False
         for key, row in stored["scores"].items():
             share = row.pop("share", None)  # of 9c32a4c, which counted on after the last step
@@ -99,8 +112,35 @@ class Progress:
         self.baseline = today(stored["baseline"])
         self.first = stored.get("first", {})
         self.count |= stored.get("count", {})
+        self.scored_on = stored.get("scored_on", "")
+        self.gone = stored.get("gone", [])
         self.best = self.find_best()
-        return True
+        self.waited = stored.get("waited", self._count_waited())
+        self.last_scored = max(self.steps, default=-1)
+        return is_alike
+
+    def drop_after(self, step: int) -> None:
+        """Forget the scores of later steps, which the run has gone back from, and their blends."""
+        if self.steps and self.steps[-1] > step:
+            self.scores = {old: self.scores[old] for old in self.steps if old <= step}
+            self.gone = [old for old in self.gone if old <= step]
+            self.best = self.find_best()
+            self.waited = self._count_waited()
+            self.last_scored = max(self.steps, default=-1)
+
+    def clear(self) -> None:
+        """Forget all scores, as they are of other samples."""
+        self.scores, self.first, self.baseline, self.gone = {}, {}, {}, []
+        self.count = {"own": 0, "reference": 0}
+        self.best = None
+
+    def mark_gone(self, step: float) -> None:
+        """The weights of a step no longer exist, so they cannot be the best."""
+        if isinstance(step, int):
+            self.gone.append(step)
+        else:
+            del self.scores[step]  # a blend can be made again
+        self.best = self.find_best()
 
     # ------------------------------------------------------------------------------ scores
 
@@ -111,8 +151,23 @@ class Progress:
         self.count |= {name: len(result.samples) for name, result in results.items()}
         if step == 0:
             self.first = {name: result.samples for name, result in results.items()}
+        self.scored_on = names_digest(results)
         self.best = self.find_best()
+        if isinstance(step, int) and step > self.last_scored:  # not one that is scored again
+            self.last_scored = step
+            is_best = self.find_best(with_blends=False) in (None, step)
+            self.waited = 0 if is_best else self.waited + 1
         return self.best == step
+
+    def repeats(self, step: float, results: dict[str, Result]) -> bool:
+        """Whether the weights of a step get the scores that they had, up to a GPU's rounding."""
+        measure = self.measures[0].name
+        for name in SETS:
+            then = self.score(step, name)
+            now = results[name].means.get(measure, math.nan) if name in results else math.nan
+            if not np.isclose(then, now, rtol=1e-3, atol=0, equal_nan=True):
+                return False
+        return True
 
     def add_baseline(self, name: str, results: dict[str, Result]) -> None:
         self.baseline = {"name": name, **self.followed(results)}
@@ -131,7 +186,7 @@ class Progress:
 
     @property
     def steps(self) -> list[int]:
-        return [step for step in self.scores if isinstance(step, int)]
+        return sorted(step for step in self.scores if isinstance(step, int))
 
     def score(self, step: float, name: str, measure: Measure | None = None) -> float:
         """A measure, or the first one, on a set; NaN where it is unknown."""
@@ -151,7 +206,7 @@ class Progress:
         best = None
         for step in self.scores if with_blends else self.steps:
             score = self.score(step, "own")
-            if not math.isfinite(score) or self.lost(step) > self.allowed:
+            if not math.isfinite(score) or self.lost(step) > self.allowed or step in self.gone:
                 continue
             if best is None or self.is_better(step, best):
                 best = step
@@ -166,10 +221,11 @@ class Progress:
     @property
     def ended(self) -> bool:
         """Whether `patience` validations in a row have brought nothing better."""
+        return bool(self.patience) and self.waited >= self.patience
+
+    def _count_waited(self) -> int:
         best = self.find_best(with_blends=False)
-        if not self.patience or best is None:
-            return False
-        return len(self.steps) - 1 - self.steps.index(int(best)) >= self.patience
+        return 0 if best is None else sum(step > best for step in self.steps)
 
     # ------------------------------------------------------------------------------ the end
 
@@ -242,6 +298,30 @@ class Progress:
             few = f"only {self.count['own']} own samples are held out"
             text += f". WARNING: {few}, and the scores of fewer than {FEW} are mostly chance"
         return text
+
+
+def names_digest(results: dict[str, Result]) -> str:
+    """A digest of the names of the samples that were scored."""
+    names = {name: sorted(result.samples) for name, result in results.items()}
+    return hashlib.sha256(json.dumps(names, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
+    """Whether, by its progress.json, a run at this step has had so many validations in a row
+    without better weights.
+    """
+    try:
+        stored = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return False
+    rows = stored["scores"].items()
+    steps = [int(key) for key, row in rows if key.isdigit() and "share" not in row]
+    if not patience or max(steps, default=0) > step:
+        return False
+    if "waited" in stored:
+        return stored["waited"] >= patience
+    since_best = sum(scored > (stored["best"] or 0) for scored in steps)  # up to 6f41629
+    return stored.get("ended", False) and since_best >= patience
 
 
 def today(row: dict) -> dict:

@@ -9,7 +9,7 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 
-from . import dist, system
+from . import aside, dist, system
 from .gpu import name_of
 from .log import Logger
 
@@ -26,7 +26,7 @@ class StepGuard:
     def __init__(
         self,
         model: nn.Module,
-        max_bad_steps: int = 20,
+        max_bad_steps: int | None = 20,
         say: Callable[[str], None] = print,
         scaler: torch.amp.GradScaler | None = None,
     ):
@@ -43,7 +43,7 @@ class StepGuard:
         device = next(model.parameters()).device
         self.bad = torch.zeros((), device=device)  # 1 where the last step was skipped
         # Those of the last step, on their way to the host
-        self.flags = torch.zeros(3, pin_memory=device.type == "cuda")
+        self.flags = torch.zeros(4, pin_memory=device.type == "cuda")
         self.arrived = torch.cuda.Event() if device.type == "cuda" else None
         self.pending = None  # which step they are of
         kinds = ("running_mean", "running_var")
@@ -66,9 +66,9 @@ class StepGuard:
         bad_loss = ~torch.isfinite(loss).to(device)
         bad = bad_loss | ~torch.isfinite(grad_norm).to(device)
         told_to_stop = torch.full((), self.told_to_stop, device=device)
-        flags = torch.stack([bad, bad_loss, told_to_stop]).float()
-        if torch.distributed.is_initialized():
-            torch.distributed.all_reduce(flags, op=torch.distributed.ReduceOp.MAX)
+        flags = torch.stack([bad, bad_loss, told_to_stop, bad_loss]).float()
+        if torch.distributed.is_initialized():  # the last flag stays this rank's own
+            torch.distributed.all_reduce(flags[:3], op=torch.distributed.ReduceOp.MAX)
         self.bad = flags[0]
         self.flags.copy_(flags, non_blocking=True)
         if self.arrived is not None:
@@ -106,7 +106,7 @@ class StepGuard:
             return
         if self.arrived is not None:
             self.arrived.synchronize()
-        bad, bad_loss, stop = self.flags.tolist()
+        bad, bad_loss, stop, own_loss_is_bad = self.flags.tolist()
         where = self.pending
         self.pending = None
         self.stopping = self.stopping or bool(stop)
@@ -121,13 +121,24 @@ class StepGuard:
             self.say(f"fp16 gradients overflow at {where.partition(',')[0]}: {scale}; {skipped}")
             return
         self.in_row += 1
+        # The gradient is that of all ranks together, so only a loss tells whose samples they were
+        where = _on_ranks(dist.gather(where if own_loss_is_bad or not bad_loss else None))
         self.say(f"non-finite loss or gradient at {where}: {skipped}")
-        if self.in_row >= self.max_bad_steps:
+        if self.max_bad_steps is not None and self.in_row >= self.max_bad_steps:
             raise dist.Failure(
                 f"{self.in_row} steps in a row had a non-finite loss or gradient (last: {where})."
                 " Lower the learning rate, set amp to bf16 or off, or look at these samples; the"
                 " last checkpoint is untouched."
             )
+
+
+def _on_ranks(steps: list[str | None]) -> str:
+    """What the ranks say of a step, in one text; None: a rank has nothing to say."""
+    if len(steps) == 1:
+        return str(steps[0])
+    named = [f"{text} (rank {rank})" for rank, text in enumerate(steps) if text]
+    more = f"; and on {len(named) - 8} more ranks" if len(named) > 8 else ""
+    return "; ".join(named[:8]) + more
 
 
 @dataclass
@@ -183,6 +194,8 @@ class NoValidation:
         return False
 
     def start(self, step: int, last_step: int) -> None:
+        if step < last_step and dist.is_main():  # nothing will compare them with later weights
+            aside.move_scores(self.log.folder / "checkpoint", self.log.text)
         if step == 0 and begins_trained(self.cfg):
             self.log.text(
                 "WARNING: there is no validation set, so nothing will show whether the training"

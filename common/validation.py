@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,13 +24,14 @@ import torch
 import torch.distributed
 from torch import nn
 
-from . import dist
+from . import aside, dist
+from .best import find_files, match_best
 from .checkpoint import Checkpoints, snapshot, write_file
 from .draw import contact_sheet, write
 from .files.disk import write_whole
 from .files.images import read_image
 from .log import Logger, due
-from .progress import Measure, Progress, Result, aligned, label
+from .progress import Measure, Progress, Result, aligned, label, names_digest
 from .replay import Open, reference_set
 from .state import HELD_OUT, TrainState, begins_trained
 from .weights import fit_weights, read_tensors
@@ -75,6 +77,8 @@ class Validation:
         free += ["keep"] if val.keep == "auto" else []  # as the run began
         options = {key: value for key, value in val.items() if key not in free}
         self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
+        self.progress.run = self.checkpoints.run.name if self.checkpoints.run else ""
+        self._is_confirmed = True  # the stored scores are known to be of today's samples
 
     @property
     def ended(self) -> bool:
@@ -92,30 +96,47 @@ class Validation:
     def start(self, step: int, last_step: int) -> None:
         """Take up earlier scores; score the first weights, or a step that missed its turn."""
         self.last_step = last_step
+        self.checkpoints.make_room()
+        progress = self.progress
         begins = step == 0 and begins_trained(self.cfg)
-        if step == 0 and dist.is_main():
-            self.path.unlink(missing_ok=True)  # of an earlier run
         stored = ""
-        if dist.is_main() and self.path.exists():
+        if dist.is_main() and self.path.exists() and not begins:
             stored = self.path.read_text(encoding="utf-8")
-        if not self.progress.load(dist.gather(stored)[0]):
-            self.log.text(f"options in `val` have changed: the scores in {self.path} begin anew")
-            self.checkpoints.set_best_aside()
-        scores = self.progress.scores
-        if begins or 0 in scores:
+        self._has_same_options = progress.load(dist.gather(stored)[0], any_options=True)
+        progress.drop_after(step)
+        files = find_files(self.checkpoints, progress, step)
+        self._is_confirmed = begins or not (progress.scores or files.paths)
+
+        if begins or 0 in progress.scores or 0 in files.paths:
             reference = reference_set(self.cfg, self.log, *self.reference)
             if reference:
                 self.sets["reference"] = reference
-        if begins and self.baseline:
+        if begins:
+            self._score_baseline()
+        match_best(self.checkpoints, progress, step)
+        if not self._has_same_options:  # now, as progress.json is about to name today's
+            self._confirm_scores(step)
+        missed = self.is_due(step) or step == last_step
+        if begins or (step and missed and step not in progress.scores):
+            self.run(step)
+        decision = self.log.decision
+        if decision and decision.action in ("new", "extend") and self.ended:
+            progress.waited = progress.patience - 1  # a changed training gets its chance
+        self._note_samples()
+        if stored:
+            self.save()
+
+    def _note_samples(self) -> None:
+        if self.checkpoints.run:
+            self.checkpoints.run.scored_on = self.progress.scored_on
+
+    def _score_baseline(self) -> None:
+        if self.baseline:
             name, method = self.baseline
             found = {which: method(samples) for which, samples in self.sets.items()}
             self.progress.add_baseline(name, found)
-        missed = self.is_due(step) or step == last_step
-        if begins or (step and missed and step not in scores):
-            self.run(step)
 
-    def run(self, step: float) -> None:
-        """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
+    def _score_model(self) -> dict[str, Result]:
         broadcast_buffers(self.model)  # the scores are those of the weights that are saved
         training = [module for module in self.model.modules() if module.training]
         self.model.eval()
@@ -123,28 +144,87 @@ class Validation:
         results = {name: self.score(data, drawn.get(name, 0)) for name, data in self.sets.items()}
         for module in training:
             module.training = True
+        return results
 
-        is_best = self.progress.add(step, results)
-        own = results["own"]
+    def _score_file(self, path: Path) -> dict[str, Result]:
+        """The results of other weights. Afterwards the model has its own again."""
+        own = {name: value.clone() for name, value in self.model.state_dict().items()}
+        fit_weights(self.model, read_tensors(path)[0], origin=str(path))
+        results = self._score_model()
+        for name, value in self.model.state_dict().items():
+            value.copy_(own[name])
+        return results
+
+    def _confirm_scores(self, step: int) -> None:
+        """Once after a resume, before new scores meet the stored ones: score the best weights
+        again. If they score otherwise, the samples or their labels have changed. Then the stored
+        scores are set aside, and the first and the best weights get new ones.
+        """
+        if self._is_confirmed:
+            return
+        self._is_confirmed = True
+        progress = self.progress
+        files = find_files(self.checkpoints, progress, step)
+        known = [old for old in (progress.best, *progress.scores) if old in files.paths]
+        results = {old: self._score_file(files.paths[old]) for old in known[:1]}
+        if progress.scores and not any(self._is_same(*found) for found in results.items()):
+            earlier = aside.next_folder(self.log.folder)
+            if dist.is_main():
+                aside.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
+            self.log.text(
+                "the validation samples or options have changed: the first and the best weights"
+                f" are scored again, and the earlier scores are kept in {earlier}"
+            )
+            progress.clear()
+        for old in (0, files.in_best):
+            if old in files.paths and old not in progress.scores:
+                if old == 0:
+                    self._score_baseline()
+                found = results.get(old) or self._score_file(files.paths[old])
+                progress.add(old, found)
+                self._show(old, found["own"])
+        match_best(self.checkpoints, progress, step)
+
+    def _is_same(self, step: float, results: dict[str, Result]) -> bool:
+        """Whether these results of a step are of the samples that its stored scores are of."""
+        progress = self.progress
+        if progress.scored_on:
+            return progress.scored_on == names_digest(results) and progress.repeats(step, results)
+        # Of an earlier version, whose metrics may have been rounded otherwise
+        has_same_count = progress.count["own"] in (0, len(results["own"].samples))
+        looks_alike = self._has_same_options and math.isfinite(progress.score(step, "own"))
+        return has_same_count and (looks_alike or progress.repeats(step, results))
+
+    def _show(self, step: float, own: Result) -> None:
         deciding, *others = self.measures  # the first is shown even where it is no number
         scored = [deciding, *(measure for measure in others if measure.name in own.means)]
         score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
         text = [f"{measure.title} {score(measure)}" for measure in scored]
         self.log.text(f"{label(step)}: {', '.join(text)}")
+        self.draw(step, own.pictures)
+
+    def run(self, step: float) -> None:
+        """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
+        self._confirm_scores(int(step))
+        results = self._score_model()
+        is_best = self.progress.add(step, results)
+        own = results["own"]
+        self._show(step, own)
         if isinstance(step, int):
             charts = {f"val/{name}": value for name, value in own.means.items()}
             if "reference" in results:
                 means = results["reference"].means
                 charts |= {f"reference/{name}": value for name, value in means.items()}
             self.log.scalars(step, charts)
-        self.draw(step, own.pictures)
         if is_best or step == 0:
             about = {"config": self.state.config, "step": step}
+            about |= {"run": self.progress.run} if self.progress.run else {}
             if isinstance(step, float):
-                about |= {"step": self.last_step, "share": step}
+                about |= {"step": self.progress.last_scored, "share": step}
             names = ["best.pt"] if is_best else []
             names += ["start.pt"] if step == 0 else []
             write_weights(self.checkpoints, self.model, about, *names)
+        self._note_samples()
         self.save()
 
     def save(self, verdict: str = "") -> None:
@@ -158,8 +238,11 @@ class Validation:
         between the first and the last ones; then report what was gained.
         """
         progress = self.progress
-        if self.state.guard.stopping or not progress.scores:
+        if self.state.guard.stopping or progress.last_scored < 0:
             return
+        self._confirm_scores(step)
+        if progress.last_scored not in progress.scores:  # the samples have changed
+            self.run(step)
         if self.ended:  # where no checkpoint was due
             self.checkpoints.save(step, self.state)
         last = progress.steps[-1]
@@ -272,8 +355,7 @@ def broadcast_buffers(model: nn.Module) -> None:
 def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *names: str) -> None:
     """Write a model's weights and `about` them, under these names. All ranks call it."""
     checkpoints.wait()
-    if checkpoints.is_new_run:
-        checkpoints.set_best_aside()
+    checkpoints.make_room()
     value = snapshot({"model": model.state_dict()} | about)
     if not dist.is_main():
         return

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 
+_COMPILING = 3600  # seconds that torch.compile may take for one graph, beyond the time-out
 mark = {"step": -1, "phase": "start", "time": None}  # the last one; time None: not watched
 ranks = {"store": None, "number": 0, "world": 1}
 
@@ -20,6 +21,26 @@ ranks = {"store": None, "number": 0, "world": 1}
 def at(step: int, phase: str) -> None:
     """Mark progress."""
     mark.update(step=step, phase=phase, time=time.monotonic())
+
+
+def allow_compiling() -> None:
+    """From now on, the time that torch.compile takes does not count as standing still."""
+    from torch._dynamo import callback_handler  # takes a second to import
+
+    if _begin_compiling not in callback_handler.start_callbacks:
+        callback_handler.register_start_callback(_begin_compiling)
+        callback_handler.register_end_callback(_end_compiling)
+
+
+def _begin_compiling(*_) -> None:
+    if mark["time"] is not None:
+        phase = mark["phase"].removesuffix(", compiling")
+        mark.update(phase=f"{phase}, compiling", time=time.monotonic() + _COMPILING)
+
+
+def _end_compiling(*_) -> None:
+    if mark["time"] is not None:
+        at(mark["step"], mark["phase"].removesuffix(", compiling"))
 
 
 def start(timeout: float) -> None:
@@ -56,7 +77,7 @@ def watch(timeout: float) -> None:
             end(idle)
         store = ranks["store"]
         if store is not None:
-            place = f"{time.time()} {where()}, no progress for {idle:.0f} s"
+            place = f"{time.time()} {where()}, no progress for {max(idle, 0):.0f} s"
             store.set(f"place/{ranks['number']}", place)
 
 

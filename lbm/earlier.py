@@ -6,6 +6,7 @@ from typing import Any
 
 from common import config
 from common.log import Logger
+from common.saved import Saved
 from common.zoo.find import find_checkpoint
 
 from .weights import RESNET_WIDTH
@@ -35,17 +36,17 @@ def resizes(cfg: Any) -> bool:
     return config.read(path).get("data", {"resize": False}).get("resize", True)
 
 
-def keep_random_backbone(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Where a resumed run began with a random ResNet-18, as was the default up to 6f41629, spell
     that out in `cfg`, so that the run's config.yaml still describes it.
     """
-    if not saved or "folder" not in saved or "optimizer" not in saved:
+    if not (saved and saved.folder and saved.resumes):
         return
-    path = Path(saved["folder"]).with_name("config.yaml")
+    path = saved.folder.with_name("config.yaml")
     if cfg.init or cfg.resnet18 or cfg.allow_random_backbone or not path.exists():
         return
     has_shape = (cfg.model.backbone_dim or cfg.model.embed_dim) == RESNET_WIDTH
-    from_nothing = saved["optimizer"].get("started_from", "latest") in ("latest", "none")
+    from_nothing = saved.record.checkpoint in ("latest", "none")
     stored = config.read(path)
     had_weights = stored.get("init") or stored.get("resnet18") or not from_nothing
     if has_shape and not had_weights and stored.get("allow_random_backbone", True):

@@ -24,10 +24,11 @@ from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
+from common.record import OptionKinds
+from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
-from common.zoo.find import find_checkpoint
 from common.zoo.lora import add_lora
 
 from . import earlier
@@ -39,72 +40,58 @@ from .graphs import capture_step
 from .loss import total_loss
 from .model import LBM, compile_step
 from .readers import elements, find_files
-from .weights import DEFAULTS, initial_weights, read_network, read_training_file
+from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
+
+_NULLABLE = (*config.NULLABLE, "backbone_lr")
+_KINDS = OptionKinds(
+    free=["cuda_graphs"], weights=["resnet18", "allow_random_backbone"], locate=file_of
+)
 
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
-    data.fit_accumulation(cfg)
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
-    log = Logger(cfg.workspace)
-    checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
-    saved = checkpoints.find(cfg.checkpoint)
-    earlier.keep_random_backbone(cfg, saved, log)
+    run = Run(cfg, _KINDS)
+    log, checkpoints = run.log, run.checkpoints
+    earlier.keep_random_backbone(cfg, run.saved, log)
 
     # Data
     if cfg.init:
-        goes_on = cfg.checkpoint in (None, "latest") and find_checkpoint(cfg.workspace)
-        _, about = read_network(cfg.workspace if goes_on else cfg.init)
-        stored = about.get("config", {}) | {"msda": "auto"}
-        config.adopt(cfg.model, cfg.defaults.model, stored)
-    check_data = cfg.data.check and checkpoints.is_new_run
+        about = run.saved.about if run.saved and run.saved.folder else read_network(cfg.init)[1]
+        config.adopt(cfg.model, cfg.defaults.model, about.get("config", {}) | {"msda": "auto"})
+    check_data = cfg.data.check and run.is_new
     dataset = open_data(cfg, check=check_data)
     log.text(f"data: {dataset}")
     if cfg.val.root:
         find_files(cfg.val.root, cfg.val.dataset)  # missing: an error now, not after hours
         if check_data:
             check_held_out(dataset, cfg, log)
-    clips = data.samples_a_step(cfg)
-    steps_per_epoch = max(1, len(dataset) // clips)
+    steps_per_epoch = run.steps_per_epoch(max(1, len(dataset) // run.samples_a_step))
     total_steps = cfg.epochs * steps_per_epoch
-    last_step = min(total_steps, cfg.max_steps or total_steps)
     for key in ("save_every", "validate_every"):
         if cfg[key] is None:
             cfg[key] = steps_per_epoch
-    warn_if_short(log, lambda step: rate_at(step, total_steps, cfg.lr), last_step)
 
     # Network and optimizer, with the state of a run that goes on
     model = LBM(**cfg.model, checkpointing=cfg.checkpointing)
-    if saved and "folder" not in saved:  # weights, or an official training file
-        saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
-    if saved is None:
+    if run.saved and not run.saved.folder:  # weights, or an official training file
+        run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
+    last_step = 0 if cfg.validation else run.decide(total_steps, len(dataset))
+    if run.saved is None:
         initial_weights(model, cfg, dataset, log.text)
     if cfg.lora:
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
-    keeping = []  # parts that keep their batch statistics
-    if cfg.trained_stages is not None:
-        if cfg.trained_stages not in range(4):
-            raise ValueError(f"trained_stages must be 0 to 3, or null, not {cfg.trained_stages}")
-        keeping = [model.backbone.layer1, model.backbone.layer2, model.backbone.layer3]
-        for stage in keeping[: 3 - cfg.trained_stages]:
-            stage.requires_grad_(False)
-    if not cfg.backbone_lr:
-        keeping = [model.backbone]
-        model.backbone.requires_grad_(False)
+    keeping = _freeze(model, cfg)
     state = build_state(model.to(device), cfg, log)
     tell_kernel(cfg.model.msda, device, log.text)
-    step = checkpoints.restore(saved, state)
-    del saved  # its tensors are parts of files
+    step = run.restore(state)
     if cfg.validation:
-        named = cfg.init or checkpoints.started_from not in ("latest", "none")
-        if not cfg.val.root or not (step or named):
-            raise ValueError("validation needs val.root, and a checkpoint or init to score")
-        result = validate(model, cfg.val.root, cfg)
-        log.text(table({cfg.val.dataset: result.means}))
+        _score_only(model, cfg, step, log)
         return
+    warn_if_short(log, lambda step: rate_at(step, total_steps, cfg.lr), last_step)
     if cfg.compile == "on" or (cfg.compile == "auto" and device.type == "cuda"):
         log.text(compile_step(model, cfg.batch_size, cfg.data.points, state.dtype))
     model.train()
@@ -116,8 +103,8 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
-    log.start(cfg, model, clips, step, last_step)
+    batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    run.start(state, last_step)
     validation = open_validation(cfg, state, checkpoints)
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
@@ -146,10 +133,35 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS)
+    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
+    cfg.backbone_lr = cfg.backbone_lr or 0.0
     cfg.workspace = earlier.workspace(cfg.workspace, cfg.defaults.workspace)
     cfg.data.resize = earlier.resizes(cfg)
     return cfg
+
+
+def _freeze(model: LBM, cfg) -> list[nn.Module]:
+    """Freeze what is not to train. Returns the parts that keep their batch statistics."""
+    keeping = []
+    if cfg.trained_stages is not None:
+        if cfg.trained_stages not in range(4):
+            raise ValueError(f"trained_stages must be 0 to 3, or null, not {cfg.trained_stages}")
+        keeping = [model.backbone.layer1, model.backbone.layer2, model.backbone.layer3]
+        for stage in keeping[: 3 - cfg.trained_stages]:
+            stage.requires_grad_(False)
+    if not cfg.backbone_lr:
+        keeping = [model.backbone]
+        model.backbone.requires_grad_(False)
+    return keeping
+
+
+def _score_only(model: LBM, cfg, step: int, log: Logger) -> None:
+    """What `validation: true` asks for in place of a training."""
+    named = cfg.init or cfg.checkpoint not in (None, "latest", "none")
+    if not cfg.val.root or not (step or named):
+        raise ValueError("validation needs val.root, and a checkpoint or init to score")
+    result = validate(model, cfg.val.root, cfg)
+    log.text(table({cfg.val.dataset: result.means}))
 
 
 def check_held_out(dataset, cfg, log: Logger) -> None:
@@ -167,7 +179,7 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         return NoValidation(cfg, state.log)
     measures = [
         Measure("aj", "AJ", higher_is_better=True),
-        Measure("delta_avg", "points in place", "%", higher_is_better=True),
+        Measure("delta_avg", "delta_avg", "%", higher_is_better=True),
         Measure("error", "median distance from the ground truth", "px"),
     ]
     return Validation(

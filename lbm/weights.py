@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
@@ -153,22 +154,20 @@ def adapt(model: LBM, weights: dict[str, Tensor], resizing: bool = False) -> dic
     return weights | adapted
 
 
-def read_training_file(path: str | Path, model: LBM, steps_per_epoch: int) -> dict:
+def read_training_file(path: str | Path, model: LBM, steps_per_epoch: int) -> Saved:
     """Weights, moments and epoch of an official training file; of other files only the weights."""
     weights, about = read_weights(path)
-    state = {"step": 0, "": {"model": adapt(model, weights)}}
+    weights = adapt(model, weights)
     if "optimizer" not in about:
-        return state
+        return Saved.of(weights)
     moments = about["optimizer"]["state"]
     for number, (name, _) in enumerate(model.named_parameters()):
         if name.endswith("time_emb") and number in moments:
             for kind in ("exp_avg", "exp_avg_sq"):
                 value = moments[number][kind]
                 moments[number][kind] = resize_time_embedding(value, model.memory_size)
-    kept = {"optimizer": about["optimizer"], "scaler": about.get("scaler")}
-    state["step"] = about.get("epoch", 0) * steps_per_epoch
-    state["optimizer"] = kept | {"skipped": 0, "window": []}
-    return state
+    training = {"optimizer": about["optimizer"], "scaler": about.get("scaler")}
+    return Saved.of(weights, about.get("epoch", 0) * steps_per_epoch, training)
 
 
 def load_resnet18(model: LBM, path: str | Path) -> None:

@@ -1,21 +1,20 @@
 """What runs of earlier versions need to resume with the same command."""
 
-from pathlib import Path
-
 from common import config
 from common.log import Logger
+from common.saved import Saved
 
 _ZOOM = "fov_range_relative"
 _CHANGED = ("MegaDepth", "Waymo")  # entries of v1.json that had no such range up to 6f41629
 
 
-def keep_zoom(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Where a resumed run began before v1.json limited the zoom of two data sets, take that limit
     out of `cfg` again, unless the command line sets it.
     """
-    if not saved or "folder" not in saved or "optimizer" not in saved:
+    if not (saved and saved.folder and saved.resumes):
         return
-    path = Path(saved["folder"]).with_name("config.yaml")
+    path = saved.folder.with_name("config.yaml")
     if not path.exists() or "datasets" in cfg.data.typed:
         return
     before = config.read(path).get("data", {}).get("datasets") or []

@@ -11,7 +11,6 @@ resume         the same command again
 
 import math
 import sys
-from contextlib import suppress
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -28,6 +27,8 @@ from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
+from common.record import OptionKinds
+from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
@@ -41,26 +42,27 @@ from .eval import changing_first, open_held_out, predictor, reference_source, va
 from .loss import check_table, total_loss
 from .loss_table import losses_for
 from .model import MoGe
-from .weights import adopt_arguments, adopt_encoder, build_model, initial_weights
+from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
+_KINDS = OptionKinds(
+    free=["num_vis_images"], weights=["backbone_weights", "allow_random_backbone"], locate=file_of
+)
 
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
-    data.fit_accumulation(cfg)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
-    log = Logger(cfg.workspace)
-    checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
-    saved = checkpoints.find(cfg.checkpoint)
-    earlier.keep_zoom(cfg, saved, log)
+    run = Run(cfg, _KINDS)
+    log, checkpoints = run.log, run.checkpoints
+    earlier.keep_zoom(cfg, run.saved, log)
     if cfg.init:
-        adopt_arguments(cfg, saved)
+        adopt_arguments(cfg, run.saved)
     else:
-        adopt_encoder(cfg, saved, log.text)
+        adopt_encoder(cfg, run.saved, log.text)
     model = build_model(cfg)
     cfg.loss = losses_for(model, cfg)
 
@@ -70,23 +72,22 @@ def main() -> None:
     if getattr(model, "scale_head", None) is not None:
         for source in dataset.sources:
             log.text(source.describe_unit())
-    check = cfg.data.check and checkpoints.is_new_run
+    check = cfg.data.check and run.is_new
     for source in dataset.sources if check else []:
         log.text(source.check())
     held_out = []
     if cfg.val.datasets:
         held_out = open_held_out(cfg, check)
-    last_step = min(cfg.steps, cfg.max_steps or cfg.steps)
+    last_step = run.decide(cfg.steps, sum(len(source.names) for source in dataset.sources))
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
 
     # Weights and optimizer, with the state of a run that goes on
-    if saved is None:
+    if run.saved is None:
         initial_weights(model, cfg, log.text)
     if cfg.lora:
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     state = build_state(model.to(device), cfg, log)
-    step = checkpoints.restore(saved, state)
-    del saved  # its tensors are parts of files
+    step = run.restore(state)
     if cfg.compile:
         for block in model.backbone.blocks:
             block.compile(dynamic=True)
@@ -94,15 +95,16 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, dataset.plan(cfg, step, last_step), step, cfg, log)
-    log.start(cfg, model, data.samples_a_step(cfg), step, last_step)
+    batches = data.Batches(read, dataset.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    run.start(state, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     shown = []
     if cfg.vis_every and dist.is_main():
         samples = data.Guarded(dataset.read)
         size = dataset.size_of(range(cfg.num_vis_images), 0)
         shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
-        draw_truth(shown, log.folder / "vis" / "gt")
+        with log.writing():
+            draw_truth(shown, log.folder / "vis" / "gt")
     model.train()
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
@@ -119,7 +121,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if shown and due(step, cfg.vis_every):
-            with suppress(OSError):  # a full disk must not end the training
+            with log.writing():
                 folder = log.folder / "vis" / f"step_{step:08d}"
                 picture, points = draw_predictions(state.ema or model, shown, folder)
                 log.image(step, "train/comparison", picture)
@@ -134,7 +136,7 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, FREE)
+    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
 
@@ -159,7 +161,6 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     measures = changing_first(measures, state)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
-        checkpoints.set_best_aside()
         return NoValidation(cfg, state.log)
     return Validation(
         cfg,

@@ -8,6 +8,7 @@ resume         the same command again
 """
 
 import math
+import shutil
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -20,14 +21,17 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import config, data, dist, optim
+from common import aside, config, data, dist, optim
 from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
+from common.record import OptionKinds
+from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.weights import fit_weights, read_tensors
+from common.zoo.find import find_weights
 
 from .augment import compose
 from .baselines import repeat_input
@@ -39,6 +43,7 @@ from .noise import add_noise, draw_step, object_generators
 from .weights import (
     build_unet,
     build_unet_config,
+    folder_of,
     load_frozen,
     start_pipeline,
     stored_config,
@@ -61,18 +66,19 @@ CHOICES = {
 }
 SCHEDULES = ("constant", "constant_with_warmup", "linear", "cosine", "cosine_with_restarts")
 CHOICES["lr_scheduler"] = (*SCHEDULES, "polynomial")
+_NULLABLE = (*config.NULLABLE, "steps", "warmup_steps", "val.*objects", "loss.snr_gamma")
+_NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
+_KINDS = OptionKinds(weights=["parts.unet", "from_scratch"], locate=folder_of)
 
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
-    data.fit_accumulation(cfg)
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
-    log = Logger(cfg.workspace)
-    checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
-    saved = checkpoints.find(cfg.checkpoint)
+    run = Run(cfg, _KINDS)
+    log, checkpoints = run.log, run.checkpoints
 
     # Data, which the frozen networks are needed for
     roots = weights_folders(cfg)
@@ -80,7 +86,7 @@ def main() -> None:
     if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
         raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
     dataset, held_out, others = open_data(cfg, frozen)
-    if cfg.data.check and checkpoints.is_new_run:
+    if cfg.data.check and run.is_new:
         if not cfg.debug and not cfg.data.cache:
             log.text(dataset.check())
         if held_out:
@@ -89,32 +95,29 @@ def main() -> None:
     if cfg.val.root and held_out:
         trained = (f"{cfg.data.root}/{name}" for name in dataset.names)
         warn_if_shared(log, trained, (f"{cfg.val.root}/{name}" for name in held_out.names))
-    objects = data.samples_a_step(cfg)
-    total_steps = cfg.steps or cfg.epochs * math.ceil(len(dataset) / objects)
-    last_step = min(total_steps, cfg.max_steps or total_steps)
-    if cfg.warmup_steps is None:
-        cfg.warmup_steps = total_steps // 20
+    total_steps = _schedule_length(run, len(dataset))
+    last_step = run.decide(total_steps, len(dataset) + (0 if cfg.val.root else len(held_out or [])))
     factor = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
     warn_if_short(log, factor, last_step)
 
     # Network and optimizer, with the state of a run that goes on
     unet_config = build_unet_config(cfg, roots, frozen)
-    unet = build_unet(unet_config, cfg, roots, log, saved).to(device)
-    tell_start(unet, cfg, roots, saved, log)
+    unet = build_unet(unet_config, cfg, roots, log, run.saved).to(device)
+    tell_start(unet, cfg, roots, run.saved, log)
     state = build_state(unet, cfg, log)
     state.config = stored_config(unet_config, cfg, frozen)
     frozen.to(device).cast(state.dtype)
-    step = checkpoints.restore(saved, state)
-    del saved  # its tensors are parts of files
+    step = run.restore(state)
     if cfg.compile:
         unet.compile()
     net = dist.parallel(unet, device, cfg.bf16_gradients)
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
-    log.start(cfg, unet, objects, step, last_step)
+    batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    run.start(state, last_step)
     if dist.is_main():
+        _keep_pipeline(log.folder / "pipeline", run.earlier)
         start_pipeline(log.folder / "pipeline", roots, frozen, unet_config)
     validation = open_validation(held_out, cfg, state, frozen, checkpoints)
 
@@ -148,15 +151,14 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     if dist.is_main():
-        best = log.folder / "checkpoint" / "best.pt"
-        if best.exists() and validation.best is not None:
-            fit_weights(state.ema or unet, read_tensors(best)[0], origin=str(best))
-        write_part(log.folder / "pipeline", "unet", unet_config, state.ema or unet)
+        _write_unet(log.folder, unet_config, state.ema or unet)
 
 
 def parse(words: list[str]) -> config.Config:
     """The configuration of a command line; what other trainers write for a value becomes ours."""
-    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN)
+    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN, _NULLABLE, ["val.batch_size"])
+    if cfg.model.num_views is None:  # as in configs of the first version
+        cfg.model.num_views = cfg.defaults.model.num_views
     if cfg.amp == "no":
         cfg.amp = "off"
     if isinstance(cfg.data.crop, bool):  # center_crop
@@ -168,6 +170,30 @@ def parse(words: list[str]) -> config.Config:
         if value not in choices:
             raise ValueError(f"{key} is {value!r}, it must be one of {', '.join(choices)}")
     return cfg
+
+
+def _schedule_length(run: Run, objects: int) -> int:
+    """The steps of the schedule. Sets `warmup_steps` where it is a share of them."""
+    cfg = run.cfg
+    steps = cfg.steps or cfg.epochs * run.steps_per_epoch(math.ceil(objects / run.samples_a_step))
+    if cfg.warmup_steps is None:
+        cfg.warmup_steps = steps // 20
+    return steps
+
+
+def _keep_pipeline(pipeline: Path, earlier: Path | None) -> None:
+    """Give a run that was set aside its pipeline/; its UNet leaves the workspace."""
+    if earlier and pipeline.is_dir():
+        aside.move((pipeline / "unet").glob("*.safetensors"), earlier)
+        shutil.copytree(pipeline, earlier / "pipeline", dirs_exist_ok=True)
+
+
+def _write_unet(workspace: Path, unet_config: dict, unet: UNet) -> None:
+    """Complete pipeline/ with the weights that the workspace stands for: the best, or the last."""
+    path = find_weights(workspace)
+    if path.name == "best.pt":
+        fit_weights(unet, read_tensors(path)[0], origin=str(path))
+    write_part(workspace / "pipeline", "unet", unet_config, unet)
 
 
 def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):

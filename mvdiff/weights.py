@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from common import data, system
 from common.files.mapped import read_metadata
 from common.log import Logger
+from common.saved import Saved
 from common.weights import fit_weights, matches, read_weights
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint
@@ -262,7 +263,7 @@ def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:
 
 
 def build_unet(
-    unet_config: dict, cfg, roots: dict[str, str], log: Logger, saved: dict | None = None
+    unet_config: dict, cfg, roots: dict[str, str], log: Logger, saved: Saved | None = None
 ) -> UNet:
     """The network of a training, with its first weights unless `saved` will replace them; what
     does not train is frozen.
@@ -281,13 +282,13 @@ def build_unet(
     return unet
 
 
-def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: dict | None, log: Logger) -> None:
+def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: Logger) -> None:
     """Log where the weights of each main part came from, unless the run resumes from `saved`."""
-    if saved and "optimizer" in saved:
+    if saved and saved.resumes:
         return
     origins = {}
     if saved:
-        origins = fitting(unet, saved[""]["model"], cfg.checkpoint)
+        origins = fitting(unet, saved.weights, cfg.checkpoint)
     elif not cfg.from_scratch:
         origins = fitting(unet, read_unet(roots["unet"])[0], roots["unet"])
         origins["conv_in"] = roots["unet"]  # perhaps with more input channels

@@ -4,18 +4,19 @@ from pathlib import Path
 
 from common import config
 from common.log import Logger
+from common.saved import Saved
 
 _FILE = "ckpts/Pi3/model.safetensors"  # `init` of own.yaml up to 6f41629
 
 
-def keep_init(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """own.yaml downloads the published weights, which it once expected in a file. A run that began
     with that file keeps it as its `init`, and a new one uses it if it is there.
     """
     if cfg.init != "official" or "init" in cfg.typed:
         return
-    if saved and "folder" in saved:
-        path = Path(saved["folder"]).with_name("config.yaml")
+    if saved and saved.folder:
+        path = saved.folder.with_name("config.yaml")
         if path.exists() and config.read(path).get("init") == _FILE:
             cfg.init = _FILE
             log.text(f"init stays {_FILE}, as when this run began")

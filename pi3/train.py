@@ -26,6 +26,8 @@ from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.log import Logger, due
 from common.progress import Measure
+from common.record import OptionKinds
+from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
@@ -38,40 +40,44 @@ from .eval import changing_first, validate
 from .model import Pi3
 from .nets import blocks, dinov2
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
-from .weights import stored_arguments, stored_config
+from .weights import file_of, stored_arguments, stored_config
 from .x.conditions import with_conditions
 from .x.loss import total_loss
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
+_NULLABLE = (*config.NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint")
+_KINDS = OptionKinds(
+    free=["ckpt_interval", "auto_resume", "parallel", "data.*.test_root"],
+    weights=["load_vggt", "vggt_path", "encoder_weights", "conf_init"],
+    locate=file_of,
+)
 
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
-    data.fit_accumulation(cfg)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
-    log = Logger(cfg.workspace)
-    checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
-    saved = checkpoints.find(cfg.checkpoint)
-    earlier.keep_init(cfg, saved, log)
+    run = Run(cfg, _KINDS)
+    log, checkpoints = run.log, run.checkpoints
+    earlier.keep_init(cfg, run.saved, log)
 
     # Data
     dataset, held_out = open_data(cfg)
-    if cfg.data.check and checkpoints.is_new_run:
+    if cfg.data.check and run.is_new:
         for line in agreement.check(dataset.readers):
             log.text(line)
     total_steps = cfg.epochs * cfg.iters_per_epoch
-    last_step = min(total_steps, cfg.max_steps or total_steps)
 
     # Network and optimizer, with the state of a run that goes on
     if cfg.init:
-        stored = stored_arguments(cfg.init, saved)
+        stored = stored_arguments(cfg.init, run.saved)
         config.adopt(cfg.model, cfg.defaults.model, stored)
     elif cfg.encoder_weights and not cfg.load_vggt:
-        adopt_encoder(cfg, saved, log.text)
+        adopt_encoder(cfg, run.saved, log.text)
     model = build_model(cfg)
-    if saved is None:
+    last_step = run.decide(total_steps, sum(map(len, dataset.readers)))
+    if run.saved is None:
         for line in initial_weights(model, cfg):
             log.text(line)
     if cfg.lora:
@@ -84,8 +90,7 @@ def main() -> None:
     ready = lambda batch: prepare(batch, cfg, segformer)
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
-    step = checkpoints.restore(saved, state)
-    del saved  # its tensors are parts of files
+    step = run.restore(state)
     if cfg.compile:
         compile_blocks(model)
     net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
@@ -95,7 +100,7 @@ def main() -> None:
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
     batches = data.Batches(read, plan(cfg, step, last_step), step, cfg, log)
-    log.start(cfg, model, data.samples_a_step(cfg), step, last_step)
+    run.start(state, last_step)
     validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
     model.train()
     unused = UnusedHeads(model, log.text, optional=CONDITIONS)
@@ -129,7 +134,7 @@ def parse(words: list[str]) -> config.Config:
     """The configuration. Official commands name a recipe, train=NAME: here it is a config file."""
     as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
     words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
-    cfg = config.parse(words, __doc__, DEFAULTS)
+    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
     cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
     if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
         cfg.checkpoint = "none"
@@ -161,7 +166,6 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
     measures = changing_first(measures, state.model, has_depth)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
-        checkpoints.set_best_aside()
         return NoValidation(cfg, state.log)
     return Validation(
         cfg,

@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from common.saved import Saved
 from common.weights import fit_weights, matches, read_named, read_weights, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
@@ -126,22 +127,22 @@ def stored_config(cfg) -> dict:
     return {**cfg.model, "resolution": cfg.data.resolution}
 
 
-def stored_arguments(name: str | Path, saved: dict | None = None) -> dict:
+def stored_arguments(name: str | Path, saved: Saved | None = None) -> dict:
     """The model's arguments that are stored with weights to start from, or with the checkpoint
     `saved`, as `Checkpoints.find` returns it; {} for published weights.
     """
     if saved:
-        return saved[""].get("config", {})
+        return saved.config
     weights, about = read_network(name)
     stored = {"network": "pi3x", "train_conf": True} if "metric_token" in weights else {}
     return stored | about.get("config", {})
 
 
-def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
+def adopt_encoder(cfg, saved: Saved | None, say: Callable[[str], None]) -> None:
     """Make the encoder in `cfg.model` that of `encoder_weights`, or of the checkpoint `saved`."""
     if saved:
         keys = ("encoder", "enc_registers", "enc_num_registers", *ENCODER_KEYS.values())
-        found = {key: value for key, value in saved[""].get("config", {}).items() if key in keys}
+        found = {key: value for key, value in saved.config.items() if key in keys}
     elif network := timm_name(cfg.encoder_weights) or cfg.model.encoder:
         found = {"encoder": network}
     else:
@@ -167,6 +168,8 @@ def build_model(cfg) -> Pi3:
     if cfg.keep_features and cfg.data.augment:
         raise ValueError("keep_features needs images that do not change: set data.augment=false")
     kept = cfg.model.num_dec_blk_not_to_checkpoint
+    if kept is None:  # as in a config file
+        kept = cfg.defaults.model.num_dec_blk_not_to_checkpoint
     if cfg.num_dec_blk_to_checkpoint is not None:
         kept = cfg.model.dec_depth - cfg.num_dec_blk_to_checkpoint
     options = cfg.model | {"num_dec_blk_not_to_checkpoint": kept}

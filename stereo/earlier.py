@@ -1,24 +1,23 @@
 """What runs of earlier versions need to resume with the same command."""
 
-from pathlib import Path
-
 from common import config
 from common.checkpoint import Checkpoints
 from common.log import Logger
+from common.saved import Saved
 
 from .weights import fetches_cnn, started_from_weights
 
 ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up to f27ce82
 
 
-def keep_augmentation(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Where a resumed run began with the earlier meaning of `stereo_augmentation: true`, spell that
     out in `cfg`. The run's config.yaml then holds it for the next resume.
     """
-    if not saved or "folder" not in saved or "optimizer" not in saved:
+    if not (saved and saved.folder and saved.resumes):
         return
-    folder = Path(saved["folder"])
-    files = Checkpoints(folder, say=log.text).record()["steps"].get(saved["step"], {})
+    folder = saved.folder
+    files = Checkpoints(folder, say=log.text).record()["steps"].get(saved.step, {})
     is_early = any(files.values())  # those versions recorded a checksum for each file
     path = folder.with_name("config.yaml")
     stored = config.read(path) if path.exists() else cfg
@@ -35,13 +34,13 @@ def keep_augmentation(cfg: config.Config, saved: dict | None, log: Logger) -> No
             log.text(f"{key}: true means {kept}; to change that, give a list")
 
 
-def keep_random_cnn(cfg: config.Config, saved: dict | None, log: Logger) -> None:
+def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Where a resumed run began with a random EdgeNeXt, spell that out in `cfg`. Up to 6f41629 it
     was only downloaded together with the monocular branch.
     """
-    if not saved or "folder" not in saved or "optimizer" not in saved:
+    if not (saved and saved.folder and saved.resumes):
         return
-    path = Path(saved["folder"]).with_name("config.yaml")
+    path = saved.folder.with_name("config.yaml")
     if started_from_weights(cfg, saved) or not fetches_cnn(cfg) or not path.exists():
         return
     stored = config.read(path)

@@ -26,6 +26,8 @@ from common.checkpoint import Checkpoints
 from common.draw import contact_sheet
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
+from common.record import OptionKinds
+from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
@@ -38,29 +40,32 @@ from .draw import points_of, write_sample
 from .eval import predictor, validate
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
-from .weights import DEFAULTS, build_model
+from .weights import DEFAULTS, build_model, file_of
 
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
+_COUNTS = ("train_iters", "val.iters")
+_KINDS = OptionKinds(
+    free=["num_vis_images", "max_steps_per_run"],
+    weights=["vit_checkpoint", "cnn_checkpoint", "allow_random_vit", "allow_random_cnn"],
+    locate=file_of,
+)
 
 
 def main() -> None:
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
-    data.fit_accumulation(cfg)
     torch.backends.cudnn.benchmark = not cfg.deterministic and len(cfg.data.image_sizes or []) == 1
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
-    log = Logger(cfg.workspace)
-    checkpoints = Checkpoints(log.folder / "checkpoint", cfg.keep_last, cfg.keep_every, log.text)
-    saved = checkpoints.find(cfg.checkpoint)
-    earlier.keep_augmentation(cfg, saved, log)
-    earlier.keep_random_cnn(cfg, saved, log)
+    run = Run(cfg, _KINDS)
+    log, checkpoints = run.log, run.checkpoints
+    earlier.keep_augmentation(cfg, run.saved, log)
+    earlier.keep_random_cnn(cfg, run.saved, log)
 
     # Data
-    pairs = data.samples_a_step(cfg)
-    dataset = open_data(cfg, pairs)
+    dataset = open_data(cfg, data.samples_a_step(cfg))
     held_out = open_held_out(cfg)
-    check = cfg.data.check and checkpoints.is_new_run  # seconds for each set
+    check = cfg.data.check and run.is_new  # seconds for each set
     for source in [*dataset.sets, *held_out]:
         log.text(str(source))
         if check:
@@ -69,11 +74,10 @@ def main() -> None:
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
 
     # Network and optimizer, with the state of a run that goes on
-    model = build_model(cfg, log, saved).to(device)
+    model = build_model(cfg, log, run.saved).to(device)
+    last_step = run.decide(cfg.steps, sum(len(source.pairs) for source in dataset.sets))
     state = build_state(model, cfg, log)
-    step = checkpoints.restore(saved, state)
-    del saved  # its tensors are parts of files
-    last_step = min(cfg.steps, cfg.max_steps or cfg.steps)
+    step = run.restore(state)
     last_step = min(last_step, step + (cfg.max_steps_per_run or last_step))
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
     if cfg.compile:
@@ -82,8 +86,8 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, data.plan(cfg, step, last_step), step, cfg, log)
-    log.start(cfg, model, pairs, step, last_step)
+    batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    run.start(state, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     model.train()
     unused = UnusedHeads(model, log.text, optional=["cam.*"])  # its few ReLUs may all be off
@@ -101,7 +105,9 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            draw_samples(state, dataset, cfg, step)
+            with log.writing():
+                draw_samples(state, dataset, cfg, step)
+            model.train()
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -112,7 +118,7 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, FREE)
+    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, _COUNTS)
     check_losses(cfg.loss, cfg.train_iters)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     if cfg.amp == "on":

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from common import config, dist
 from common.log import Logger
+from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
@@ -107,11 +108,11 @@ def load_weights(
     return fit_weights(model, weights, allow, origin, option)
 
 
-def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo:
+def build_model(cfg, log: Logger, saved: Saved | None = None) -> FoundationStereo:
     """The network of a training, with its first weights, unless it resumes from `saved`."""
     if cfg.bn not in (None, "train", "sync", "frozen"):  # in training GPUs share their statistics
         raise ValueError(f"bn is '{cfg.bn}', it must be train, frozen or null")
-    weights, about = (saved[""]["model"], saved[""]) if saved else (None, {})
+    weights, about = (saved.weights, saved.about) if saved else (None, {})
     if saved is None and cfg.init:
         weights, about = read_network(cfg.init)
     if cfg.init:
@@ -134,11 +135,14 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     return model
 
 
-def started_from_weights(cfg, saved: dict | None) -> bool:
+def started_from_weights(cfg, saved: Saved | None) -> bool:
     """Whether the run has begun with trained weights of this network, which may be gone by now."""
-    if cfg.init or (saved and "optimizer" not in saved):
+    if cfg.init or not saved:
+        return bool(cfg.init)
+    saved = Saved(saved)
+    if not saved.resumes or "checkpoint" in saved.record.weights:
         return True
-    path = Path(saved["optimizer"].get("started_from", "latest") if saved else "latest")
+    path = Path(saved.record.checkpoint)  # all that earlier versions noted
     if hub.is_name(path):
         return True
     is_weights = path.suffix in (".pt", ".pth", ".bin", ".safetensors")

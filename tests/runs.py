@@ -200,6 +200,10 @@ def difference(a, b, path: str = "") -> list[str]:
     return [] if a == b else [f"{path}: {a} != {b}"]
 
 
+# What a checkpoint says of the command that its run was started or taken back with
+STARTED_FROM = (".started_from", ".record.checkpoint", ".record.command", ".record.went_back_to")
+
+
 def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:
     """Every part of the checkpoints of a step, save the places `but`, and every value logged up to
     it are bit-identical in two runs.

@@ -99,6 +99,18 @@ def test_files_are_verified_once_a_machine_and_mapped(tmp_path, monkeypatch):
     assert said == ["WARNING: it is missing; trying the checkpoint before it"]
 
 
+def test_a_checkpoint_has_named_fields_and_its_former_keys(tmp_path):
+    saved(tmp_path, 2)
+    found = Checkpoints(tmp_path).load()
+    assert (found.step, found.folder, found.resumes) == (2, tmp_path, True)
+    assert found.weights is found[""]["model"] and found.config == {"size": [2, 2]}
+    assert found.averaged is found["ema"]["model"] and found.training is found["optimizer"]
+    torch.save({"model": {"w": torch.ones(2)}}, tmp_path / "released.pt")
+    alone = Checkpoints(tmp_path).load(tmp_path / "released.pt")
+    assert (alone.step, alone.folder, alone.resumes, alone.config) == (0, None, False, {})
+    assert alone.averaged is alone.weights and "folder" not in alone
+
+
 def test_the_copy_is_taken_at_once(tmp_path):
     weight = torch.ones(1000)
     checkpoints = Checkpoints(tmp_path)
@@ -506,7 +518,8 @@ def test_the_best_weights_of_an_earlier_run_are_set_aside(tmp_path):
         write_weights(checkpoints, state.model, {"score": score}, "best.pt")
         train(state, checkpoints, 0, 1)
     best = torch.load(tmp_path / "checkpoint" / "best.pt", weights_only=True)
-    assert best["score"] == 40 and len(list((tmp_path / "checkpoint").glob("earlier_*"))) == 1
+    earlier = torch.load(tmp_path / "earlier_1" / "checkpoint" / "best.pt", weights_only=True)
+    assert (best["score"], earlier["score"]) == (40, 50)
 
 
 def test_weights_in_every_wrapping(tmp_path):

@@ -159,7 +159,7 @@ def test_an_empty_step_is_refused():
         config.parse(["--batch_size", "null"], "", defaults)
     defaults = ROOT / "stereo" / "configs" / "default.yaml"
     with pytest.raises(ValueError, match=r"val\.iters must be at least 1, not 0"):
-        config.parse(["val.iters=0"], "", defaults)
+        config.parse(["val.iters=0"], "", defaults, counts=["val.iters"])
 
 
 @pytest.mark.parametrize(

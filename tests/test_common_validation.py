@@ -111,7 +111,8 @@ def test_a_run_that_was_stopped_before_its_validation_makes_up_for_it(tmp_path):
 
 def test_weights_on_the_way_keep_what_was_known(tmp_path):
     """The reference may lose 5 %: 1 + weight ** 1.5 / 150 is 1.05 at a weight of 3.8."""
-    run = Run(tmp_path, reference=lambda weight: 1 + abs(weight) ** 1.5 / 150)
+    reference = lambda weight: 1 + abs(weight) ** 1.5 / 150
+    run = Run(tmp_path, reference=reference)
     run.validation.start(0, 10)
     run.at(10, 10.0)
     progress = run.end()
@@ -127,10 +128,12 @@ def test_weights_on_the_way_keep_what_was_known(tmp_path):
     log = (tmp_path / "log.txt").read_text()
     assert "trying weights between the first and the last ones" in log
 
-    again = Run(tmp_path, step=10)  # the same command once more has nothing to score
+    again = Run(tmp_path, 10, reference)  # the same command once more only checks the best weights
     torch.nn.init.constant_(again.model.weight, 10.0)
     again.validation.start(10, 10)
-    assert again.end()["best"] == best and not again.scored
+    assert again.end()["best"] == best
+    assert again.scored == [(name, stored(tmp_path).weight) for name in ("own", "reference")]
+    assert again.model.weight == 10
 
 
 def test_samples_are_drawn_side_by_side(tmp_path):
@@ -151,7 +154,7 @@ def test_fewer_drawn_samples_are_the_first_ones_of_more():
     assert sorted(chosen(3, 4)) == [0, 1, 2]
 
 
-def test_other_options_begin_anew_and_lose_nothing(tmp_path):
+def test_other_options_that_change_no_score_keep_the_best_weights(tmp_path):
     run = Run(
         tmp_path, val={"first": None, "keep": "elsewhere", "keep_within": 0.05, "drawn": 0, "n": 1}
     )
@@ -162,6 +165,5 @@ def test_other_options_begin_anew_and_lose_nothing(tmp_path):
     again = Run(tmp_path, step=15, val=val)
     again.validation.start(15, 30)
     again.at(20, 3.0)
-    assert again.end()["best"] == 20 and stored(tmp_path).weight == 3
-    earlier = next((tmp_path / "checkpoint").glob("earlier_*_best.pt"))
-    assert stored(tmp_path, earlier.name).weight == 9
+    assert again.end()["best"] == 10 and stored(tmp_path).weight == 9
+    assert not list(tmp_path.glob("earlier_*"))

@@ -18,7 +18,7 @@ import time
 import forks
 import pytest
 import torch
-from runs import ROOT, checkpoint, difference, metrics, once
+from runs import ROOT, STARTED_FROM, checkpoint, difference, metrics, once
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import config
@@ -162,7 +162,7 @@ def test_one_process_goes_on_where_it_was(name, lab):
     assert "resumed at step 1" in lab.run("run", short, {"checkpoint": 1}, ranks=1)
     for part in lab.system.parts:
         places = difference(*(checkpoint(lab.folder / run, 2, part) for run in ("run", "whole")))
-        assert [place for place in places if not place.startswith(".started_from")] == []
+        assert [place for place in places if not place.startswith(STARTED_FROM)] == []
     assert logged(lab.folder / "run") == logged(lab.folder / "whole")
     assert len(logged(lab.folder / "run")[2]) >= 6
 
@@ -227,6 +227,8 @@ def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
         assert re.search(
             rf"non-finite loss or gradient at step {step}\b.*(samples|sequences|positions)", output
         ), (step, output[-3000:])
+    (line,) = re.findall(r"non-finite loss or gradient at step 3\b.*", output)
+    assert "(rank 1)" in line and "(rank 0)" not in line  # whose samples they were
     assert "non-finite loss or gradient at step 4" not in output
     assert "3 steps in a row had a non-finite loss" in output
     before, after, last = (checkpoint(lab.folder / "run", step) for step in (2, 4, 6))

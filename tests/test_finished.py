@@ -11,7 +11,7 @@ from tensorboard.plugins.hparams.metadata import parse_session_start_info_plugin
 from common import config
 from common.finished import keeps_options
 from common.log import rates
-from common.progress import Measure, Progress
+from common.progress import Measure, Progress, Result
 
 RATE = "optimizer.params.0.lr"
 
@@ -37,7 +37,8 @@ def test_a_sweep_cannot_relabel_a_finished_run(tmp_path, tmp_path_factory):
 
     output = script(*words, "lr=5e-3", code=2)
     assert f"holds a finished run with {RATE} 0.0001, not 0.005: choose another" in output
-    script(*words, "data.datasets.0.roll=5")  # a key that the run did not have
+    output = script(*words, "data.datasets.0.roll=5", code=2)  # a key that the run did not have
+    assert "with data.datasets.0.roll unset, not 5" in output
     assert (tmp_path / "config.yaml").read_text() == before and len(hparams(tmp_path)) == 1
 
     script(*words, "log_every=5")
@@ -50,7 +51,8 @@ def test_a_run_that_patience_has_ended_is_finished_too(tmp_path):
     config.save(cfg, tmp_path / "config.yaml")
     assert not keeps_options(tmp_path, cfg | {"lr": 2.0}, 5, 9)
     progress = Progress([Measure("error", "error")], 0.05, 2, {})
-    progress.scores = {step: {"own": {"error": step}} for step in range(3)}
+    for step in range(3):
+        progress.add(step, {"own": Result({"error": step}, {})})
     (tmp_path / "progress.json").write_text(progress.content())
     with pytest.raises(ValueError, match="raise `patience`"):
         keeps_options(tmp_path, cfg | {"lr": 2.0}, 5, 9)

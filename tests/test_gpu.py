@@ -118,7 +118,7 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
     again = {"checkpoint": last - 1, "workers": 0}
     output = train(name, card, SYSTEMS[name].validate, options, again, workspace="again")
     assert f"resumed at step {last - 1}" in output
-    runs.same_end(tmp_path / "again", folder, last, but=(".started_from",))
+    runs.same_end(tmp_path / "again", folder, last, but=runs.STARTED_FROM)
 
 
 @pytest.mark.parametrize(

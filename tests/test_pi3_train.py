@@ -13,7 +13,7 @@ import golden
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, checkpoint, metrics, once, run, run_until_sigterm, same_end
+from runs import STARTED_FROM, ROOT, checkpoint, metrics, once, run, run_until_sigterm, same_end
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
@@ -133,7 +133,7 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
     shutil.copytree(tmp_path, again)
     more = [f"workspace={again}", "checkpoint=1", "val.samples.tartanair=3", "validate_every=1"]
     assert "resumed at step 1" in run(script, *words, *more, ranks=ranks)
-    same_end(again, tmp_path, 2, but=(".started_from",))
+    same_end(again, tmp_path, 2, but=STARTED_FROM)
     best = torch.load(again / "checkpoint/best.pt", weights_only=True)
     errors = {step: row["val/point_error"] for step, row in metrics(again).items() if step}
     assert best["step"] == min(errors, key=errors.get) and best["model"].keys() == ours.keys()

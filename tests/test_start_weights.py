@@ -20,6 +20,7 @@ import stereo.train
 from common import config, optim
 from common.progress import Measure
 from common.weights import read_weights
+from common.saved import Saved
 from common.zoo import hub
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES, build_model
@@ -162,7 +163,7 @@ def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeyp
 
     monkeypatch.chdir(tmp_path)
     file = "ckpts/Pi3/model.safetensors"
-    saved = {"folder": tmp_path / "checkpoint"}
+    saved = Saved(folder=tmp_path / "checkpoint")
     assert init(None) == "official"
     config.save({"init": file}, tmp_path / "config.yaml")
     assert init(saved) == file

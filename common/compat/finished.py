@@ -1,0 +1,31 @@
+"""What 6f41629 had here. Today common/decision.py compares a command with its workspace."""
+
+import json
+from pathlib import Path
+
+from .log import decide_by_config, keep_config
+from .record import _FREE as FREE
+from .record import training_options
+from . import config
+
+
+def keeps_options(workspace: Path, cfg: config.Config, step: int, last_step: int) -> bool:
+    """Whether a command will make no step in a workspace, and must leave its config as it is.
+    ValueError if it asks for another training than the one that is there.
+    """
+    return decide_by_config(workspace, cfg, step, last_step)[1]
+
+
+def copy_if_changed(path: Path, cfg: dict, step: int) -> None:
+    """Where a run continues with other options, keep those of its steps so far beside `path`."""
+    if path.exists() and training_options(config.read(path)) != training_options(cfg):
+        keep_config(path, step)
+
+
+def has_ended(workspace: Path) -> bool:
+    """Whether `patience` has ended the run, by its progress.json."""
+    try:
+        text = (workspace / "progress.json").read_text(encoding="utf-8")
+        return json.loads(text).get("ended", False)
+    except (OSError, ValueError):
+        return False

@@ -1,0 +1,55 @@
+"""A digest of the weights that a run starts from, by which they are known under another name."""
+
+import hashlib
+from pathlib import Path
+
+import torch
+
+from .decision import BY_NAME
+from .weights import read_tensors
+from .zoo import hub
+from .zoo.find import find_weights
+
+
+def weights_digest(name: str | Path, checkpoints: Path) -> str:
+    """A digest of the tensors that a name means; "" if their file is gone. Nothing is downloaded.
+
+    Only the name counts for a word such as `random`, for weights that are not in Hugging Face's
+    cache, and for those in the folder `checkpoints`, which the run itself will replace.
+    """
+    files = _files_of(name)
+    is_word = not Path(name).suffix and len(Path(name).parts) == 1
+    if not files:
+        return f"{BY_NAME}{name}" if is_word or hub.is_name(name) else ""
+    if files[0].parent.resolve() == checkpoints.resolve():
+        return f"{BY_NAME}{name}"
+    digest = hashlib.sha256()
+    for file in files:
+        try:
+            tensors, _ = read_tensors(file)
+        except ValueError:  # a run that needs it says what is wrong
+            return ""
+        for key in sorted(tensors):
+            digest.update(key.encode())
+            digest.update(tensors[key].detach().reshape(-1).view(torch.uint8).numpy().data)
+    return digest.hexdigest()[:16]
+
+
+def _files_of(name: str | Path) -> list[Path]:
+    if hub.is_name(name):
+        return _cached(str(name))
+    try:
+        return [find_weights(name)]
+    except (FileNotFoundError, ValueError):  # perhaps a folder with several networks
+        return sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
+
+
+def _cached(name: str) -> list[Path]:
+    from huggingface_hub import try_to_load_from_cache  # half a second
+
+    found = hub.NAME.fullmatch(name)
+    for file in [found["file"]] if found["file"] else hub.FILES:
+        path = try_to_load_from_cache(found["repo"], file, revision=found["revision"])
+        if isinstance(path, str):
+            return [Path(path)]
+    return []

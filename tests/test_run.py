@@ -1,0 +1,286 @@
+"""What a second command does in a used workspace: the table of docs/training.md, row by row, with
+the trainer of trivial.py; then what the five real ones add to it.
+"""
+
+import json
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+import runs
+import torch
+import trivial
+from systems import NAMES, SYSTEMS, tiny_data
+from test_run_sequences import files_in, prepare, weight_in
+
+from common import config, data, dist, watch
+from common.origin import weights_digest
+
+
+@pytest.fixture
+def train(tmp_path, monkeypatch):
+    """Runs a command: 4 samples, 8 steps, and a validation that is best at a weight of 2.5."""
+    monkeypatch.chdir(tmp_path)
+    prepare(tmp_path)
+    Path("val.json").write_text("[2, 3]")
+    usual = {"data.root": "train.json", "val.root": "val.json", "workspace": "run", "epochs": 2}
+
+    def command(gpus: int = 1, kill_after: int | None = None, **options) -> trivial.Outcome:
+        options = {key.replace("__", "."): value for key, value in options.items()}
+        return trivial.train(tmp_path, usual | options, gpus, kill_after)
+
+    return command
+
+
+def table() -> dict:
+    return json.loads(Path("run/progress.json").read_text())
+
+
+def steps_in(folder: str) -> list[int]:
+    return sorted(int(path.stem) for path in Path(folder, "checkpoint").glob("????????.pt"))
+
+
+def test_a_checkpoint_records_its_run(train):
+    train(init="a.pt", accumulation=2, max_steps=3)
+    record = runs.checkpoint(Path("run"), 3, "optimizer")["record"]
+    assert record["name"] == table()["run"] != ""
+    assert record["weights"] == {"init": ["a.pt", weights_digest("copy_of_a.pt", Path("run"))]}
+    assert (record["length"], record["samples_a_step"], record["samples"]) == (4, 2, 4)
+    assert record["scored_on"] == table()["scored_on"] != ""
+    assert record["options"]["lr"] == 0.3 and "workers" not in record["options"]
+
+
+def test_the_first_line_says_what_happens(train):
+    first = lambda **options: train(**options).output.splitlines()[0]
+    assert first(max_steps=2) == "new: run has no checkpoint to resume from"
+    assert first(max_steps=4).startswith("resume: the command matches the run in run, which is at")
+    assert first(lr=0.1) == "extend: the run in run continues from step 4 of 8, with lr 0.3 -> 0.1"
+    assert first(lr=0.1).startswith("resume: the run is finished at step 8 of 8")
+    assert config.read("run/config_until_4.yaml").lr == 0.3
+    assert first(checkpoint="none") == "new: checkpoint=none starts at step 0"
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"lr": 0.1}, "finished run with lr 0.3, not 0.1: choose another workspace"),
+        ({"init": "b.pt", "epochs": 3}, "started with init a.pt, and cannot switch to b.pt"),
+        ({"init": None}, "finished run with init a.pt, not None"),
+        ({"data__root": "more.json"}, "training samples 4, not 5"),
+        ({"checkpoint": "other", "max_steps": 2}, "name those weights in `init`"),
+        ({"checkpoint": 2}, "name one of the steps that are kept (4, 6, 8)"),
+    ],
+)
+def test_a_refused_command_writes_nothing(train, options, reason):
+    train(init="a.pt")
+    Path("more.json").write_text("[3, 5, 4, 6, 1]")
+    before = files_in(Path("run"))
+    assert reason in train(**{"init": "a.pt"} | options).refusal
+    assert files_in(Path("run")) == before
+
+
+def test_start_weights_are_known_by_their_content(train):
+    train(init="a.pt", max_steps=2)
+    assert "cannot switch" not in train(init="copy_of_a.pt", max_steps=3).output
+    Path("a.pt").unlink()
+    assert "cannot switch" not in train(init="a.pt", max_steps=4).output
+    assert "cannot switch to nowhere.pt" in train(init="nowhere.pt", max_steps=5).output
+    assert "cannot switch to owner/name" in train(init="owner/name").refusal  # and no download
+    shutil.copy("b.pt", "a.pt")
+    assert "cannot switch to the weights that are there now" in train(init="a.pt").output
+    assert "a.pt, not the weights that are there now" in train(init="a.pt").refusal
+
+
+def test_starting_over_keeps_the_earlier_run_whole(train):
+    train(init="a.pt")
+    before = files_in(Path("run"))
+    del before[Path("run/lock")]
+    new = train(checkpoint="none", lr=0.1)
+    kept = files_in(Path("run/earlier_1"))
+    assert {Path("run", *path.parts[2:]): content for path, content in kept.items()} == before
+    assert weight_in("run:8") == new.weights[8] != weight_in("run/earlier_1:8")
+
+
+def test_the_command_that_started_over_resumes_after_others(train):
+    train()
+    train(checkpoint="none", lr=0.1, max_steps=2)
+    train(lr=0.1, max_steps=4)
+    assert train(checkpoint="none", lr=0.1, max_steps=6).first_step == 4
+    assert train(checkpoint="none", lr=0.1, epochs=3).first_step == 6  # more steps extend it
+    assert train(checkpoint="none", lr=0.2, epochs=3).first_step == 0
+
+
+def test_a_run_may_start_from_the_best_weights_of_its_own_workspace(train):
+    """They are moved at its start, and it is killed before its first regular checkpoint."""
+    train()
+    best = weight_in("run")
+    options = {"checkpoint": "none", "init": "run/checkpoint/best.pt", "val__root": None}
+    train(**options, kill_after=1)
+    again = train(**options)
+    assert again.first_weight == best and list(again.weights) == list(range(1, 9))
+
+
+def test_going_back_twice_starts_from_that_step_both_times(train):
+    first = train(max_steps=6)
+    second = train(checkpoint=2, lr=1.5, keep_last=1)
+    third = train(checkpoint=2, lr=0.01, epochs=3, keep_last=1)
+    assert second.first_weight == third.first_weight == first.weights[2]
+    assert [steps_in(name) for name in ("run/earlier_1", "run/earlier_2", "run")] == [
+        [2, 4, 6],
+        [2, 8],
+        [2, 12],
+    ]
+    assert config.read("run/config_until_2.yaml").lr == 0.3
+    assert weight_in("run") == ({2: first.weights[2]} | third.weights)[table()["best"]]
+
+
+def test_a_damaged_newest_checkpoint_takes_its_scores_with_it(train):
+    train(lr=0.1, max_steps=4)
+    assert table()["best"] == 4
+    Path("run/checkpoint/00000004.pt").write_bytes(b"")
+    outcome = train(lr=1e-9, max_steps=3)
+    assert outcome.first_step == 2 and set(table()["scores"]) == {"2", "3"}
+    assert weight_in("run") == outcome.weights[3]
+
+
+@pytest.mark.parametrize(("gpus", "stride", "positions"), [(2, 2, [4, 6]), (3, 3, [6, 9])])
+def test_more_gpus_keep_the_schedule_and_repeat_no_sample(train, gpus, stride, positions):
+    whole = train(accumulation=2, workspace="whole")
+    train(accumulation=2, max_steps=2)
+    outcome = train(gpus, accumulation=2)
+    assert outcome.rates == {step: whole.rates[step] for step in (3, 4)}
+    assert outcome.stride == stride and list(outcome.positions.values()) == positions
+    assert ("WARNING: no accumulation keeps" in outcome.output) == (gpus == 3)
+    assert train(accumulation=2, epochs=3).stride == 2
+
+
+def test_other_samples_are_scored_again_and_moved_ones_are_not(train):
+    first = train(init="a.pt", patience=2)
+    scores, best = table()["scores"], table()["best"]
+    shutil.move("val.json", "moved.json")
+    options = {"init": "a.pt", "patience": 2, "val__root": "moved.json"}
+    assert not train(**options).weights and table()["scores"] == scores
+    assert weight_in("run") == first.weights[best]
+
+    Path("moved.json").write_text("[9, 9]")  # the same names, other labels
+    assert "scored again" in train(**options).output
+    last = max(first.weights)
+    assert last < 8 and table()["best"] == last and weight_in("run") == first.weights[last]
+    assert json.loads(Path("run/earlier_1/progress.json").read_text())["scores"] == scores
+    assert not train(**options).weights  # `patience` has ended it all the same
+
+
+def test_raising_keep_within_changes_the_weights_too(train):
+    options = {"init": "a.pt", "val__keep": "elsewhere", "lr": 0.1}
+    first = train(**options)
+    assert 0 < table()["best"] < 8
+    train(**options, val__keep_within=100)
+    assert table()["best"] == 8 and weight_in("run") == first.weights[8]
+
+
+def test_without_validation_the_last_weights_count(train):
+    train(max_steps=2)
+    best = weight_in("run")
+    outcome = train(val__root=None)
+    assert weight_in("run") == outcome.weights[8] and weight_in("run/earlier_1") == best
+
+
+# ------------------------------------------------------------------------------ total_batch_size
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks", "expected"),
+    [
+        ("", 4, 1),
+        ("total_batch_size=16", 1, 4),
+        ("total_batch_size=16", 4, 1),
+        ("total_batch_size=16 accumulation=2", 2, 2),
+        ("total_batch_size=16", 8, "of batch_size 4 x 8 processes: set batch_size 2"),
+        ("total_batch_size=16", 3, "among 3 GPUs: use a number of GPUs that divides it, or set it"),
+        ("total_batch_size=16 accumulation=2", 1, "needs accumulation 4, not 2"),
+        ("total_batch_size=0", 1, "a whole number above 0"),
+    ],
+)
+def test_accumulation_follows_from_the_total(words, ranks, expected, root, monkeypatch):
+    monkeypatch.setattr(dist, "world_size", lambda: ranks)
+    cfg = config.parse(words.split(), "", root / "lbm/configs/default.yaml")
+    if isinstance(expected, str):
+        with pytest.raises(ValueError, match=expected):
+            data.fit_accumulation(cfg)
+    else:
+        data.fit_accumulation(cfg)
+        assert cfg.accumulation == expected
+
+
+# ------------------------------------------------------------------------------ the five trainers
+
+
+@pytest.fixture
+def words(name, tmp_path, tmp_path_factory):
+    folder = tiny_data(tmp_path_factory, name)
+    short = {"workers": 0, "max_steps": 1}
+    return lambda *options: SYSTEMS[name].words(folder, tmp_path / "run", short, *options)
+
+
+NULL = {
+    "lbm": ["backbone_lr"],
+    "pi3": "clip_loss ckpt_interval val.samples.co3d model.num_dec_blk_not_to_checkpoint".split(),
+    "mvdiff": "steps warmup_steps val.objects loss.snr_gamma noise.offset".split(),
+}
+SHARED = "log_every save_every validate_every vis_every keep_every keep_last grad_clip".split()
+SHARED += ["patience", "timeout", "max_bad_steps", "data.replay"]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path):
+    run, rate = tmp_path / "run", SYSTEMS[name].rate
+    total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
+    assert "x 1 processes x 2 batches" in runs.script(*words(total))
+    first = runs.checkpoint(run, 1)
+    assert "holds a finished run with" in runs.script(*words(total, rate), code=2)
+    other = runs.script(*words(total, {"init": "small", "max_steps": 2}), code=2)
+    assert "and cannot switch to small: choose another workspace" in other
+
+    nulls = dict.fromkeys([*SHARED, *NULL.get(name, [])], "null")
+    runs.script(*words(nulls, {"checkpoint": "none", "seed": 1}))
+    assert runs.difference(runs.checkpoint(run, 1), first)
+    assert not runs.difference(runs.checkpoint(run / "earlier_1", 1), first)
+    if name == "mvdiff":
+        unets = [path / "pipeline/unet" for path in (run, run / "earlier_1")]
+        assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [("stereo", "steps"), ("moge", "low_resolution_training_steps"), ("mvdiff", "val.steps")],
+)
+def test_null_is_refused_where_it_has_no_meaning(name, key, words):
+    assert f"'{key}' is empty: give it a number" in runs.script(*words({key: "null"}), code=2)
+
+
+@pytest.mark.parametrize("name", ["stereo", "moge"])
+def test_images_that_cannot_be_written_end_no_training(name, words, tmp_path):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "vis").touch()  # in the way of the folder
+    output = runs.script(*words({"vis_every": 1, "num_vis_images": 1, "max_steps": 2}))
+    assert output.count("ERROR: cannot log") == 1
+    assert (tmp_path / "run" / "checkpoint" / "00000002.pt").exists()
+
+
+def test_compiling_is_not_standing_still():
+    idle = []
+
+    def compiler(graph, _):
+        idle.append(time.monotonic() - watch.mark["time"])
+        assert watch.mark["phase"] == "train step, compiling"
+        return graph.forward
+
+    watch.allow_compiling()
+    watch.at(3, "train step")
+    try:
+        torch.compile(lambda x: x + 1, backend=compiler)(torch.ones(1))
+        assert idle[0] < -3000 and 0 <= time.monotonic() - watch.mark["time"] < 60
+        assert watch.mark["phase"] == "train step"
+    finally:
+        watch.stop()
