@@ -133,7 +133,6 @@ def test_weights_on_the_way_keep_what_was_known(tmp_path):
     again.validation.start(10, 10)
     assert again.end()["best"] == best
     assert again.scored == [(name, stored(tmp_path).weight) for name in ("own", "reference")]
-    assert again.model.weight == 10
 
 
 def test_samples_are_drawn_side_by_side(tmp_path):

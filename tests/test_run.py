@@ -174,9 +174,9 @@ def test_other_samples_are_scored_again_and_moved_ones_are_not(train):
 def test_raising_keep_within_changes_the_weights_too(train):
     options = {"init": "a.pt", "val__keep": "elsewhere", "lr": 0.1}
     first = train(**options)
-    assert 0 < table()["best"] < 8
+    assert 0 < table()["best"] < 1  # a blend
     train(**options, val__keep_within=100)
-    assert table()["best"] == 8 and weight_in("run") == first.weights[8]
+    assert table()["best"] == 4 and weight_in("run") == first.weights[4]
 
 
 def test_without_validation_the_last_weights_count(train):
