@@ -98,13 +98,7 @@ def main() -> None:
     batches = data.Batches(read, dataset.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
     run.start(state, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
-    shown = []
-    if cfg.vis_every and dist.is_main():
-        samples = data.Guarded(dataset.read)
-        size = dataset.size_of(range(cfg.num_vis_images), 0)
-        shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
-        with log.writing():
-            draw_truth(shown, log.folder / "vis" / "gt")
+    shown = _samples_to_show(dataset, cfg, log)
     model.train()
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
@@ -139,6 +133,18 @@ def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
+
+
+def _samples_to_show(dataset, cfg, log: Logger) -> list[dict]:
+    """The training samples that are drawn every `vis_every` steps. Writes their ground truth."""
+    if not cfg.vis_every or not dist.is_main():
+        return []
+    samples = data.Guarded(dataset.read)
+    size = dataset.size_of(range(cfg.num_vis_images), 0)
+    shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
+    with log.writing():
+        draw_truth(shown, log.folder / "vis" / "gt")
+    return shown
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):

@@ -65,13 +65,7 @@ def main() -> None:
     # Data
     dataset = open_data(cfg, data.samples_a_step(cfg))
     held_out = open_held_out(cfg)
-    check = cfg.data.check and run.is_new  # seconds for each set
-    for source in [*dataset.sets, *held_out]:
-        log.text(str(source))
-        if check:
-            log.text(source.check(dataset.max_disparity))
-    if any(height > width for width, height in cfg.data.image_sizes or []):
-        log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
+    _describe_data(dataset, held_out, cfg, log, check=cfg.data.check and run.is_new)
 
     # Network and optimizer, with the state of a run that goes on
     model = build_model(cfg, log, run.saved).to(device)
@@ -124,6 +118,16 @@ def parse(words: list[str]) -> config.Config:
     if cfg.amp == "on":
         cfg.amp = cfg.amp_dtype or "on"
     return cfg
+
+
+def _describe_data(dataset: StereoDataset, held_out, cfg, log: Logger, check: bool) -> None:
+    """Log the data sets. check: also test them, which takes seconds for each."""
+    for source in [*dataset.sets, *held_out]:
+        log.text(str(source))
+        if check:
+            log.text(source.check(dataset.max_disparity))
+    if any(height > width for width, height in cfg.data.image_sizes or []):
+        log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
 
 
 def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:
