@@ -430,6 +430,10 @@ def save(
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)
+    if dist.is_main() and args.amp in ("bf16", "fp16") and device.type != "cuda":
+        print("--amp and --fp16 have no effect: 16-bit precision needs a CUDA GPU")
+    if dist.is_main() and args.num_tokens and args.resolution_level != 9:
+        print("--resolution_level has no effect: --num_tokens sets the resolution")
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     if benchmark:
         sets = open_benchmark(benchmark)

@@ -389,6 +389,9 @@ def choose_frames(reader: Reader, args: Namespace) -> dict[int, tuple[list[int],
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)
+    is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
+    if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
+        print("--amp has no effect: 16-bit precision needs a CUDA GPU")
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     options = folder_options(args)
     if options and args.kind != "folder":

@@ -267,6 +267,9 @@ def score_benchmark(
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)
+    is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
+    if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
+        print("--amp has no effect: 16-bit precision needs a CUDA GPU")
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     format, mask, number = PROTOCOLS[args.dataset]
     mask = args.mask or mask
