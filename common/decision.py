@@ -9,17 +9,17 @@ from typing import Any, Literal, NamedTuple
 from .record import Command, Record
 
 BY_NAME = "name:"  # before a digest that is only a name, as there is no file to read
+# Where a run starts: at no checkpoint, the workspace's newest, an earlier one, or another run's
+Source = Literal["none", "newest", "earlier", "elsewhere"]
 _SHOWN = 3  # changes that a line names
 
 
 @dataclass(frozen=True)
 class Start:
-    """Where a command would start. source: no checkpoint, the workspace's newest one, an earlier
-    one of it, or one from elsewhere.
-    """
+    """Where a command would start and end."""
 
     workspace: str
-    source: Literal["none", "newest", "earlier", "elsewhere"]
+    source: Source
     step: int
     last_step: int  # that the command asks for
     out_of_patience: bool = False

@@ -1,6 +1,7 @@
 """What every checkpoint records about its run. decision.py compares a command with it."""
 
 import json
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -107,7 +108,23 @@ def record_in_folder(workspace: Path, step: int, training: dict) -> Record:
     if ranks and "batch_size" in stored and "accumulation" in stored:
         record.samples_a_step = stored["batch_size"] * stored["accumulation"] * ranks
         record.stride = record.samples_a_step
+    record.steps_per_epoch = _logged_epoch(workspace)
     return record
+
+
+def _logged_epoch(workspace: Path) -> int | None:
+    """The steps of an epoch, by the last step that the log announces; None if it does not tell."""
+    try:
+        stored = config.read(workspace / "config.yaml")
+        text = (workspace / "log.txt").read_text(encoding="utf-8", errors="replace")
+    except (OSError, ValueError):
+        return None
+    announced = re.findall(r" steps \d+ to (\d+), each of", text)
+    if not announced or stored.get("steps") or not stored.get("epochs"):
+        return None
+    last_step = int(announced[-1])
+    steps, rest = divmod(last_step, stored["epochs"])
+    return None if rest or last_step == stored.get("max_steps") else steps
 
 
 def config_at(workspace: Path, step: int) -> Path:

@@ -17,7 +17,7 @@ from typing import Any
 from . import aside, data, dist, watch
 from .checkpoint import Checkpoints
 from .config import Config
-from .decision import Start, decide
+from .decision import Source, Start, decide
 from .log import Logger
 from .origin import weights_digest
 from .progress import is_out_of_patience
@@ -41,6 +41,7 @@ class Run:
         self.is_new = self.checkpoints.is_new_run
         self.earlier: Path | None = None  # where `start` has moved an earlier run
         self._then = self.saved.record if self.saved and self.saved.resumes else Record()
+        self._step = 0  # to start from
         self._steps_per_epoch: int | None = None
         self._accumulation = cfg.accumulation  # as in the command
         self._notes: list[str] = []  # lines that follow the decision
@@ -110,8 +111,7 @@ class Run:
         self.checkpoints.run = self._completed(then, now, source)
         return self._step if decision.is_finished else last_step
 
-    def _source(self) -> Any:
-        """See `Start.source`."""
+    def _source(self) -> Source:
         if not (self.saved and self.saved.resumes):
             return "none"
         if self.is_new:
@@ -142,7 +142,7 @@ class Run:
         ended = is_out_of_patience(scores, self.cfg.patience, self._step)
         return then.weights or pairs(stored), pairs(now), ended
 
-    def _completed(self, then: Record, now: Record, source: str) -> Record:
+    def _completed(self, then: Record, now: Record, source: Source) -> Record:
         """The record of the checkpoints to come."""
         command = self.command
         now.samples_a_step = self.samples_a_step

@@ -172,8 +172,8 @@ class Validation:
             if dist.is_main():
                 aside.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
             self.log.text(
-                "the validation samples or options have changed: the first and the best weights"
-                f" are scored again, and the earlier scores are kept in {earlier}"
+                "the stored scores do not match today's validation samples: the first and the best"
+                f" weights are scored again, and the earlier scores are kept in {earlier}"
             )
             progress.clear()
         for old in (0, files.in_best):

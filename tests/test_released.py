@@ -127,6 +127,18 @@ def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
     assert not list(run.glob("earlier_*"))
 
 
+def test_a_released_run_keeps_its_epoch_with_fewer_clips(data, tmp_path):
+    """Its log says that two epochs were four steps; a pass over one clip is one step."""
+    home = tmp_path / "home"
+    words = stored_run("6f41629", "lbm", data, home)
+    surface.unpack(home, home, data, finished=True)
+    expected = json.loads((home / "finished.json").read_text())
+    (tmp_path / "exclude.txt").write_text("0001\n")
+    output = runs.script(*words, "epochs=3", f"data.exclude={tmp_path}/exclude.txt")
+    assert "an epoch stays 2 steps; a pass over the data takes 1" in output
+    assert runs.metrics(home / "run")[6]["train/lr"] == pytest.approx(expected["rates"]["6"])
+
+
 # What makes a stored run open data to mix in, and validate
 EXTRAS = {
     "lbm": "data.replay_from={data}/lbm/movi_f val.root={home}/clips/tapvid_davis.pkl",
