@@ -2,10 +2,12 @@
 
 python mvdiff/infer.py owl.png --out views
 python mvdiff/infer.py --checkpoint wonder3d-v1.0 pictures/ --out views --guidance 3 --steps 50
+python mvdiff/infer.py owl.png --out views --mesh
 
 A picture needs an alpha channel that cuts the object out. For each picture, this writes
 OUT/<name>/rgb_000_<view>.png and normals_000_<view>.png, in the axes of the picture's camera, with
 alpha where the sampled normals differ from their background, and OUT/<name>/grid.png.
+--mesh adds mesh.ply and turntable.png; tools/mesh.py writes other formats.
 """
 
 import argparse
@@ -34,9 +36,12 @@ from .augment import background_color
 from .dataset import PRED_TYPES
 from .draw import to_uint8
 from .eval import add_network_options, open_networks
+from .mesh import reconstruct
+from .mesh._files import require_packages, write_mesh
+from .mesh._turntable import draw_turntable
 from .metrics import foreground
 from .model import sampler
-from .nets.camera import camera_angles, camera_vectors, published_angles, view_names
+from .nets.camera import VIEWS, camera_angles, camera_vectors, published_angles, view_names
 from .readers import FILES, list_pictures, read_input
 from .weights import NETWORKS, QUALITY
 
@@ -80,6 +85,14 @@ def grid(
     return sheet(cells, columns=1 + len(views))
 
 
+def _add_mesh(folder: Path, device: torch.device) -> None:
+    """Write the mesh of the views in a folder, and an image of it, beside them."""
+    mesh = reconstruct(folder, device)
+    write_mesh(folder / "mesh.ply", mesh)
+    write_image(folder / "turntable.png", draw_turntable(mesh))
+    print(f"{folder}: mesh.ply with {len(mesh.faces)} triangles, and turntable.png", flush=True)
+
+
 def find_pictures(paths: list[Path]) -> dict[str, Path]:
     """{name of the results: file} of pictures, and of all in folders."""
     found = {}
@@ -107,38 +120,46 @@ def parse_arguments() -> argparse.Namespace:
     words = "prepare pictures and cameras and write folders exactly as the published sampler does"
     former = ("--published_folders", "--quantise", "--sampler_cameras", "--no-crop_inclusive")
     add("--published", *former, action="store_true", help=words)
-    words = "keep the last row and column of the object: always done without --published"
+    words = "keep the object's last row and column even with --published, which cuts them off"
     add("--crop_inclusive", action="store_true", help=words)
     words = "what to draw; color or normal for a model that was trained on this only"
     add("--domain", default="joint", choices=PRED_TYPES, help=words)
     add("--guidance", type=float, help="default: that of the weights, or 3")
+    words = "also reconstruct a mesh from the views; needs requirements-meshes.txt"
+    add("--mesh", action="store_true", help=words)
     return parser.parse_args()
 
 
 def main() -> None:
     args = parse_arguments()
+    if args.mesh:
+        require_packages()
     device = dist.start(chosen=args.device)
     (unet, frozen), size, dtype = open_networks(args, device)
     usual = None if args.published else unet.object_size
-    crop_size = args.crop_size or usual or round(0.75 * size)
+    crop_size = (usual or round(0.75 * size)) if args.crop_size is None else args.crop_size
     background = float(background_color(args.bg_color)[0])
     views = view_names(unet.num_views)
+    if args.mesh and views != VIEWS:
+        cause = f"this model has {len(views)} of the six cameras that a mesh needs"
+        raise ValueError(f"{args.unet or args.checkpoint}: {cause}: use another, or omit --mesh")
     angles = published_angles(len(views)) if args.published else camera_angles("front", views)
     domains = PRED_TYPES[args.domain]
     camera = camera_vectors(angles, domains)
     form = (size, frozen.image_encoder.image_size, background, crop_size)
+    preparation = (args.assume_foreground, args.published, args.crop_inclusive)
     guidance = unet.guidance if args.guidance is None else args.guidance
     generate = sampler(unet, frozen, args.steps or unet.steps, guidance, args.eta, dtype)
     out = args.out
     if args.published:
         out = out / f"cropsize-{crop_size}-cfg{guidance:.1f}"
-    written, failed = 0, []
+    written, failed, without_mesh = 0, [], []
     files = list(find_pictures(args.pictures).items())
     for start in range(0, len(files), args.batch):
         samples = []
         for name, file in files[start : start + args.batch]:
             with noting(failed):
-                picture = read_input(file, *form, args.assume_foreground, args.published)
+                picture = read_input(file, *form, *preparation)
                 about = {"camera": camera, "seed": args.seed + written, "name": name}
                 samples.append(picture | about)
                 written += 1
@@ -151,11 +172,16 @@ def main() -> None:
             write_image(folder / "grid.png", grid(batch["condition"][i], images, domains, views))
             count = len(domains) * len(views)
             print(f"{folder}: {count} views of {size} x {size}, and grid.png", flush=True)
+            if args.mesh:
+                with noting(without_mesh):
+                    _add_mesh(folder, device)
     if not written:
         raise ValueError(failed[0] if failed else "no pictures: name some, or a folder")
     advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
-    if failed:
-        raise ValueError(f"{len(failed)} pictures left out: {'; '.join(failed)}")
+    faults = {"pictures left out": failed, "meshes left out": without_mesh}
+    lines = [f"{len(found)} {what}: {'; '.join(found)}" for what, found in faults.items() if found]
+    if lines:
+        raise ValueError("; ".join(lines))
 
 
 if __name__ == "__main__":

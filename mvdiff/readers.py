@@ -337,18 +337,20 @@ def read_input(
     crop_size: float = -1,
     assume_foreground: bool = True,
     published: bool = False,
+    crop_inclusive: bool = False,
 ) -> dict[str, np.ndarray]:
     """An input picture, a file or (H, W, 4) uint8 RGBA, as "condition" and "clip" of `compose`.
 
     assume_foreground: without alpha all of it is the object. size, crop_size, published: see
-    `frame_object`. ValueError or OSError names the file.
+    `frame_object`. crop_inclusive: keep the object's last row and column even if `published`.
+    ValueError or OSError names the file.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     if not has_alpha(image) and not assume_foreground:
         remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
         raise ValueError(f"{path}: the picture has no alpha channel: {remedy}")
     with storage.blame(path):
-        rgba = frame_object(image, size, crop_size, published)
+        rgba = frame_object(image, size, crop_size, published and not crop_inclusive)
     alpha = rgba[3:]
     rgb = rgba[:3] * alpha + background * (1 - alpha)
     if published:

@@ -102,7 +102,7 @@ def small_form(text: str, place) -> tuple[str, list]:
         return text, ["--steps", 1, "--limit", 1, "--picture_dir", place]
     if "infer.py" in text:
         return text, ["--steps", 1]
-    if "data.py pack" in text or "data.py index" in text:
+    if "tools/mesh.py" in text or "data.py pack" in text or "data.py index" in text:
         return text, []
     if "--config" not in text:  # tools/data.py check, convert and prepare
         return text, ["--resolution", 32]
@@ -123,7 +123,9 @@ def small_form(text: str, place) -> tuple[str, list]:
     return text, extra
 
 
-def test_every_command_runs(place):
+def test_every_command_runs(place, monkeypatch):
+    monkeypatch.setattr("mvdiff.mesh._fit.COARSE_STEPS", 2)
+    monkeypatch.setattr("mvdiff.mesh._fit.FINE_STEPS", 1)
     commands = share_once(manual_commands("mvdiff"))
     assert len(commands) >= 22
     for text in commands:
@@ -132,6 +134,7 @@ def test_every_command_runs(place):
     assert (place / "packed" / "00000.tar").exists()
     assert list(place.glob("latents/*/*.npz")) and json.loads((place / "scores.json").read_text())
     assert (place / "meshes" / "spo" / "spot_pose000").is_dir()
+    assert (place / "views" / "object.glb").exists() and (place / "views" / "spot.ply").exists()
     assert len(list(place.glob("views/*/normals_000_*.png"))) >= 4
 
 

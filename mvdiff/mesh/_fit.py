@@ -1,0 +1,260 @@
+"""Fitting a grid of signed distances to the outlines and normals of the views."""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from scipy import ndimage
+from torch import Tensor
+from tqdm import tqdm
+
+from ._cameras import Cameras, align_cameras, look_up, shift_cameras, to_coordinates
+from ._grid import Grid, empty_grid, trace
+from ._views import IMAGE_WIDTH, Views
+
+# The settings for views of REFERENCE_SIZE; `_plan` adapts them to other sizes
+REFERENCE_SIZE = 256  # pixels
+COARSE_CELLS = 64  # along the longest side of the grid
+FINE_CELLS = 96
+OUTLINE_WEIGHT = 3.0  # relative to the normals' loss, like the next two
+EIKONAL_WEIGHT = 0.1
+SMOOTHNESS_WEIGHT = 0.2
+RIDGE_POWER = 4  # how much the smoothing spares the middle of a thin part; 0: not at all
+SMALLEST_SIZE = 64  # pixels; smaller views get the same settings
+LARGEST_SIZE = 512  # and larger ones these, which bounds the time
+
+COARSE_STEPS = 400
+FINE_STEPS = 80
+RAYS = 500  # per view and step
+LEARNING_RATE = 0.07  # cells per step; it falls to a tenth in each stage
+SHIFT_LEARNING_RATE = 6e-4  # scene units per step
+STRIDES = (8, 4, 2, 1)  # cells between the nodes of the grids of corrections
+
+BOX_MARGIN = 0.04  # scene units between the visual hull and the border of the grid
+RAY_MARGIN = 3.0  # cells outside the outline in which rays are cast
+HULL_SLACK = 2.0  # cells that the surface may leave the hull; further out, specks would catch rays
+OUTLINE_BLUR = 0.6  # pixels; smooths the staircase of a binary mask
+INSIDE_DEPTH = 0.5  # cells that a ray well inside the outline must reach below the surface
+OUTSIDE_BAND = 1.0  # cells outside the outline in which a ray must pass near the surface
+NORMAL_TOLERANCE = 0.1  # radians; the loss is quadratic below it and linear above
+GRAZING_WEIGHT = 0.3  # of a normal seen edge-on; one that faces the camera has 1 more
+SURFACE_BAND = 2.0  # cells; the standard deviation of the regularisers' weight around the surface
+FAR_WEIGHT = 0.02  # their weight far from the surface
+
+
+class _Stage(NamedTuple):
+    cells: int
+    steps: int
+    outline_weight: float
+    smoothness_weight: float
+    ridge_power: float
+
+
+class _Targets(NamedTuple):
+    outlines: Tensor  # (V, R, R, 1): signed distance to the outline, in scene units
+    normals: Tensor  # (V, R, R, 3): see Views
+
+
+def fit(
+    views: Views, device: torch.device, hull_only: bool, progress: bool
+) -> tuple[Grid, Cameras]:
+    """The object's signed distances, and the cameras with their fitted shifts. ValueError if no
+    point lies inside all outlines.
+    """
+    outlines = np.stack([_outline_distances(alpha) for alpha in views.alpha])
+    targets = _Targets(
+        torch.tensor(outlines[..., None], dtype=torch.float32, device=device),
+        torch.tensor(views.normals, dtype=torch.float32, device=device),
+    )
+    cameras = align_cameras(views.alpha >= 0.5, device)
+    low, high = _bounding_box(targets.outlines, cameras)
+    longest_side = (high - low).max().item()
+    stages = _plan(views.alpha.shape[1])
+    grids = [empty_grid(low, high, longest_side / stage.cells) for stage in stages]
+    if hull_only:
+        return _visual_hull(grids[-1], targets.outlines, cameras), cameras
+
+    grid = _visual_hull(grids[0], targets.outlines, cameras)
+    rng = np.random.default_rng(0)
+    total = sum(stage.steps for stage in stages)
+    with tqdm(desc="mesh", total=total, unit="step", disable=not progress) as bar:
+        for stage, finer in zip(stages, grids, strict=True):
+            grid = finer._replace(distances=grid.at(finer.nodes()) * grid.cell / finer.cell)
+            rays = _draw_rays(outlines < RAY_MARGIN * grid.cell, stage.steps, rng).to(device)
+            grid, cameras = _optimize(grid, cameras, targets, rays, stage, rng, bar)
+    return grid, cameras
+
+
+def _plan(size: int) -> list[_Stage]:
+    """The stages for views of `size` pixels. Small views contradict each other by a larger part of
+    the object, so they get a coarser grid, more smoothing and less trust in their outlines.
+    """
+    scale = min(max(size, SMALLEST_SIZE), LARGEST_SIZE) / REFERENCE_SIZE
+    trust = min(scale, 1)
+    fine = _Stage(
+        cells=round(FINE_CELLS * math.sqrt(scale)),
+        steps=FINE_STEPS,
+        outline_weight=OUTLINE_WEIGHT * trust,
+        smoothness_weight=SMOOTHNESS_WEIGHT / trust,
+        ridge_power=float(np.interp(size, (SMALLEST_SIZE, REFERENCE_SIZE), (0, RIDGE_POWER))),
+    )
+    coarse = fine._replace(cells=min(COARSE_CELLS, fine.cells), steps=COARSE_STEPS)
+    return [coarse, fine]
+
+
+# ------------------------------------------------------------------------------ the start
+
+
+def _outline_distances(alpha: np.ndarray) -> np.ndarray:
+    """The signed distance (R, R) of each pixel to the outline, in scene units, negative inside."""
+    mask = alpha >= 0.5
+    to_background = np.asarray(ndimage.distance_transform_edt(mask))
+    to_object = np.asarray(ndimage.distance_transform_edt(~mask))
+    pixels = np.where(mask, 0.5 - to_background, to_object - 0.5)
+    pixels = np.where(np.abs(pixels) <= 0.5, 0.5 - alpha, pixels)  # anti-aliasing is more precise
+    return ndimage.gaussian_filter(pixels, OUTLINE_BLUR) * IMAGE_WIDTH / len(alpha)
+
+
+def _visual_hull(grid: Grid, outlines: Tensor, cameras: Cameras) -> Grid:
+    """The grid filled with the largest shape that lies inside all outlines."""
+    coordinates = cameras.project(grid.nodes().view(-1, 3))
+    distances = look_up(outlines, coordinates).amax(0) / grid.cell
+    return grid._replace(distances=distances.view(grid.distances.shape))
+
+
+def _bounding_box(outlines: Tensor, cameras: Cameras) -> tuple[Tensor, Tensor]:
+    """The low and high corner (3,) of a box around the visual hull."""
+    corner = outlines.new_full((3,), IMAGE_WIDTH / 2)
+    hull = _visual_hull(empty_grid(-corner, corner, IMAGE_WIDTH / 64), outlines, cameras)
+    near = hull.nodes()[hull.distances < 1]  # thin parts may lie between the nodes
+    if len(near) == 0:
+        raise ValueError("no point lies inside all six outlines: the views must show one object")
+    return near.amin(0) - BOX_MARGIN, near.amax(0) + BOX_MARGIN
+
+
+def _draw_rays(regions: np.ndarray, steps: int, rng: np.random.Generator) -> Tensor:
+    """Random image coordinates (steps, V, RAYS, 2) in regions (V, R, R) bool. They are drawn ahead
+    and on the CPU, so every device gets the same ones and a GPU never waits for them.
+    """
+    rays = []
+    for region in regions:
+        pixels = rng.choice(np.argwhere(region), (steps, RAYS))
+        positions = pixels + rng.uniform(-0.5, 0.5, pixels.shape)
+        rays.append(to_coordinates(positions[..., 0], positions[..., 1], len(region)))
+    return torch.tensor(np.stack(rays, 1), dtype=torch.float32)
+
+
+# ------------------------------------------------------------------------------ optimisation
+
+
+def _optimize(
+    start: Grid,
+    start_cameras: Cameras,
+    targets: _Targets,
+    rays: Tensor,
+    stage: _Stage,
+    rng: np.random.Generator,
+    bar: tqdm,
+) -> tuple[Grid, Cameras]:
+    """One stage of Adam. A normal only affects the cells beside it, so corrections are learned at
+    several resolutions at once: the coarse ones move whole regions of the surface.
+    """
+    corrections = []
+    for stride in STRIDES:
+        shape = [math.ceil((n - 1) / stride) + 1 for n in start.distances.shape]
+        corrections.append(rays.new_zeros((1, 1, *shape), requires_grad=True))
+    sideways = rays.new_zeros(len(start_cameras.shifts), requires_grad=True)
+    groups = [{"params": corrections}, {"params": [sideways], "lr": SHIFT_LEARNING_RATE}]
+    optimizer = torch.optim.Adam(groups, LEARNING_RATE, betas=(0.9, 0.99), eps=1e-6)
+    schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, stage.steps)
+    floor = _visual_hull(start, targets.outlines, start_cameras).distances - HULL_SLACK
+
+    for coordinates in rays:
+        grid = _corrected(start, corrections, floor)
+        cameras = shift_cameras(start_cameras, sideways)
+        points = cameras.unproject(coordinates).detach()
+        hits = trace(grid, points, cameras.backward, jitter=rng.random())
+
+        # The same coordinates, now with a gradient: only the outlines move the cameras
+        to_outline = look_up(targets.outlines, cameras.project(points))[..., 0] / grid.cell
+        normals = look_up(targets.normals, coordinates) * hits.found[..., None]
+        eikonal, roughness = _regularizers(grid.distances, stage.ridge_power)
+        loss = _normal_loss(grid.normals(hits.first), normals, cameras.backward)
+        loss = loss + stage.outline_weight * _outline_loss(grid.at(hits.deepest), to_outline)
+        loss = loss + EIKONAL_WEIGHT * eikonal + stage.smoothness_weight * roughness
+
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        schedule.step()
+        bar.update()
+
+    with torch.no_grad():
+        return _corrected(start, corrections, floor), shift_cameras(start_cameras, sideways)
+
+
+def _corrected(grid: Grid, corrections: list[Tensor], floor: Tensor) -> Grid:
+    """The grid plus its corrections (1, 1, x, y, z), coarse to fine, but at least `floor`."""
+    total = corrections[0]
+    for finer in corrections[1:]:
+        total = finer + F.interpolate(total, finer.shape[2:], mode="trilinear", align_corners=True)
+    return grid._replace(distances=(grid.distances + total[0, 0]).clamp(min=floor))
+
+
+def _normal_loss(found: Tensor, target: Tensor, backward: Tensor) -> Tensor:
+    """A robust error of normals (V, P, 3), as views contradict each other. A target's length is its
+    confidence. Those that face their camera count most, and those that face away not at all.
+    """
+    confidence = target.norm(dim=-1)
+    target = F.normalize(target, dim=-1)
+    facing = torch.linalg.vecdot(target, backward[:, None])
+    weight = confidence * (facing > 0) * (GRAZING_WEIGHT + facing)
+    error = ((found - target).square().sum(-1) + NORMAL_TOLERANCE**2).sqrt()
+    return (weight * error).sum() / weight.sum().clamp(min=1)
+
+
+def _outline_loss(smallest: Tensor, to_outline: Tensor) -> Tensor:
+    """Near the outline, the smallest signed distance along a ray (V, P) equals the distance of its
+    pixel to the outline (V, P), both in cells. Further inside the ray only has to enter the object,
+    and further outside it only has to stay clear of it.
+    """
+    excess = smallest - to_outline.clamp(min=-INSIDE_DEPTH)
+    excess = torch.where(to_outline < -INSIDE_DEPTH, excess.clamp(min=0), excess)
+    excess = torch.where(to_outline > OUTSIDE_BAND, excess.clamp(max=0), excess)
+    return F.smooth_l1_loss(excess, torch.zeros_like(excess), beta=0.5)
+
+
+def _regularizers(distances: Tensor, ridge_power: float) -> tuple[Tensor, Tensor]:
+    """How far the slope of distances (X, Y, Z) is from 1, and their squared Laplacian, as means
+    that are weighted towards the surface.
+
+    A distance field has a ridge in the middle of a thin part, and flattening it would erase the
+    part. So the slope is taken from one-sided differences, which do not cancel there, and the
+    Laplacian is left out where central ones do: on perturbed views of a chair, that raised the
+    volume IoU from 0.72 to 0.85.
+    """
+    inner = distances[1:-1, 1:-1, 1:-1]
+    neighbors = (
+        (distances[:-2, 1:-1, 1:-1], distances[2:, 1:-1, 1:-1]),
+        (distances[1:-1, :-2, 1:-1], distances[1:-1, 2:, 1:-1]),
+        (distances[1:-1, 1:-1, :-2], distances[1:-1, 1:-1, 2:]),
+    )
+    one_sided = torch.full_like(inner, 1e-8)  # the squared slope
+    central = torch.zeros_like(inner)  # the same
+    laplacian = torch.zeros_like(inner)
+    for before, after in neighbors:
+        behind = inner - before
+        ahead = after - inner
+        one_sided = one_sided + (behind.square() + ahead.square()) / 2
+        central = central + (behind + ahead).detach().square() / 4
+        laplacian = laplacian + ahead - behind
+
+    bands = (inner.detach().abs() / SURFACE_BAND).clamp(max=5)  # keeps exp from slow denormals
+    weight = torch.exp(-bands.square() / 2) + FAR_WEIGHT
+    weight = weight / weight.sum()
+    off_ridge = (central / one_sided.detach()) ** ridge_power
+    eikonal = (weight * (one_sided.sqrt() - 1).square()).sum()
+    roughness = (weight * off_ridge * laplacian.square()).sum()
+    return eikonal, roughness

@@ -1,0 +1,81 @@
+"""Reconstruct a closed, coloured mesh from the six views of an object.
+
+python mvdiff/tools/mesh.py views/owl --out owl.glb
+python mvdiff/tools/mesh.py views/owl --out owl.ply --truth scan.ply
+python mvdiff/tools/mesh.py renders/spo/spot_pose000 --out spot.ply --truth spot.obj --truth_up y
+
+The folder is one that infer.py wrote, with or without --published, or a rendered training object.
+The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at the
+centre of the images, which are 1.35 units wide. It needs requirements-meshes.txt.
+
+--truth prints two scores. Chamfer distance: the average of the two mean distances, not squared,
+between 100,000 points on each surface, divided by the ground truth's longest side. Volume IoU: on
+128^3 voxels. The meshes are not aligned. The paper does not publish its alignment, scale and
+sampling in full, so these scores cannot be compared with its tables.
+"""
+
+import argparse
+import sys
+from importlib.util import spec_from_file_location
+from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+    __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
+    __spec__ = spec_from_file_location(f"{__package__}.mesh", __file__)
+
+from common import config, dist
+from common.images import write_image
+
+from ..mesh import reconstruct
+from ..mesh._files import FORMATS, read_mesh, require_packages, write_mesh
+from ..mesh._score import pose_as_rendered, score
+from ..mesh._turntable import draw_turntable
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = config.parser(__doc__)
+    add = parser.add_argument
+    add("views", type=Path, help="folder with the six views of one object")
+    add("--out", required=True, type=Path, help=f"mesh file to write: {', '.join(FORMATS)}")
+    add("--turntable", type=Path, help="also write an image of the mesh from all sides: .png, .jpg")
+    add("--truth", type=Path, help="ground-truth mesh to score against, in the same axes and unit")
+    words = "--truth is the file that synth rendered, with this --up: scale and rotate it likewise"
+    add("--truth_up", choices=["y", "z"], help=words)
+    add("--hull", action="store_true", help="only compute the visual hull, as a baseline")
+    add("--device", help="such as cpu or cuda:1; default: a GPU if there is one")
+    return parser.parse_args()
+
+
+def _check_arguments(args: argparse.Namespace) -> None:
+    if args.out.suffix.lower() not in FORMATS or args.out.is_dir():
+        raise ValueError(f"--out {args.out}: name a file that ends in one of {', '.join(FORMATS)}")
+    if args.turntable and args.turntable.suffix.lower() not in (".png", ".jpg", ".jpeg"):
+        raise ValueError(f"--turntable {args.turntable}: name a .png or .jpg file")
+    if args.truth_up and not args.truth:
+        raise ValueError("--truth_up describes the ground truth: add --truth MESH")
+    if args.truth and args.truth.resolve() == args.out.resolve():
+        raise ValueError(f"--out {args.out} would overwrite the ground truth: choose another name")
+
+
+def main() -> None:
+    args = _parse_arguments()
+    require_packages()
+    _check_arguments(args)
+    truth = read_mesh(args.truth) if args.truth else None
+    if truth is not None and args.truth_up:
+        pose_as_rendered(truth, args.views, args.truth_up)
+    device = dist.start(chosen=args.device)
+
+    mesh = reconstruct(args.views, device, hull_only=args.hull)
+    write_mesh(args.out, mesh)
+    print(f"{args.out}: {len(mesh.vertices)} vertices, {len(mesh.faces)} triangles")
+    if args.turntable:
+        write_image(args.turntable, draw_turntable(mesh))
+    if truth is not None:
+        scores = score(mesh, truth)
+        print(f"Chamfer distance {scores['chamfer']:.4f}, volume IoU {scores['iou']:.3f}")
+
+
+if __name__ == "__main__":
+    dist.run(main)
