@@ -393,11 +393,13 @@ def test_missing_packages_are_named(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_pi3x(tmp_path):
     torch.manual_seed(0)
-    network = module("pi3.model").Pi3X(**PI3, metric_dim=16, metric_heads=2)
+    sizes = PI3 | {"enc_dim": 32, "dec_dim": 32}  # Pi3X needs a multiple of 8 per head
+    network = module("pi3.model").Pi3X(**sizes, metric_dim=16, metric_heads=2)
     module("pi3.export").export_model(network, tmp_path / "model.onnx")  # compares
 
 
 @pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3"])
 def test_published_size(system, tmp_path):

@@ -325,7 +325,7 @@ def test_infer_of_a_loaded_model(name, card):
     program("infers_as_on_a_cpu", name, card=card)
 
 
-EXPORT = {"stereo": "--size 120 160 --iters 2"}
+EXPORT = {"stereo": "--size 60 90 --iters 2"}  # the demo's pair at INFER's --scale
 
 
 @slow
