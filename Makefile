@@ -3,12 +3,12 @@
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long test-windows quick fuzz stress lint bench gpu
+.PHONY: demo test test-long test-very-long test-windows quick fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
-PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal -m "not slow"
+PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal
 
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install
@@ -30,10 +30,14 @@ demo: $(if $(wildcard .venv/ready),.venv/ready,.venv/demo)
 	$(PY) demo/demo.py
 
 test: .venv/ready
-	$(PYTEST)
+	$(PYTEST) -m "not slow"
 
 test-long: .venv/ready
-	$(PY) -m pytest -m slow
+	$(PYTEST) -m "slow and not very_slow"
+
+# One test at a time, as an export at the published size needs much memory
+test-very-long: .venv/ready
+	$(PY) -m pytest -m very_slow
 
 # Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
 test-windows: .venv/ready
@@ -44,7 +48,7 @@ quick:
 
 quick-%: .venv/ready
 	test -d $*/configs
-	$(PYTEST) -k "not compile and not triton" $(wildcard tests/test_$*_*.py tests/parity/test_$*.py)
+	$(PYTEST) -m "not slow" -k "not compile and not triton" $(wildcard tests/test_$*_*.py tests/parity/test_$*.py)
 
 fuzz: .venv/ready
 	$(PY) tests/stress/fuzz.py --seconds 600

@@ -387,6 +387,8 @@ def test_broken_samples_are_replaced_counted_and_limited(name, lab):
 
 
 @pytest.mark.slow
+@pytest.mark.very_slow
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", NAMES)
 def test_memory_and_files_stay_flat_over_2000_steps(name, lab):
     figures = long_run(name, 2000, lab.folder, data=lab.data)
