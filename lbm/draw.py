@@ -4,6 +4,7 @@ import cv2
 import numpy as np
 
 from common.draw import contact_sheet
+from common.validation import with_captions
 
 BITS = 4  # OpenCV takes fixed-point places
 
@@ -89,8 +90,11 @@ def draw_batch(batch: dict, out: dict) -> np.ndarray:
     position = out["points"][0].detach().float().cpu()
     seen = out["visibility"][0].detach().cpu() > 0
     some = slice(None, None, max(1, len(frames) // 4))
-    pictures = []
-    for tracks, visible in ((batch["tracks"][0], batch["visible"][0]), (position, seen)):
+    truth = batch["tracks"][0], batch["visible"][0]
+    rows = []
+    for name, (tracks, visible) in {"ground truth": truth, "predicted": (position, seen)}.items():
         drawn = draw_tracks(frames, tracks[:, valid].numpy(), visible[:, valid].numpy())
-        pictures += [*drawn[some]]
-    return contact_sheet(pictures, columns=len(pictures) // 2)
+        captions = [f"{name}, frame {number}" for number in range(len(frames))[some]]
+        row = contact_sheet([*drawn[some]], len(captions), height=max(192, drawn.shape[1]))
+        rows.append(with_captions(row, captions))
+    return np.concatenate(rows)

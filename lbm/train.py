@@ -191,7 +191,7 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
         reference=reference_source(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
-        columns=["ground truth, middle", "ground truth, end", "found, middle", "found, end"],
+        columns=["ground truth, middle", "ground truth, end", "tracks, middle", "tracks, end"],
     )
 
 

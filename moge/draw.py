@@ -9,6 +9,7 @@ import torch
 
 from common.draw import colorize, contact_sheet
 from common.images import write_image, write_ply
+from common.validation import with_captions
 
 from .nets.geometry import depth_to_points, points_to_normal
 
@@ -136,4 +137,6 @@ def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarr
         write_image(to / "mask.png", mask)
         np.save(to / "points.npy", out["points"])
         clouds.append((out["points"].reshape(-1, 3), sample["image"].reshape(-1, 3)))
-    return contact_sheet(pictures[:48], columns=6, height=256), clouds[0]
+    captions = ["image", "ground truth", "depth", "normals", "error, 0 to 25 %", "mask"]
+    sheet = contact_sheet(pictures[:48], columns=len(captions), height=256)
+    return with_captions(sheet, captions), clouds[0]

@@ -109,6 +109,7 @@ def main() -> None:
 
         unused.check(finished)
         if due(step, cfg.log_every) or finished:
+            _copy_metrics(log)
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
             checkpoints.save(step, state)
@@ -191,6 +192,13 @@ def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:
     """Learning rate of step 0, 1, ..., of a group of parameters with a rate of its own."""
     options = (cfg.steps, base_lr, group, True)  # expressions count from the start of their part
     return base_lr * schedule.lr_factor(cfg.lr_scheduler, step, *options)
+
+
+def _copy_metrics(log: Logger) -> None:
+    """Log the metrics that the losses report under metric/ too, beside their released tags."""
+    for tag in list(log.window):
+        if tag.startswith("loss/") and tag.endswith((".delta", ".truncated_error")):
+            log.window[tag.replace("loss/", "metric/", 1)] = log.window[tag]
 
 
 def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:

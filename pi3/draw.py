@@ -7,6 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from common.draw import colorize, contact_sheet
+from common.validation import with_captions
 
 from .nets.geometry import transform
 
@@ -135,7 +136,12 @@ def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:
     images = batch["images"][0, :6].numpy()
     depth = out["local_points"][0, :6, ..., 2].detach().cpu().numpy()
     maps = both_depths(batch["depth"][0, :6].numpy(), depth)
-    return contact_sheet([*images, *maps], columns=len(images))
+    count = len(images)
+    rows = []
+    for name, row in {"image": images, "true depth": maps[:count], "depth": maps[count:]}.items():
+        sheet = contact_sheet([*row], columns=count, height=max(160, images.shape[1]))
+        rows.append(with_captions(sheet, [f"{name}, view {view}" for view in range(count)]))
+    return np.concatenate(rows)
 
 
 def points_of(batch: dict, out: dict[str, Tensor]) -> list[np.ndarray]:

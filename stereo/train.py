@@ -30,7 +30,7 @@ from common.record import OptionKinds
 from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation, warn_if_shared, with_captions
 
 from . import earlier
 from .baselines import sgbm
@@ -212,8 +212,10 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
         if number == 0:
             points, colours = points_of(disparity, sample["left_image"])
             state.log.points(step, "vis/points", points, colours, [np.eye(4)])
-    sheet = contact_sheet(pictures, columns=5, height=160)
-    state.log.image(step, "vis/left_right_truth_prediction_error", sheet)
+    captions = ["left", "right", "ground truth", "disparity", "error, 0 to 4 px"]
+    sheet = with_captions(contact_sheet(pictures, columns=len(captions), height=160), captions)
+    state.log.image(step, "train/comparison", sheet)
+    state.log.image(step, "vis/left_right_truth_prediction_error", sheet)  # its released tag
     state.model.train()
 
 

@@ -127,7 +127,7 @@ def test_the_users_command(pairs, tmp_path):
 
     tags = EventAccumulator(str(tmp_path / "v1" / "tb")).Reload().Tags()
     assert {"loss/loss", "metric/epe", "time/step", "val/epe"} <= set(tags["scalars"])
-    assert "vis/left_right_truth_prediction_error" in tags["images"]
+    assert {"train/comparison", "vis/left_right_truth_prediction_error"} <= set(tags["images"])
 
 
 def test_the_users_switch_and_their_learning_rates():

@@ -1,0 +1,50 @@
+"""The images that a training logs say what their cells show."""
+
+import numpy as np
+import pytest
+import torch
+
+import lbm.draw
+import moge.draw
+import pi3.draw
+from common import validation
+from moge.weights import load_model
+
+
+@pytest.fixture
+def captions(monkeypatch):
+    """The texts that are drawn, in their order."""
+    texts = []
+    write = validation.write
+
+    def record(strip, text, *others):
+        texts.append(text)
+        write(strip, text, *others)
+
+    monkeypatch.setattr(validation, "write", record)
+    return texts
+
+
+def test_lbm_names_rows_and_frames(captions):
+    tracks, visible = torch.full((1, 8, 1, 2), 5.0), torch.ones(1, 8, 1, dtype=torch.bool)
+    batch = {"video": torch.zeros(1, 8, 16, 16, 3, dtype=torch.uint8), "valid": visible[:, 0]}
+    batch |= {"tracks": tracks, "visible": visible}
+    image = lbm.draw.draw_batch(batch, {"points": tracks, "visibility": visible.float()})
+    rows = ("ground truth", "predicted")
+    assert captions == [f"{row}, frame {number}" for row in rows for number in (0, 2, 4, 6)]
+    assert image.shape == (2 * (20 + 192), 4 * 196 - 4, 3)
+
+
+def test_pi3_names_rows_and_views(captions):
+    batch = {"images": torch.zeros(1, 2, 8, 8, 3, dtype=torch.uint8)}
+    batch["depth"] = torch.ones(1, 2, 8, 8)
+    pi3.draw.draw_batch(batch, {"local_points": torch.ones(1, 2, 8, 8, 3)})
+    rows = ("image", "true depth", "depth")
+    assert captions == [f"{row}, view {view}" for row in rows for view in (0, 1)]
+
+
+def test_moge_names_its_columns(captions, tmp_path):
+    sample = {"image": np.zeros((28, 28, 3), np.uint8), "depth": np.ones((28, 28), np.float32)}
+    image, _ = moge.draw.draw_predictions(load_model("small"), [sample], tmp_path)
+    assert captions == ["image", "ground truth", "depth", "normals", "error, 0 to 25 %", "mask"]
+    assert image.shape == (20 + 256, 6 * 260 - 4, 3)
