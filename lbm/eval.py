@@ -209,7 +209,8 @@ def main() -> None:
     add("--query_mode", default="first", choices=["first", "strided"])
     add("--memory_size", type=positive, help="frames that a point remembers; default: as published")
     add_model_options(parser, amp="off")
-    add("--unchecked", action="store_true", help="score even if the tracks look wrong")
+    words = "score even if the tracks look wrong"
+    add("--no_check", "--unchecked", dest="unchecked", action="store_true", help=words)
     add("--limit", type=positive, help="score only the first LIMIT videos")
     add("--chunk", type=positive, help="track at most CHUNK points at a time, to limit memory")
     add("--baselines", action="store_true", help="also score Lucas-Kanade, and points that stay")
@@ -221,7 +222,7 @@ def main() -> None:
     if benchmark:
         benchmark.check_count(count_videos(args.data, args.dataset))
     if not args.unchecked:
-        text = check(args.data, args.dataset, "" if benchmark else "--unchecked scores them anyway")
+        text = check(args.data, args.dataset, "" if benchmark else "--no_check scores them anyway")
         if dist.is_main():
             print(f"{args.data}: {text}")
     model = open_model(args, device, args.memory_size or MEMORY_SIZE[args.dataset])

@@ -315,8 +315,13 @@ def amp_dtype(device: torch.device) -> torch.dtype | None:
     return torch.bfloat16 if has_bf16 else torch.float16
 
 
-def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32."""
+def compute_loss(
+    net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0, history: list[Batch] | None = None
+) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32.
+
+    history: a list that receives the terms of the loss, for TensorBoard.
+    """
     image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
     num_tokens, most = recipe["num_tokens"]
     if step > recipe["low_resolution_steps"]:
@@ -333,36 +338,45 @@ def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0) ->
 
     # Points are compared after the best scale and shift, of the whole image and of patches
     whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
-    loss = whole["loss"]
+    terms = {"global": whole["loss"]}
     out["scale"] = whole["scale"]  # which that of a patch must resemble
     for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
         options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
-        loss = loss + affine_invariant_local_loss(out, truth, **options)["loss"]
+        terms[f"patch_{level}"] = affine_invariant_local_loss(out, truth, **options)["loss"]
 
     if "mask_logit" in out:
-        return (loss + version_2_loss(out, truth, recipe)).mean()
-    if recipe["label_type"] == "synthetic":
-        loss = loss + normal_loss(out, truth)["loss"]
-    return (loss + mask_l2_loss(out, truth)["loss"]).mean()
+        terms |= version_2_terms(out, truth, recipe)
+    else:
+        if recipe["label_type"] == "synthetic":
+            terms["normal"] = normal_loss(out, truth)["loss"]
+        terms["mask_l2"] = mask_l2_loss(out, truth)["loss"]
+    if history is not None:
+        history.append({name: term.detach() for name, term in terms.items()})
+    return torch.stack(list(terms.values())).sum(0).mean()
 
 
-def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
-    """(B,): MoGe-2's terms for the mask, the surfaces and the metric scale."""
-    loss = 0.1 * mask_bce_loss(out, truth)["loss"]
+def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
+    """MoGe-2's weighted terms (B,) for the mask, the surfaces and the metric scale."""
+    terms = {"mask": 0.1 * mask_bce_loss(out, truth)["loss"]}
     is_smooth = recipe["label_type"] != "lidar"
     if is_smooth:
-        loss = loss + edge_loss(out, truth)["loss"]
+        terms["normal"] = edge_loss(out, truth)["loss"]
     # A head whose term does not apply gets a gradient of zero: DDP waits for all of them
     if "normal" in out:
         normals = []
         for points in depth_to_points(truth["depth"], truth["intrinsics"]):
             normal, known = points_to_normal(points, points[..., 2].isfinite(), max_angle=88)
             normals.append(torch.where(known[..., None] & is_smooth, normal, torch.nan))
-        loss = loss + 0.1 * normal_map_loss(out, {"normal": torch.stack(normals)})["loss"]
+        terms["normal_map"] = 0.1 * normal_map_loss(out, {"normal": torch.stack(normals)})["loss"]
     if "metric_scale" in out:
         is_metric = recipe["depth_unit"] is not None
-        loss = loss + 0.1 * metric_scale_loss(out, {"is_metric": is_metric})["loss"]
-    return loss
+        terms["metric_scale"] = 0.1 * metric_scale_loss(out, {"is_metric": is_metric})["loss"]
+    return terms
+
+
+def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
+    """(B,): the sum of these terms, for code that was written for earlier versions."""
+    return torch.stack(list(version_2_terms(out, truth, recipe).values())).sum(0)
 
 
 # ------------------------------------------------------------------------------ optimization
@@ -402,6 +416,7 @@ def train_step(
     scaler: torch.GradScaler,
     recipe: Recipe,
     step: int,
+    history: list[Batch] | None = None,  # see compute_loss
 ) -> tuple[Tensor, Tensor]:
     """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
     optimizer.zero_grad()
@@ -409,7 +424,7 @@ def train_step(
     for batch in batches:
         is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
         with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
-            loss = compute_loss(net, batch, recipe, step)
+            loss = compute_loss(net, batch, recipe, step, history)
             scaler.scale(loss / len(batches)).backward()
         losses.append(loss.detach())
     loss = torch.stack(losses).mean()
@@ -521,6 +536,18 @@ def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[s
     optimizer.load_state_dict(state)
 
 
+def write_scalars(
+    writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
+) -> None:
+    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    values = {}
+    for name in history[0]:
+        values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
+    values |= {"loss": loss, "loss/loss": loss, "lr": lr, "train/lr": lr}
+    for tag, value in values.items():
+        writer.add_scalar(tag, value, step)
+
+
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
     """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
@@ -589,14 +616,14 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     )
     stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
 
-    losses, skips = [], []  # since the last line of the log
+    losses, skips, history = [], [], []  # since the last line of the log
     skips_in_a_row = 0
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(accumulation)]
         torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
         set_lr(optimizer, step - 1, recipe)
-        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
         losses.append(loss)
         skips.append(skipped)
@@ -610,12 +637,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             note = f"  {skip_count} skipped: not finite" if skip_count else ""
             log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
             if writer:
-                writer.add_scalar("loss", mean_loss, step)
-                writer.add_scalar("lr", lr, step)
+                write_scalars(writer, step, mean_loss, lr, history)
             if skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
             losses.clear()
             skips.clear()
+            history.clear()
 
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {

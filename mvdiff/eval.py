@@ -30,6 +30,7 @@ from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
 from common.state import TrainState
+from common.validation import with_captions
 from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
@@ -139,7 +140,9 @@ def sample_others(
                 mean = result["mean"]
                 log.scalars(step, {f"{name}/{key}_cfg{guidance:.1f}": mean[key] for key in mean})
             if result["pictures"]:
-                log.image(step, f"{name}/cfg{guidance:.1f}", np.concatenate(result["pictures"]))
+                caption = "input, samples; ground truth below"
+                image = with_captions(np.concatenate(result["pictures"]), [caption])
+                log.image(step, f"{name}/cfg{guidance:.1f}", image)
         drawn = {}
         for name in list(pictures)[dist.rank() :: dist.world_size()]:
             watch.at(step, "evaluate")
@@ -147,7 +150,8 @@ def sample_others(
             drawn[name] = draw_object(batch["condition"][0] / 2 + 0.5, generate(batch)[0])
         for part in dist.gather(drawn):
             for name, image in part.items():
-                log.image(step, f"pictures/{name}_cfg{guidance:.1f}", image)
+                captioned = with_captions(image, ["input, samples"])
+                log.image(step, f"pictures/{name}_cfg{guidance:.1f}", captioned)
     state.model.train()
 
 

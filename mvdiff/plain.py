@@ -314,9 +314,16 @@ def amp_dtype(device: torch.device) -> torch.dtype | None:
 
 
 def compute_loss(
-    net: nn.Module, batch: Batch, frozen: Frozen, recipe: Recipe = PUBLISHED
+    net: nn.Module,
+    batch: Batch,
+    frozen: Frozen,
+    recipe: Recipe = PUBLISHED,
+    history: list[Batch] | None = None,
 ) -> Tensor:
-    """The networks run in 16 bits on a GPU, the noise and the loss always in float32."""
+    """The networks run in 16 bits on a GPU, the noise and the loss always in float32.
+
+    history: a list that receives the terms of the loss, for TensorBoard.
+    """
     device = batch["pictures"].device
     clip_size = frozen.image_encoder.image_size
     small = F.interpolate(batch["condition"] / 2 + 0.5, (clip_size, clip_size), mode="bicubic")
@@ -340,7 +347,10 @@ def compute_loss(
     with torch.autocast(device.type, amp_dtype(device), enabled=device.type == "cuda"):
         out = net(noisy, t, latent[:, None, None], embedding[:, None, None, None], batch["camera"])
     truth = {"target": diffusion.target(latents, noise, t), "snr": diffusion.snr(t)}
-    return total_loss(out, truth, diffusion.prediction_type, recipe["snr_gamma"])["loss"]
+    terms = total_loss(out, truth, diffusion.prediction_type, recipe["snr_gamma"])
+    if history is not None:
+        history.append({name: term.detach() for name, term in terms.items()})
+    return terms["loss"]
 
 
 # ------------------------------------------------------------------------------ optimization
@@ -372,6 +382,7 @@ def train_step(
     optimizer: torch.optim.AdamW,
     scaler: torch.GradScaler,
     recipe: Recipe,
+    history: list[Batch] | None = None,  # see compute_loss
 ) -> tuple[Tensor, Tensor]:
     """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
     optimizer.zero_grad()
@@ -379,7 +390,7 @@ def train_step(
     for batch in batches:
         is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
         with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
-            loss = compute_loss(net, batch, frozen, recipe)
+            loss = compute_loss(net, batch, frozen, recipe, history)
             scaler.scale(loss / len(batches)).backward()
         losses.append(loss.detach())
     loss = torch.stack(losses).mean()
@@ -495,6 +506,18 @@ def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[s
     optimizer.load_state_dict(state)
 
 
+def write_scalars(
+    writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
+) -> None:
+    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    values = {}
+    for name in history[0]:
+        values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
+    values |= {"loss": loss, "loss/loss": loss, "lr": lr, "train/lr": lr}
+    for tag, value in values.items():
+        writer.add_scalar(tag, value, step)
+
+
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
     """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
@@ -566,14 +589,14 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     )
     stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
 
-    losses, skips = [], []  # since the last line of the log
+    losses, skips, history = [], [], []  # since the last line of the log
     skips_in_a_row = 0
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(accumulation)]
         torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
         set_lr(optimizer, step - 1, recipe)
-        loss, skipped = train_step(net, frozen, batches, optimizer, scaler, recipe)
+        loss, skipped = train_step(net, frozen, batches, optimizer, scaler, recipe, history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
         losses.append(loss)
         skips.append(skipped)
@@ -587,12 +610,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             note = f"  {skip_count} skipped: not finite" if skip_count else ""
             log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
             if writer:
-                writer.add_scalar("loss", mean_loss, step)
-                writer.add_scalar("lr", lr, step)
+                write_scalars(writer, step, mean_loss, lr, history)
             if skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
             losses.clear()
             skips.clear()
+            history.clear()
 
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {

@@ -288,19 +288,27 @@ def amp_dtype(device: torch.device) -> torch.dtype | None:
     return torch.bfloat16 if has_bf16 else torch.float16
 
 
-def compute_loss(net: nn.Module, batch: Batch, recipe: Recipe) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32."""
+def compute_loss(
+    net: nn.Module, batch: Batch, recipe: Recipe, history: list[Batch] | None = None
+) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32.
+
+    history: a list that receives the terms of the loss, for TensorBoard.
+    """
     left = batch["left_image"].permute(0, 3, 1, 2)  # (B, H, W, 3) uint8 -> (B, 3, H, W)
     right = batch["right_image"].permute(0, 3, 1, 2)
     with torch.autocast(left.device.type, amp_dtype(left.device), enabled=left.is_cuda):
         out = net(left, right, recipe["iters"])
-    return foundation_stereo_loss(
+    loss = foundation_stereo_loss(
         out,
         batch["disparity"],
         batch["disparity_mask"],
         max_disparity=recipe["model"].get("max_disp", 416),  # the range of the cost volume
         init_weight=recipe["init_weight"],
     )
+    if history is not None:
+        history.append({"sequence": loss.detach()})
+    return loss
 
 
 # ------------------------------------------------------------------------------ optimization
@@ -326,6 +334,7 @@ def train_step(
     optimizer: torch.optim.AdamW,
     scaler: torch.GradScaler,
     recipe: Recipe,
+    history: list[Batch] | None = None,  # see compute_loss
 ) -> tuple[Tensor, Tensor]:
     """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
     statistics = [buffer for name, buffer in net.named_buffers() if ".running_" in name]
@@ -335,7 +344,7 @@ def train_step(
     for batch in batches:
         is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
         with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
-            loss = compute_loss(net, batch, recipe)
+            loss = compute_loss(net, batch, recipe, history)
             scaler.scale(loss / len(batches)).backward()
         losses.append(loss.detach())
     loss = torch.stack(losses).mean()
@@ -451,6 +460,18 @@ def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[s
     optimizer.load_state_dict(state)
 
 
+def write_scalars(
+    writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
+) -> None:
+    """Write `loss`, `lr` and the tags of train.py. The terms are means over rank 0's batches."""
+    values = {}
+    for name in history[0]:
+        values[f"loss/{name}"] = torch.stack([terms[name] for terms in history]).nanmean().item()
+    values |= {"loss": loss, "loss/loss": loss, "lr": lr, "train/lr": lr}
+    for tag, value in values.items():
+        writer.add_scalar(tag, value, step)
+
+
 def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
     """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
     with open(f"{path}.tmp", "wb") as file:
@@ -520,14 +541,14 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     )
     stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
 
-    losses, skips = [], []  # since the last line of the log
+    losses, skips, history = [], [], []  # since the last line of the log
     skips_in_a_row = 0
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(accumulation)]
         torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
         set_lr(optimizer, step - 1, recipe)
-        loss, skipped = train_step(net, batches, optimizer, scaler, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
         losses.append(loss)
         skips.append(skipped)
@@ -541,12 +562,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             note = f"  {skip_count} skipped: not finite" if skip_count else ""
             log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
             if writer:
-                writer.add_scalar("loss", mean_loss, step)
-                writer.add_scalar("lr", lr, step)
+                write_scalars(writer, step, mean_loss, lr, history)
             if skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
             losses.clear()
             skips.clear()
+            history.clear()
 
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {

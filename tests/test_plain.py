@@ -28,6 +28,7 @@ import torch
 from PIL import Image
 from runs import ROOT
 from safetensors.torch import load_file, save_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
@@ -114,6 +115,10 @@ def narrow(system: str) -> dict:
     recipe, model = NARROW[system]
     tiny = PLAIN[system].TINY
     return tiny | QUICK | recipe | {"model": tiny["model"] | model}
+
+
+FIRST_TERM = {"lbm": "classification", "stereo": "sequence", "moge": "global", "pi3": "points"}
+FIRST_TERM["mvdiff"] = "denoising"
 
 
 def generated(tmp_path_factory, system: str) -> Path:
@@ -216,7 +221,7 @@ def test_it_imports_little(system):
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"
-    " list_images".split(),
+    " list_images write_scalars".split(),
 )
 def test_shared_functions_are_alike(name):
     texts = []
@@ -681,6 +686,26 @@ def test_scripts_take_its_folder(system, script, data, out, tmp_path):
 
 
 # ------------------------------------------------------------------------------ the run
+
+
+def test_tensorboard_has_the_tags_of_train(system, out):
+    events = EventAccumulator(str(out)).Reload()
+    last = {tag: events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
+    assert last.pop("train/lr") == last.pop("lr")
+    loss = last.pop("loss")
+    assert last.pop("loss/loss") == loss and f"loss/{FIRST_TERM[system]}" in last
+    assert sum(last.values()) == pytest.approx(loss, rel=1e-5)
+
+
+def test_its_result_loads_without_common(system, out, tmp_path):
+    """The lines of docs/copying.md, beside a copy of the files that plain.py needs."""
+    copied = copy_alone(system, tmp_path).parent
+    page = (ROOT / "docs" / "copying.md").read_text()
+    code = re.search(r"```python\n(.*?)```", page, re.S)[1]
+    code = code.replace("from lbm.", f"from {copied.name}.")
+    code = code.replace("out/plain_lbm/model.pt", str(checkpoint_path(out)))
+    code += "import sys; print(model.training, 'common' in sys.modules)"
+    assert runs.run("-c", code, cwd=tmp_path).endswith("False False\n")
 
 
 def test_it_resumes_exactly(system, data, out):
