@@ -1,4 +1,4 @@
-"""What the five trainers share. docs/contributing.md lists the files, one line each."""
+"""What the five trainers share. docs/contributing.md says which files to read first."""
 
 from pathlib import Path
 

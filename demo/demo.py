@@ -1,9 +1,9 @@
-"""What `make demo` runs: five small networks on the pictures in demo/, and a fine-tuning.
+"""What `make demo` runs: five small networks on the images in demo/, and a fine-tuning.
 
 python demo/demo.py [--workspace workspace/demo]
 
-WORKSPACE/index.html shows the first picture after a few seconds; it works offline. Then `base` of
-moge is fine-tuned on ten photographs with depth, in demo/shelf, and scored on five others.
+WORKSPACE/index.html shows the first image after a few seconds; it works offline. Then `base` of
+moge is fine-tuned on ten images with depth, in demo/shelf, and scored on five others.
 """
 
 import argparse
@@ -29,9 +29,9 @@ from lbm.draw import draw_tracks
 # The parts, and roughly how many seconds each takes on two cores, to estimate the time left
 PARTS = {"moge": 8, "stereo": 15, "lbm": 8, "pi3": 13, "mvdiff": 10, "training": 220}
 NEXT = """\
-What next: the commands above take your own pictures, too. The published networks are far better on
+What next: the commands above take your own images, too. The published networks are far better on
 them: add `--checkpoint official`; that of stereo is a file to download by hand, see its --help.
-demo/finetune.ipynb and docs/fine-tuning.md show how to fine-tune on your own photographs."""
+demo/finetune.ipynb and docs/fine-tuning.md show how to fine-tune on your own images."""
 MARK = ".demo"  # a file that marks folders of the demo
 
 
@@ -117,11 +117,11 @@ COMMANDS = {
     "mvdiff": "python mvdiff/infer.py demo/object.png",
 }
 ABOUT = {
-    "moge": "3-D points from one photograph. Drag them to look from the side.",
+    "moge": "3-D points from one image. Drag them to look from the side.",
     "stereo": "Disparity from a pair of images. Near is red, far is blue.",
     "lbm": "Any pixel tracked through a video. Rings mark points that are hidden or lost.",
-    "pi3": "Cameras and 3-D points from several photographs. The map shows both from above.",
-    "mvdiff": "Six views of an object and its surface normals, from one picture.",
+    "pi3": "Cameras and 3-D points from several images. The map shows both from above.",
+    "mvdiff": "Six views of an object and its surface normals, from one image.",
 }
 PICTURES = {
     "moge": '<img src="moge/cup/image.jpg"><canvas width="480" height="360"></canvas>',
@@ -143,7 +143,7 @@ def show_networks(out: Path, begin: float) -> tuple[list[str], str]:
         if name == "moge":
             points = np.load(out / "moge" / "cup" / "points.npy")
             cloud = pack_points(points, np.asarray(Image.open(out / "moge" / "cup" / "image.jpg")))
-            print(f"\nOpen {out}/index.html in a browser: it has the first picture.", flush=True)
+            print(f"\nOpen {out}/index.html in a browser: it has the first image.", flush=True)
         if name == "lbm":
             found = np.load(out / "lbm" / "tracks.npz")
             files = sorted(Path("demo/clip").glob("*.jpg"))
@@ -154,7 +154,7 @@ def show_networks(out: Path, begin: float) -> tuple[list[str], str]:
             options = {"duration": 250, "loop": 0, "quality": 80}  # milliseconds a frame; endlessly
             first.save(out / "lbm.webp", save_all=True, append_images=others, **options)
         sections.append(section(name, ABOUT[name], PICTURES[name], command, seconds))
-        write_page(out, sections, cloud, "More pictures follow: reload this page in a minute.")
+        write_page(out, sections, cloud, "More images follow: reload this page in a minute.")
     return sections, cloud
 
 
@@ -168,7 +168,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
         f"python moge/train.py --config moge/configs/own.yaml --init base --steps {steps}"
         f" --data.datasets.0.path {places[0]} --workspace {places[1]}",
     )
-    announce(begin, "training", "Fine-tuning moge on ten photographs of a shelf")
+    announce(begin, "training", "Fine-tuning moge on ten images of a shelf")
     seconds = sum(run(command, out / "errors.txt") for command in commands)
 
     logged = (workspace / "log.txt").read_text(encoding="utf-8")
@@ -176,7 +176,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     start = max(i for i, line in enumerate(lines) if line.startswith("   "))  # of the table
     scores = "\n".join(lines[start : start + 3])
     shown = max(workspace.glob("vis/*/val_before_best_last.png")).relative_to(out)
-    text = "Fine-tuned on ten photographs with depth, and scored on five others of the same shelf:"
+    text = "Fine-tuned on ten images with depth, and scored on five others of the same shelf:"
     text += " with the first weights, the best and the last ones."
     pictures = f'<pre>{html.escape(scores)}</pre><img src="{shown.as_posix()}">'
     return section("Fine-tuning", text, pictures, "\n".join(commands), seconds), scores

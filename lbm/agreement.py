@@ -60,11 +60,11 @@ def check(
         what, other = better_reading(clip, given)
         if what:
             proven = verdict.proves(given.share, other.share, other.pairs)
-            fault = f"the tracks do not follow the picture: {what}"
+            fault = f"the tracks do not follow the image: {what}"
             return Finding("", along, fault, proven=proven)
     fault = outside(clip)
     if not fault and has_evidence and given.share < verdict.BAD and given.along < 0.12:
-        fault = "the tracks hardly follow the picture"
+        fault = "the tracks hardly follow the image"
     return Finding("", along, fault)
 
 
@@ -221,7 +221,7 @@ def odd_places(clip: Clip) -> str:
         return ""
     begin = tracks[0][visible[0]]
     if len(begin) > 1 and (begin == begin[0]).all() and (seen != begin[0]).any():
-        return "the places are relative to the first frame, where all points lie at one place"
+        return "the positions are relative to the first frame, where all points coincide"
     # A place that several points share stands for hidden ones
     points = np.nonzero(visible)[1]
     each = np.unique(np.column_stack([seen, points]), axis=0)[:, :2]
@@ -266,5 +266,5 @@ def describe(found: Iterable[Finding]) -> str:
     """How well the tracks of some clips follow the picture."""
     along = [finding.fit for finding in found if not math.isnan(finding.fit)]
     if not along:
-        return "cannot tell whether the tracks follow the picture: too little moves"
+        return "cannot tell whether the tracks follow the image: too little moves"
     return f"patches correlate at {np.mean(along):.2f} along the tracks"

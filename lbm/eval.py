@@ -16,6 +16,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.eval", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch
@@ -170,7 +171,7 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
     words += " the model's own, 100 for base; inf: do not"
     add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
-    words = "place points more exactly by Lucas-Kanade (OpenCV); default: with base alone"
+    words = "refine the tracks by Lucas-Kanade (OpenCV); default: with base alone"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
     add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=f"default: {amp}")

@@ -1,5 +1,5 @@
-"""Track points through a video with a trained LBM: writes tracks (.npz), a drawn video (.mp4) and a
-picture (.png).
+"""Track points through a video with a trained LBM: writes tracks (.npz), a drawn video (.mp4) and
+an image (.png).
 
 python lbm/infer.py clip.mp4 --grid 10 --out tracks/
 python lbm/infer.py --checkpoint lbm.pt frames/ --points points.csv --out tracks/
@@ -20,6 +20,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np

@@ -26,8 +26,8 @@ PLACES = "backbone.frame_pos_embedding"  # of the cells
 IMITATED = 64  # frames on which a new backbone learns to give the features of the old one
 IMITATIONS = 300  # steps of that
 QUALITY = {  # of the included models, docs/results.md
-    "small": "keeps 58 % of the points in place in a filmed kitchen",
-    "base": "keeps 79 % of the points in place in a filmed kitchen once OpenCV has refined the"
+    "small": "has a delta_avg of 58 % on a video of a kitchen",
+    "base": "has a delta_avg of 79 % on a video of a kitchen once OpenCV has refined the"
     " tracks, and 75 % without (--no-refine)",
 }
 NETWORKS = [Network("official", "ZhengGuangze/LBM/lbm.pt", "18 M parameters, 71 MB", "Apache-2.0")]

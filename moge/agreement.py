@@ -139,7 +139,7 @@ def faults_of(depth: np.ndarray) -> list[str]:
         faults.append("depth goes in steps of 8 bits")
     is_far = codes[-1] > np.median(others) + 500  # 1.3 times
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
-        faults.append("the largest depth seems to stand for unknown places, instead of 0")
+        faults.append("the largest depth seems to mark unknown pixels, instead of 0")
     return faults
 
 

@@ -18,6 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.eval", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch
@@ -403,7 +404,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--out", "--output", "--json", type=Path, action="append", default=[], help=words)
     add("--dump_pred", action="store_true", help="write predictions beside --out")
     add("--dump_gt", action="store_true", help="write the true maps beside --out")
-    add("--pictures", type=Path, help="folder for pictures of the predictions")
+    add("--pictures", type=Path, help="folder for images of the predictions")
     add_model_options(parser, amp="off")
     args = parse_with_benchmark(parser, BENCHMARKS)
     if args.benchmark and (args.config or not args.data):

@@ -131,7 +131,7 @@ def read_segmentation(path: str | Path) -> tuple[np.ndarray, dict[str, int]]:
     with storage.blame(path, "no text chunk 'labels' with the JSON of {name: id}"):
         labels = {str(name): int(number) for name, number in json.loads(text["labels"]).items()}
     if ids.ndim != 2:
-        raise ValueError(f"{path}: a colour picture, expected one channel of ids")
+        raise ValueError(f"{path}: a colour image, expected one channel of ids")
     return ids, labels
 
 

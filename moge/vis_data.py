@@ -1,4 +1,4 @@
-"""Look at instances of a data set: pictures of depth and normals, and point clouds.
+"""Look at instances of a data set: images of depth and normals, and point clouds.
 
 python moge/vis_data.py data/my_set --ply -o look
 
@@ -17,6 +17,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.vis_data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 

@@ -32,8 +32,8 @@ ENCODERS = {
     "vitg": ("giant", "1.1 B parameters, 4.5 GB"),
 }
 QUALITY = {  # of the included models, docs/results.md
-    "small": "is 18 to 32 % off in the depth of photographs",
-    "base": "is 6 to 13 % off in the depth of photographs",
+    "small": "is 18 to 32 % off in the depth of real images",
+    "base": "is 6 to 13 % off in the depth of real images",
 }
 NETWORKS = [
     Network("official", "Ruicheng/moge-2-vits-normal", "35 M parameters, 141 MB", MIT),

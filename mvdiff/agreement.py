@@ -15,7 +15,7 @@ from .nets.camera import normal_rotations
 SIDE, BANDS = 64, 8  # pixels, and parts of the height, that are enough
 USUAL = 0.6  # how well right normals fit the outlines; from 0.4 for flat objects to 0.8 for balls
 AXES = ("x points to the left", "y points down", "z points away from the viewer")
-PICTURES = {AXES[0]: ", or the pictures are mirrored", AXES[1]: ", or the pictures are upside down"}
+PICTURES = {AXES[0]: ", or the images are mirrored", AXES[1]: ", or the images are upside down"}
 OUTLINES = ["they lie beside each other, or show different objects", "the normals are mirrored"]
 OUTLINES += ["the normals are upside down", "they are of another view"]
 # {why normals do not have length 1: (f, p, o), if f * stored^p + o are normals, stored in [0, 1]}
@@ -125,7 +125,7 @@ def judge(figures: dict[str, np.ndarray], views: tuple[str, ...], count: int) ->
     margin = 0.04 * (1 + 12 / count / len(views))  # so much better another reading must fit
     fault, given, other = "", 0.0, 0.0
     if figures["rim"] > 0.5:
-        fault = "the masks cover the rim of the pictures: are they inverted?"
+        fault = "the masks cover the rim of the images: are they inverted?"
     if not fault and "lengths" in figures:
         fault, given, other = judge_normals(figures, margin)
     if not fault and len(views) > 2:

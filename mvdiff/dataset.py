@@ -192,7 +192,7 @@ class MultiViewDataset(EpochDataset):
             if not finding.fault and (fits > fits[0] - 0.04).sum() > max(2, len(self.views)):
                 line += ", the order of the views cannot be checked with such round objects"
         if mean["size"] > 0.85:
-            line += f"; WARNING: objects fill {mean['size']:.0%} of their pictures: have they been"
+            line += f"; WARNING: objects fill {mean['size']:.0%} of their images: have they been"
             line += " cut out one by one, and not seen by one camera at one scale?"
         return finding._replace(figures=line)
 
@@ -323,7 +323,7 @@ def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., di
     if not cfg.data.replay or cfg.debug:
         return dataset.read
     if cfg.data.cache:
-        raise ValueError("data.replay needs pictures, data.cache has none: set only one of them")
+        raise ValueError("data.replay needs images, data.cache has none: set only one of them")
 
     def other(folder: Path, generated: bool) -> MultiViewDataset:
         return open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder)))

@@ -18,6 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.eval", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch
@@ -263,10 +264,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--num_validation_samples", type=count, help=words)
     add("--limit", type=count, help="score only the first LIMIT objects")
     add("--no_check", action="store_true", help="score even if the views do not fit together")
-    add("--condition_view", default="front", help="view that is the input picture")
+    add("--condition_view", default="front", help="view that is the input image")
     add("--domain", default="joint", choices=PRED_TYPES)
     add("--guidance", type=float, nargs="+", help="default: 1, and that of the weights or 3")
-    add("--baselines", action="store_true", help="also score the input picture and the autoencoder")
+    add("--baselines", action="store_true", help="also score the input image and the autoencoder")
     words = "also score LPIPS; needs the package lpips, and downloads VGG-16 (528 MB)"
     add("--lpips", action=argparse.BooleanOptionalAction, default=False, help=words)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each object")

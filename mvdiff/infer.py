@@ -1,11 +1,11 @@
-"""Colours and normals of the object in a picture, from six views: a PNG for each, and a grid.
+"""Colours and normals of the object in an image, from six views: a PNG for each, and a grid.
 
 python mvdiff/infer.py owl.png --out views
-python mvdiff/infer.py --checkpoint wonder3d-v1.0 pictures/ --out views --guidance 3 --steps 50
+python mvdiff/infer.py --checkpoint wonder3d-v1.0 images/ --out views --guidance 3 --steps 50
 python mvdiff/infer.py owl.png --out views --mesh
 
-A picture needs an alpha channel that cuts the object out. For each picture, this writes
-OUT/<name>/rgb_000_<view>.png and normals_000_<view>.png, in the axes of the picture's camera, with
+An image needs an alpha channel that cuts the object out. For each image, this writes
+OUT/<name>/rgb_000_<view>.png and normals_000_<view>.png, in the axes of the image's camera, with
 alpha where the sampled normals differ from their background, and OUT/<name>/grid.png.
 --mesh adds mesh.ply and turntable.png; tools/mesh.py writes other formats.
 """
@@ -19,6 +19,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch
@@ -109,15 +110,17 @@ def find_pictures(paths: list[Path]) -> dict[str, Path]:
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
     add = parser.add_argument
-    add("pictures", nargs="*", action="extend", type=Path, help="pictures, or folders of them")
-    add("--image", dest="pictures", nargs="+", action="extend", type=Path, help="the same")
+    words = "images, or folders of them"
+    add("pictures", nargs="*", action="extend", type=Path, metavar="IMAGE", help=words)
+    images = {"dest": "pictures", "action": "extend", "type": Path, "metavar": "IMAGE"}
+    add("--image", nargs="+", help="the same", **images)
     add_network_options(add)
     add("--out", required=True, type=Path, help="output folder")
-    words = "pixels to scale the object to; -1: leave it; default: as large as in training"
+    words = "pixels to scale the object to; -1: leave it; 0 or unset: as large as in training"
     add("--crop_size", type=int, help=words)
     add("--bg_color", default="white", help="white, gray, black or 0 to 1")
-    add("--assume_foreground", action="store_true", help="accept pictures without an alpha channel")
-    words = "prepare pictures and cameras and write folders exactly as the published sampler does"
+    add("--assume_foreground", action="store_true", help="accept images without an alpha channel")
+    words = "prepare images and cameras and write folders exactly as the published sampler does"
     former = ("--published_folders", "--quantise", "--sampler_cameras", "--no-crop_inclusive")
     add("--published", *former, action="store_true", help=words)
     words = "keep the object's last row and column even with --published, which cuts them off"
@@ -137,7 +140,7 @@ def main() -> None:
     device = dist.start(chosen=args.device)
     (unet, frozen), size, dtype = open_networks(args, device)
     usual = None if args.published else unet.object_size
-    crop_size = (usual or round(0.75 * size)) if args.crop_size is None else args.crop_size
+    crop_size = args.crop_size or usual or round(0.75 * size)
     background = float(background_color(args.bg_color)[0])
     views = view_names(unet.num_views)
     if args.mesh and views != VIEWS:
@@ -176,9 +179,9 @@ def main() -> None:
                 with noting(without_mesh):
                     _add_mesh(folder, device)
     if not written:
-        raise ValueError(failed[0] if failed else "no pictures: name some, or a folder")
+        raise ValueError(failed[0] if failed else "no images: name some, or a folder")
     advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
-    faults = {"pictures left out": failed, "meshes left out": without_mesh}
+    faults = {"images left out": failed, "meshes left out": without_mesh}
     lines = [f"{len(found)} {what}: {'; '.join(found)}" for what, found in faults.items() if found]
     if lines:
         raise ValueError("; ".join(lines))

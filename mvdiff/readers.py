@@ -254,7 +254,7 @@ class Renderings:
 def open_picture(path: str | Path) -> Image.Image:
     """Decode a picture. OSError or ValueError names the file."""
     content = io.BytesIO(storage.read_bytes(path))
-    with storage.blame(path, "unreadable picture"), Image.open(content) as image:
+    with storage.blame(path, "unreadable image"), Image.open(content) as image:
         image.load()
         if image.mode == "F" or image.mode.startswith("I"):  # 16 bits, which Pillow would cut
             return Image.fromarray(read_image(path))
@@ -304,7 +304,7 @@ def frame_object(
     image = image.convert("RGBA") if published else clear_veil(image)
     box = image.getchannel("A").getbbox()
     if box is None:
-        raise ValueError("the picture is completely transparent")
+        raise ValueError("the image is completely transparent")
     side = max(image.size)
     if 0 < crop_size < 1:
         corners = np.reshape(box, (2, 2)) / side
@@ -348,7 +348,7 @@ def read_input(
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     if not has_alpha(image) and not assume_foreground:
         remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
-        raise ValueError(f"{path}: the picture has no alpha channel: {remedy}")
+        raise ValueError(f"{path}: the image has no alpha channel: {remedy}")
     with storage.blame(path):
         rgba = frame_object(image, size, crop_size, published and not crop_inclusive)
     alpha = rgba[3:]
@@ -364,6 +364,6 @@ def list_pictures(path: Path) -> dict[str, Path]:
     """{name: file} of a picture, or of all in a folder. Where names are alike, endings stay."""
     files = list_photographs(path, once=False) if path.is_dir() else [path]
     if not files:
-        raise FileNotFoundError(f"{path}: no picture in it ({', '.join(IMAGES)})")
+        raise FileNotFoundError(f"{path}: no image in it ({', '.join(IMAGES)})")
     stems = Counter(file.stem for file in files)
     return {file.stem if stems[file.stem] == 1 else file.name: file for file in files}

@@ -1,4 +1,4 @@
-"""Train multi-view diffusion: colours and normals of six views from one picture of an object.
+"""Train multi-view diffusion: colours and normals of six views from one image of an object.
 
 one process    python mvdiff/train.py --config mvdiff/configs/tiny.yaml
 eight GPUs     torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/image.yaml
@@ -17,6 +17,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.train", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import torch
 from torch import nn

@@ -23,6 +23,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.eval", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -502,7 +503,7 @@ def parse_arguments() -> Namespace:
     add("--split", default="test", choices=["train", "test"], help="of data sets that have one")
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each sequence")
-    add("--pictures", type=Path, help="folder for pictures of depth, and of cameras from above")
+    add("--pictures", type=Path, help="folder for images of depth, and of cameras from above")
     add("--no_check", action="store_true", help="score even if poses and depth do not fit")
     add("--permutation", action="store_true", help="also measure what the order of views changes")
     add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")

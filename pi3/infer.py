@@ -1,4 +1,4 @@
-"""Cameras and points of images or a video: poses and depth (.npz), a point cloud (.ply), pictures.
+"""Cameras and points of images or a video: poses and depth (.npz), a point cloud (.ply), previews.
 
 python pi3/infer.py photos/ --out scene/
 python pi3/infer.py photos/ --colmap --out scene/          also a project for COLMAP and splatting
@@ -17,6 +17,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch

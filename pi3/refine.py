@@ -112,7 +112,7 @@ def refine(
     first = Cameras(poses[:, :3, :3], poses[:, :3, 3], np.ones(views), focal, camera)
     counts = np.bincount(sights.view, minlength=views)
     starts = [start for start in np.argsort(-counts)[: max(1, TRIALS // views)] if counts[start]]
-    with tqdm(total=len(starts) * views, desc="place cameras", **BAR) as bar:
+    with tqdm(total=len(starts) * views, desc="estimate poses", **BAR) as bar:
         found = [join_views(start, first, sights, bar) for start in starts]
     cameras, places, _ = min(found, key=lambda result: result[2])
 

@@ -31,8 +31,8 @@ from .nets.segformer import SegFormer
 
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
-    "small": "knows generated scenes, and fails on photographs",
-    "base": "finds cameras of photographs that overlap, and depth that is 10 to 17 % off, once"
+    "small": "works on generated scenes, and fails on real images",
+    "base": "finds cameras of images that overlap, and depth that is 10 to 17 % off, once"
     " OpenCV has refined them; without (--no-refine) hardly any camera is right, and depth is 14 to"
     " 21 % off",
 }

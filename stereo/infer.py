@@ -1,4 +1,4 @@
-"""Disparities of rectified pairs with a trained FoundationStereo: maps, pictures and point clouds.
+"""Disparities of rectified pairs with a trained FoundationStereo: maps, previews and point clouds.
 
 python stereo/infer.py left.png right.png --intrinsics K.txt --out out/
 python stereo/infer.py left/ right/ --checkpoint model.pth --out out/     # folders with equal names
@@ -20,6 +20,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 import torch

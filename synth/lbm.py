@@ -106,7 +106,7 @@ def arguments(parser) -> None:
     parser.add_argument("--val_scenes", type=int, default=6, help="clips in the validation file")
     parser.add_argument("--val_frames", type=int, default=16, help="frames in a validation clip")
     parser.add_argument("--val_points", type=int, default=64, help="tracks in a validation clip")
-    parser.add_argument("--dark", action="store_true", help="dark and noisy, as filmed at night")
+    parser.add_argument("--dark", action="store_true", help="dark and noisy, like a video at night")
 
 
 def write(out: Path, args, make=clip, **source) -> None:

@@ -183,7 +183,7 @@ def read_picture(path: Path, line: str | None) -> np.ndarray | None:
             raise FileNotFoundError("it is missing")
         return read_rgba(file, oriented=False).astype(np.float32) / 255
     except (OSError, ValueError) as error:
-        what = f"the picture {name} is left out, {error}: a plain colour takes its place"
+        what = f"the texture {name} is left out, {error}: a plain colour replaces it"
         tell_once(f"{path}: {what}")
         return None
 

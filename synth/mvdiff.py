@@ -208,7 +208,7 @@ def arguments(parser) -> None:
     kind.add_argument("--chairs", action="store_true", help="chairs; the usual objects have none")
     words = "the axis of the meshes that points up (default: y, as in OBJ and glTF files)"
     parser.add_argument("--up", choices=["y", "z"], default="y", help=words)
-    words = "folder of pictures to put on half of the generated objects, in varied light"
+    words = "folder of images to put on half of the generated objects, in varied light"
     parser.add_argument("--photos", type=Path, help=words)
     parser.add_argument("--fixed_pose", action="store_true", help="do not rotate the camera ring")
 

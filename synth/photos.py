@@ -18,7 +18,7 @@ def find_photos(folder: Path | None) -> list[Path]:
     """The pictures of a folder, if one is given. SystemExit where it has none."""
     photos = list_photographs(folder) if folder and folder.is_dir() else []
     if folder and not photos:
-        raise SystemExit(f"--photos takes a folder with pictures; {folder} has none")
+        raise SystemExit(f"--photos takes a folder with images; {folder} has none")
     return photos
 
 

@@ -126,7 +126,7 @@ def arguments(parser) -> None:
     parser.add_argument("--fov", type=float, nargs=2, metavar=("LOW", "HIGH"), help=words)
     words = "standard deviation of the cameras' roll in degrees; needs --fov"
     parser.add_argument("--roll", type=float, default=0.0, help=words)
-    parser.add_argument("--photos", type=Path, help="folder of pictures to put on most surfaces")
+    parser.add_argument("--photos", type=Path, help="folder of images to put on most surfaces")
 
 
 def write(out: Path, args, make=views, **source) -> None:

@@ -223,6 +223,12 @@ def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:
         }
 
 
+def section(page: str, title: str) -> str:
+    """The text of docs/PAGE.md under a heading of the second level."""
+    text = (ROOT / "docs" / f"{page}.md").read_text()
+    return text.split(f"\n## {title}\n")[1].split("\n## ")[0]
+
+
 def readme_commands(path: Path) -> list[str]:
     """Every command in the ```bash blocks of a README: continued lines joined, comments and blank
     lines dropped.
@@ -241,7 +247,7 @@ def readme_commands(path: Path) -> list[str]:
     return commands
 
 
-PAGES = ("training", "compatibility", "recipes", "data-formats", "large-data", "evaluation")
+PAGES = ("training", "recipes", "data-formats", "evaluation")
 
 
 def manual_commands(system: str) -> list[str]:

@@ -140,7 +140,8 @@ def test_lbm_says_whether_base_was_refined(words, refined, tmp_path, monkeypatch
     write_tapvid(tmp_path / "tapvid_davis.pkl")
     monkeypatch.setattr(lbm, "tracker", lambda *arguments: lbm.baselines.still)
     out = tmp_path / "scores.csv"
-    assert call(lbm.main, "--data", tmp_path, "--unchecked", "--out", out, *words) == 0
+    no_check = "--no_check" if refined else "--unchecked"  # its released name
+    assert call(lbm.main, "--data", tmp_path, no_check, "--out", out, *words) == 0
     row = next(csv.DictReader(out.read_text().splitlines()))
     assert row["refined"] == str(refined)
     assert row.get("deviations") == ("incomplete download: 2 of 30 videos" if words else None)

@@ -9,7 +9,7 @@ import subprocess
 
 import numpy as np
 import pytest
-from runs import ROOT, checkpoint, metrics, run, script
+from runs import ROOT, checkpoint, metrics, readme_commands, run, script
 from systems import SYSTEMS, tiny_data
 
 from common.zoo.pretrained import ENCODER
@@ -21,7 +21,7 @@ EDIT = re.compile(r"In `([^`]+)`:\n|```diff\n(.*?)```", re.DOTALL)
 CHANGES_OF_LBM = (
     "A loss term",
     "Your own data set",
-    "More values and pictures in TensorBoard",
+    "More values and images in TensorBoard",
     "Another optimizer",
 )
 
@@ -160,10 +160,10 @@ def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
 
 
 def test_a_folder_inside_a_package(tmp_path):
-    """The commands as they stand, with few clips and a short training on them."""
+    """The commands of docs/copying.md, with few clips and a short training on them."""
     system = SYSTEMS["lbm"]
     copy(tmp_path, "lbm", "synth")
-    *shell, look, generate, train = commands("A folder inside your own package")
+    *shell, look, generate, train = readme_commands(ROOT / "docs" / "copying.md")
     subprocess.run(["bash", "-ec", "\n".join(shell)], cwd=tmp_path, check=True)
     project = tmp_path / "my_project"
     assert shell[-1] == f"cd {project.name}"

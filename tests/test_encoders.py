@@ -1,4 +1,4 @@
-"""docs/encoders.md: moge and pi3 with an encoder that is named by its weights, which are random."""
+"""docs/fine-tuning.md: moge and pi3 with an encoder named by its (random) weights."""
 
 import json
 import shutil
@@ -6,10 +6,12 @@ import sys
 from importlib import import_module
 
 import numpy as np
+import re
+
 import pytest
 import torch
 import torch.nn.functional as F
-from runs import ROOT, checkpoint, readme_commands, same_end, script
+from runs import ROOT, checkpoint, section, same_end, script
 from safetensors.torch import save_file
 from systems import SYSTEMS, tiny_data
 
@@ -22,7 +24,7 @@ from moge.weights import adopt_encoder
 from pi3 import train as pi3_train
 from pi3 import weights as pi3_weights
 
-COMMANDS = readme_commands(ROOT / "docs" / "encoders.md")
+COMMANDS = re.findall(r"^python .*", section("fine-tuning", "Another encoder"), re.M)
 SHORT = {"max_steps": 1, "workers": 0, "save_every": 1}
 DINOV3 = "vit_small_patch16_dinov3"
 

@@ -3,7 +3,7 @@ into a run on its way.
 
 A run of 4 steps is made once per system without a fault; what comes back from a fault must equal it
 in every bit. The regular suite shows each promise by the smallest of the trainers, and by others
-where it depends on them; the long tests show everything by all. docs/reliability.md lists them.
+where it depends on them; the long tests show everything by all. docs/troubleshooting.md has all.
 """
 
 import json

@@ -1,6 +1,4 @@
-"""docs/reliability.md: each fault that it lists has tests, and the published counts are those of
-perfect drills.
-"""
+"""docs/troubleshooting.md: each fault that it lists has tests."""
 
 import re
 
@@ -113,7 +111,7 @@ TESTS = {  # by the fault's name on the page
     ],
     "thousands of steps": ["test_faults.py::test_memory_and_files_stay_flat_over_2000_steps"],
 }
-PAGE = (ROOT / "docs" / "reliability.md").read_text()
+PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 
 
 def test_every_fault_has_tests_that_exist():
@@ -126,10 +124,3 @@ def test_every_fault_has_tests_that_exist():
         assert re.search(rf"^def {test}\(", (ROOT / "tests" / file).read_text(), re.M), (
             f"{file}::{test}"
         )
-
-
-def test_the_published_counts_are_those_of_perfect_drills():
-    """Every row of the table of kills: as many exact recoveries as kills."""
-    rows = re.findall(r"^\| (lbm|stereo|moge|pi3|mvdiff) \| (\d+) \| (\d+) \|", PAGE, re.M)
-    assert len({name for name, *_ in rows}) == len(rows) >= 3
-    assert all(int(kills) == int(exact) >= 10 for _, kills, exact in rows), rows

@@ -1,13 +1,14 @@
-"""docs/few-labels.md: its commands, on the demo's images; and what a teacher's labels leave out."""
+"""docs/fine-tuning.md: the commands for a teacher and for lidar; and what labels leave out."""
 
 import json
 import re
 import shutil
+from pathlib import Path
 
 import cv2
 import numpy as np
 import pytest
-from runs import ROOT, metrics, script
+from runs import section, ROOT, metrics, script
 
 from common.files.png import write_png16
 from common.images import read_image, write_image
@@ -17,16 +18,16 @@ from moge import labels as moge_labels
 from moge.readers import read_index, read_instance
 from stereo import labels as stereo_labels
 
-PAGE = (ROOT / "docs" / "few-labels.md").read_text().split("## pi3")[0]  # see test_pi3_poses.py
+PAGE = section("fine-tuning", "From a teacher's predictions") + section("fine-tuning", "From lidar")
 BLOCKS = re.findall(r"```bash\n(.*?)```", PAGE, re.S)
 TRAIN = "max_steps=1 workers=0 batch_size=1 accumulation=1 data.replay=0 val.keep=off val.drawn=0"
 SHORT = {  # `small` stands in for the teacher, which saves most of the time
     "lbm/infer.py": "--checkpoint small --grid 4",
     "stereo/infer.py": "--checkpoint small --iters 2",
     "moge/infer.py": "--checkpoint small --no_ply --no_maps --threshold 0.2",
-    "lbm/train.py": "data.root={0}/kubric val.root={0}/tapvid_davis.pkl data.points=8 " + TRAIN,
-    "stereo/train.py": "data.datasets.0.path={0}/train train_iters=1 val.iters=1 " + TRAIN,
-    "moge/train.py": "data.datasets.0.path={0} " + TRAIN,
+    "lbm/train.py": "data.points=8 " + TRAIN,
+    "stereo/train.py": "train_iters=1 val.iters=1 " + TRAIN,
+    "moge/train.py": TRAIN,
 }
 
 
@@ -58,18 +59,24 @@ def test_the_commands_train(block, files):
     for command in block.splitlines():
         command = re.sub(r" (?=my_|out/|labels/|data/)", f" {files}/", command)
         _, name, *words = command.split()
-        words += SHORT.get(name, "").format(files / "data" / "own").split()
-        if name.endswith("train.py"):
-            words.append(f"workspace={files}/run")
+        words += SHORT.get(name, "").split()
         output = script(name, *words)
         assert ("left out as uncertain" in output) == ("--labels" in words)
-    assert metrics(files / "run")[1]["loss/loss"] > 0 and "last, step 1" in output
+    workspace = Path(words[words.index("--workspace") + 1])
+    assert metrics(workspace)[1]["loss/loss"] > 0 and "last, step 1" in output
     if "moge/infer.py" in block:  # the same depth and camera, but for the scale
-        name = read_index(files / "data" / "own")[0]
-        label = read_instance(files / "data" / "own" / name)
+        name = read_index(files / "data" / "taught_moge")[0]
+        label = read_instance(files / "data" / "taught_moge" / name)
         found = read_instance(files / "out" / "geometry" / "cup")
         np.testing.assert_allclose(label["intrinsics"], found["intrinsics"], atol=1e-5)
         assert np.nanstd(np.log(label["depth"] / found["depth"])) < 1e-3 and not label["metric"]
+
+
+def test_no_two_trainings_of_the_page_share_a_folder():
+    page = (ROOT / "docs" / "fine-tuning.md").read_text()
+    for pattern in (r"data\.py convert \S+ (data/\S+)", r"workspace[ =](out/\S+)"):
+        folders = re.findall(pattern, page)
+        assert len(set(folders)) == len(folders) >= 5
 
 
 def test_uncertain_points_are_unknown_and_hidden_ones_hidden(tmp_path):

@@ -96,7 +96,7 @@ def test_what_is_no_table_or_matrix_is_named(tmp_path):
     with pytest.raises(ValueError, match=r"a\.txt: 5 numbers, but a pose has"):
         tables.read_pose(path)
     path.write_text("500 0 0 0 500 0 0 0 1")
-    with pytest.raises(ValueError, match=r"a\.txt: cx and cy are 0, .* the middle of the picture"):
+    with pytest.raises(ValueError, match=r"a\.txt: cx and cy are 0, .* the centre of the image"):
         tables.read_camera(path)
     path.write_text("Frame 12\n1 0 0 5 0 1 0 6 0 0 1 7")
     assert tables.read_pose(path)[:, 3].tolist() == [5, 6, 7, 1]
@@ -166,7 +166,7 @@ def test_frames_stand_in_the_order_of_their_numbers(tmp_path):
     assert [path.name for path in frames.list_frames(tmp_path)] == ["1.png", "2.jpg", "10.JPG"]
     assert frames.unread(tmp_path) == ""
     (tmp_path / "IMG_1.CR2").touch()
-    assert "1 pictures left out, first IMG_1.CR2: save" in frames.unread(tmp_path)
+    assert "1 images left out, first IMG_1.CR2: save" in frames.unread(tmp_path)
     stamps = ["1734679700.1", "1734679700.066667", "1734679699.9", "1734679700.0"]
     assert frames.in_order([f"{stamp}.jpg" for stamp in stamps]) == [
         f"{stamps[i]}.jpg" for i in (2, 3, 1, 0)

@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from runs import QUICK_START, ROOT, run
+import re
+from runs import section, QUICK_START, ROOT, run
 from systems import NAMES, SYSTEMS, tiny_data
 
 FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
@@ -156,6 +157,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[{depth}])
     __package__ = {package}
     __spec__ = spec_from_file_location(f"{{__package__}}.{name}", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 """
 
 
@@ -251,6 +253,29 @@ def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory)
     assert (tmp_path / "run" / "checkpoint" / "00000001.pt").exists()
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_a_folder_without_common_ends_with_one_line(name, tmp_path):
+    """Also if the project has a `common` of its own. Other errors keep their traceback."""
+    ignore = shutil.ignore_patterns("*.pt", "*.safetensors", "docs", "__pycache__")
+    shutil.copytree(ROOT / name, tmp_path / "third_party" / "mine", ignore=ignore)
+    (tmp_path / "common").mkdir()
+    (tmp_path / "common" / "__init__.py").touch()
+
+    def start(*words):
+        options = {"cwd": tmp_path, "capture_output": True, "text": True}
+        return subprocess.run([sys.executable, "-E", *words], **options)
+
+    ways = {
+        "lbm": ["-m", "third_party.mine.infer"],
+        "stereo": ["-c", "from third_party.mine.weights import load_model"],
+        "moge": ["third_party/mine/tools/data.py"],
+    }
+    ended = start(*ways.get(name, ["third_party/mine/train.py"]))
+    (line,) = ended.stderr.splitlines()
+    assert ended.returncode == 2 and f"copy it to {tmp_path / 'third_party' / 'common'}," in line
+    assert "Traceback" in start("-c", "import third_party.mine; from common import own").stderr
+
+
 ADDED = """
 import common.config
 import common.config as same
@@ -280,14 +305,12 @@ def test_a_copied_folder_takes_every_kind_of_import(tmp_path):
 
 
 def test_the_manual_lists_every_file_of_common():
-    page = (ROOT / "docs" / "contributing.md").read_text()
-    tree = page.split("```\ncommon/\n")[1].split("```")[0]
-    listed, folder = set(), ""
-    for line in tree.splitlines():
-        name = line.split()[0]
-        if not line.startswith("    "):
-            folder = name if name.endswith("/") else ""
-        if name.endswith(".py"):
-            listed.add(f"common/{folder}{name}")
-    names = [name for name in modules() if name.startswith("common.") and "__init__" not in name]
-    assert listed == {f"{name.replace('.', '/')}.py" for name in names}
+    """And every subfolder. It refers to the files' docstrings, so each needs one."""
+    tables = section("contributing", "The files of common/").split("\n|", 1)[1]
+    listed = set(re.findall(r"`(\w+\.py|\w+/)`", tables))
+    folders = {f"{path.parent.name}/" for path in ROOT.glob("common/*/*.py")}
+    files = {path.name for path in ROOT.glob("common/*.py")} - {"__init__.py"}
+    assert listed == files | folders
+    for path in ROOT.glob("common/**/*.py"):
+        if "compat" not in path.parts and path.name != "__init__.py":
+            assert ast.get_docstring(ast.parse(path.read_text())), path

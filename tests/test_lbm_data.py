@@ -567,7 +567,7 @@ def test_convert_names_the_file_that_does_not_fit(tmp_path):
         ("tracks", np.zeros((20, 5, 2)), "tracks.npz: frames (5,), tracks (20, 5, 2)"),
         ("known", np.ones(20, bool), "tracks.npz: frames (5,)"),
         ("frames", names[:2], "tracks.npz: frames (2,)"),
-        ("frames", names[1:], "frames: the pictures differ in size: [(16, 16), (16, 18)]"),
+        ("frames", names[1:], "frames: the images differ in size: [(16, 16), (16, 18)]"),
         (
             "visible",
             np.full((5, 20), 0.97),
@@ -788,7 +788,7 @@ def test_tracks_that_fit_in_no_reading_are_a_guess(moving):
     frames, tracks, visible = moving
     anywhere = np.random.default_rng(0).uniform(0, 120, tracks.shape)
     finding = agreement.check(frames, anywhere, visible)
-    assert finding.fault == "the tracks hardly follow the picture" and not finding.proven
+    assert finding.fault == "the tracks hardly follow the image" and not finding.proven
 
 
 def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):

@@ -117,7 +117,7 @@ def test_a_camera_of_upright_pictures_that_are_stored_lying(tmp_path):
     check_room(instance)
     assert np.abs(instance["image"].astype(int) - PICTURE).mean() < 4
     (source / "camera.json").write_text(json.dumps(camera | {"height": 64, "cy": 31.5}))
-    message = r"a\.jpg: 48x64, but its camera is for 64x64: take the photographs as they were"
+    message = r"a\.jpg: 48x64, but its camera is for 64x64: use the images from which"
     with pytest.raises(ValueError, match=message):
         call(tools.main, "convert", source, tmp_path / "out2")
 

@@ -312,8 +312,8 @@ PICTURES = {
     "they are of another view": lambda color, normal: (color, normal[NEXT]),
     "the normals are mirrored": lambda color, normal: (color, normal[:, :, ::-1]),
     "they lie beside each other": lambda color, normal: (color, np.roll(normal, 5, 2)),
-    "or the pictures are upside down": lambda color, normal: (color[:, ::-1], normal[:, ::-1]),
-    "or the pictures are mirrored": lambda color, normal: (color[:, :, ::-1], normal[:, :, ::-1]),
+    "or the images are upside down": lambda color, normal: (color[:, ::-1], normal[:, ::-1]),
+    "or the images are mirrored": lambda color, normal: (color[:, :, ::-1], normal[:, :, ::-1]),
     "are they inverted": lambda color, normal: (color ^ np.uint8([0, 0, 0, 255]), normal),
     "do not show one object": lambda color, normal: (  # flat normals
         color,
@@ -374,7 +374,7 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     assert call(tools.main, *words) == 0
     output = capfd.readouterr().out
     assert "ball: 12 masks or depth maps left out, such as 0" in output
-    assert "ball: 1 pictures left out, first 12.dng" in output
+    assert "ball: 1 images left out, first 12.dng" in output
     for view in ("front", "right", "back", "left"):
         got = np.asarray(Image.open(tmp_path / "out/bal/ball" / f"rgb_000_{view}.png")).astype(int)
         assert got[SIZE // 2, SIZE // 2, 3] == 255 and got[0, 0, 3] == 0
@@ -390,7 +390,7 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     for number in range(8):
         Image.fromarray(sphere(0)["mask"]).save(masks / f"{number}.png")
     bad = tools.convert(tmp_path / "photos", tmp_path / "few", 32, clockwise=True)
-    assert "ball: 7 pictures, at least 8" in bad[0]
+    assert "ball: 7 images, at least 8" in bad[0]
     assert "stencil/0.png: only black and white: a mask" in bad[1]
 
 
@@ -418,7 +418,7 @@ def test_bad_files_are_named(root, tmp_path):
     damages = (
         (file.unlink, "normals_000_back.png: no such file"),
         (lambda: file.write_bytes(good[: len(good) // 2]), "normals_000_back.png: unreadable"),
-        (lambda: file.write_bytes(b"nothing"), "normals_000_back.png: unreadable picture"),
+        (lambda: file.write_bytes(b"nothing"), "normals_000_back.png: unreadable image"),
         (lambda: Image.new("RGB", (30, 40)).save(file), "back.png: 30 x 40 is not square"),
     )
     for damage, message in damages:
@@ -532,7 +532,7 @@ def test_check_draws_and_names(root, tmp_path):
     shutil.copytree(root, home)
     (home / "aaa" / "aaa0" / "rgb_000_left.png").write_bytes(b"no picture")
     bad = check(make(home, background="white"), tmp_path / "sheet.png")
-    assert len(bad) == 1 and "rgb_000_left.png: unreadable picture" in bad[0]
+    assert len(bad) == 1 and "rgb_000_left.png: unreadable image" in bad[0]
     sheet = np.asarray(Image.open(tmp_path / "sheet.png"))
     assert sheet.shape == (4 * 2 * RES, 7 * RES, 3)  # normals, colours; the input and six views
     assert len(prepare(make(home), tmp_path / "prepared")) == 1
@@ -561,10 +561,10 @@ def test_input_pictures_are_framed(tmp_path):
     image.convert("RGB").save(tmp_path / "b.png")
     image.convert("RGB").convert("RGBA").save(tmp_path / "opaque.png")
     for name in ("b.png", "opaque.png"):
-        with pytest.raises(ValueError, match=f"{name}: the picture has no alpha channel"):
+        with pytest.raises(ValueError, match=f"{name}: the image has no alpha channel"):
             read_input(tmp_path / name, 64, 28, assume_foreground=False)
     Image.new("RGBA", (20, 20)).save(tmp_path / "c.png")
-    with pytest.raises(ValueError, match=r"c.png: the picture is completely transparent"):
+    with pytest.raises(ValueError, match=r"c.png: the image is completely transparent"):
         read_input(tmp_path / "c.png", 64, 28)
     with pytest.raises(ValueError, match="crop_size 65"):
         frame_object(image, 64, 65)

@@ -309,7 +309,7 @@ def test_missing_packages_are_named_before_any_work(words, tmp_path, monkeypatch
 
 
 def test_infer_ignores_no_option(tmp_path):
-    """--crop_inclusive had no effect beside --published, nor had --crop_size 0."""
+    """--crop_inclusive had no effect beside --published. --crop_size 0 means the default."""
     image = ROOT / "demo" / "object.png"
     read = lambda **options: read_input(image, 64, 32, 1.0, 48, **options)["condition"]
     inclusive = read(published=True, crop_inclusive=True)
@@ -318,4 +318,6 @@ def test_infer_ignores_no_option(tmp_path):
     script(*INFER, tmp_path / "b", "--published", "--crop_inclusive")
     cut, kept = (path.read_bytes() for path in tmp_path.rglob("grid.png"))
     assert cut != kept
-    assert "crop_size 0 must be" in script(*INFER, tmp_path, "--crop_size", 0, code=2)
+    script(*INFER, tmp_path / "c", "--published", "--crop_size", 0)
+    unset, zero = (next((tmp_path / name).rglob("grid.png")).read_bytes() for name in "ac")
+    assert zero == unset

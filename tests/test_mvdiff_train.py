@@ -174,7 +174,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     words = f"--weights {two}/pipeline --unet {two}/checkpoint/00000002.pt --steps 1"
     (inputs / "cut.png").write_bytes(b"")  # the others go on
     output = script(infer.main, *words.split(), "--image", inputs, "--out", tmp_path / "a", code=2)
-    assert "1 pictures left out: " in output and "cut.png" in output
+    assert "1 images left out: " in output and "cut.png" in output
     published = ("--published_folders", "--quantise", "--out", tmp_path / "b")
     script(infer.main, *words.split(), inputs / "owl.png", *published)
     made = sorted(path.name for path in (tmp_path / "a" / "owl.png").iterdir())
@@ -419,7 +419,7 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
         ("--init nowhere", "nowhere: no such weights folder, with"),
         ("--init null", "no weights for unet: give --init FOLDER"),
         ("--data.root no/such/data", "no/such/data: no such folder of renderings"),
-        ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no picture in it"),
+        ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no image in it"),
         ("--checkpoint 77", "00000077.pt is missing"),
         ("--noise.one_step true --prediction_type epsilon", "set prediction_type v_prediction"),
         ("--from_scratch false", "mvdiff/tiny/unet: no .safetensors or .bin file with weights"),

@@ -1,4 +1,4 @@
-"""docs/own-loop.md and the data sets of docs/python.md, as they are printed."""
+"""The data sets and training loops of docs/python.md, as they are printed."""
 
 import re
 
@@ -22,9 +22,9 @@ def blocks(page: str) -> list[str]:
 
 
 @pytest.fixture
-def execute(tmp_path_factory, monkeypatch):
-    """Runs a block in the repository's root, on the tests' data; returns its variables."""
-    monkeypatch.chdir(ROOT)
+def execute(tmp_path, tmp_path_factory, monkeypatch):
+    """Runs a block outside the repository, on the tests' data; returns its variables."""
+    monkeypatch.chdir(tmp_path)
 
     def run(block: str, **values) -> dict:
         folder = lambda found: str(tiny_data(tmp_path_factory, found[1]))
@@ -36,7 +36,7 @@ def execute(tmp_path_factory, monkeypatch):
 
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_batch_goes_into_the_network_and_the_loss(name, execute):
-    (block,) = [block for block in blocks("own-loop.md") if f"from {name}.dataset" in block]
+    (block,) = [block for block in blocks("python.md") if f"from {name}.dataset" in block]
     values = execute(block)
     assert 0 < values["losses"]["loss"] < 100
     if "backward" not in block:
@@ -59,7 +59,7 @@ def comparable(sample: dict) -> dict:
 
 
 def test_read_takes_the_documented_keys_and_gives_the_documented_arrays(execute):
-    (block,) = [block for block in blocks("python.md") if ".read(" in block]
+    (block,) = [block for block in blocks("python.md") if ".read(0)" in block]
     samples = execute(block, **{kind.__name__: kind for kind in CLASSES})["samples"]
     page = (ROOT / "docs" / "python.md").read_text()
     for name in SYSTEMS:

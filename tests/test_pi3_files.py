@@ -365,7 +365,7 @@ def test_photographs_beside_the_model(frames, tmp_path):
     (source / "images").rename(tmp_path / "images")
     assert np.array_equal(first_shot(source).image, frames[0][0])
     (tmp_path / "images").rename(tmp_path / "photos")
-    with pytest.raises(ValueError, match="name that of the photographs by --images"):
+    with pytest.raises(ValueError, match="name the image folder with --images"):
         first_shot(source)
     assert np.array_equal(first_shot(source, images=tmp_path / "photos").image, frames[0][0])
 

@@ -7,7 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, generated, metrics, script
+from runs import section, generated, metrics, script
 from test_pi3_loss import WEIGHTS, make_batch, prediction
 from test_pi3_own import walk, write_colmap
 
@@ -24,7 +24,7 @@ from pi3.tools import colmap
 from pi3.x import conditions
 from pi3.x import loss as x_loss
 
-PAGE = (ROOT / "docs" / "few-labels.md").read_text().split("## pi3 with poses")[1]
+PAGE = section("fine-tuning", "pi3 with poses and no depth")
 FLIGHT = ("--scenes", "1", "--val_scenes", "0", "--frames", "8", "--size", "180x240")
 SIZES = {"dim": 16, "depth": 2, "heads": 1}
 SHORT = """init=small max_steps=1 workers=0 batch_size=4 data.replay=0 val.keep=off val.image_num=2
@@ -95,10 +95,10 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     assert not list((tmp_path / "data").rglob("depth"))
     assert "1 of 1 sequences have no depth" in trained and "poses and images fit" in trained
     assert "no loss has trained point_decoder, point_head" in trained
-    row = metrics(tmp_path / "out" / "run")[1]
+    row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
     assert "median error of the rotations" in trained and "error of the points" not in trained
-    assert (tmp_path / "out" / "run" / "checkpoint" / "best.pt").exists() and "auc@30" in scored
+    assert (tmp_path / "out" / "poses" / "checkpoint" / "best.pt").exists() and "auc@30" in scored
 
     words = ["--data", posed, "--pictures", tmp_path, "--out", tmp_path / "scores.json"]
     output = script("pi3/eval.py", "--checkpoint", "small", "--width", 56, *words)

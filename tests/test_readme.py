@@ -119,11 +119,24 @@ def test_links_lead_somewhere():
                 assert not fragment or fragment in anchors(target), f"{page.name}: {fragment}"
 
 
+def test_the_readme_lists_every_page():
+    table = (ROOT / "README.md").read_text().split("\n## Documentation\n")[1]
+    listed = re.findall(r"^\| \[\S+\]\(docs/(\S+)\)", table, re.M)
+    assert sorted(listed) == sorted(page.name for page in ROOT.glob("docs/*.md"))
+
+
+def test_pages_that_the_code_names_exist():
+    for folder in ("common", "synth", "bench", "demo", *SYSTEMS):
+        for path in (ROOT / folder).rglob("*"):
+            if path.suffix in (".py", ".yaml", ".ipynb"):
+                for page in re.findall(r"docs/[\w-]+\.md", path.read_text()):
+                    assert (ROOT / page).exists(), f"{path}: {page}"
+
+
 def test_every_command_of_the_manual_belongs_to_a_test():
     """test_readme_*.py run those of the systems, and tests of their own the other pages."""
     tested = {command for system in SYSTEMS for command in manual_commands(system)}
-    others = ("benchmarks", "changing", "fine-tuning", "planning", "reliability")
-    others += ("encoders", "few-labels")
+    others = ("benchmarks", "changing", "fine-tuning", "planning", "copying")
     for page in PAGES:
         if page.stem not in others and page != ROOT / "README.md":
             assert set(readme_commands(page)) <= tested, page

@@ -222,7 +222,7 @@ def test_holes_with_the_largest_depth_are_named_beside_a_surface_that_is_nearly_
     assert moge_agreement.faults_of(depth) == []
     depth[:, np.arange(640) % 40 < 8] = 1.0
     (fault,) = moge_agreement.faults_of(depth)
-    assert "stand for unknown places" in fault
+    assert "mark unknown pixels" in fault
 
 
 def test_hard_pairs_get_no_warning():
@@ -347,7 +347,7 @@ def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp
     video, tracks, visible = clip_of(rng, *film(rng, (96, 128), "turning", count=8))
     clips = [(video, tracks, visible), (video, tracks[..., ::-1], visible)]
     root = write_lbm(tmp_path / "set", clips)
-    assert "s1: the tracks do not follow the picture: x and y" in KubricDataset(root).check()
+    assert "s1: the tracks do not follow the image: x and y" in KubricDataset(root).check()
     assert KubricDataset(root, exclude=listed(lbm_tools, root, "data.frames=8")).names == ["s0"]
     with pytest.raises(ValueError, match="x and y"):
         KubricDataset(write_lbm(tmp_path / "exchanged", clips[1:] * 3)).check()

@@ -29,7 +29,7 @@ def pictures(tmp_path, monkeypatch):
     for name, source in FILES.items():
         shutil.copy(ROOT / "demo" / source, tmp_path / name)
     film = cv2.VideoWriter(
-        str(tmp_path / "film.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (256, 192)
+        str(tmp_path / "video.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (256, 192)
     )
     for path in sorted((ROOT / "demo" / "clip").iterdir())[:2]:
         film.write(cv2.resize(read_image(path), (256, 192))[..., ::-1])
@@ -56,8 +56,8 @@ def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
 # How many blocks of other pages the tests run. Those of changing.md: see test_changing.py
 ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
-    ("docs/own-loop.md", "python"): 5,  # test_own_loop.py
-    ("docs/python.md", "python"): 1,  # test_own_loop.py
+    ("docs/copying.md", "python"): 1,  # test_plain.py
+    ("docs/python.md", "python"): 6,  # test_own_loop.py
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py
 }
 

@@ -70,7 +70,7 @@ def read_intrinsics(path: str | Path) -> np.ndarray:
     """K (3, 3) float64 of `read_camera`. ValueError where the pictures are distorted."""
     camera = read_camera(path)
     if camera.distortion.any():
-        raise ValueError(f"{path}: a camera with distortion: undistort the pictures first")
+        raise ValueError(f"{path}: a camera with distortion: undistort the images first")
     return camera.K
 
 
@@ -216,7 +216,7 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
         raise ValueError(f"no camera matrix in pixels: {K.tolist()}")
     if not K[:2, 2].any():
-        usual = "the middle of the picture is the usual value, (width - 1) / 2 and (height - 1) / 2"
+        usual = "the centre of the image is the usual value, (width - 1) / 2 and (height - 1) / 2"
         raise ValueError(f"cx and cy are 0, the principal point was never set: {usual}")
     if not any(distortion):
         distortion = fields.get("distortion", [0])

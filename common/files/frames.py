@@ -64,4 +64,4 @@ def unread(folder: str | Path) -> str:
     names = [path.name for path in list_frames(folder, UNREAD)]
     if not names:
         return ""
-    return f"{folder}: {len(names)} pictures left out, first {names[0]}: {REMEDY}"
+    return f"{folder}: {len(names)} images left out, first {names[0]}: {REMEDY}"

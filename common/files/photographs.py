@@ -52,7 +52,7 @@ def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
     if dist.is_main() and left_out:
         first = in_order(left_out)[0].name
         print(
-            f"{folder}: {len(left_out)} masks or depth maps left out, such as {first}: the pictures"
+            f"{folder}: {len(left_out)} masks or depth maps left out, such as {first}: the images"
             f" are those that end in {kind}"
         )
     return [file for file in files if file not in left_out]

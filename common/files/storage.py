@@ -151,7 +151,7 @@ def pack(root: str | Path, out: str | Path) -> None:
     (out / FILES).write_text("".join(sorted(lines)), encoding="utf-8", newline="\n")
     record = {"files": len(lines), "bytes": total, "shards": shards}
     (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
-    print(f"train with {out} in the place of {root}, or where you copy that folder to")
+    print(f"train with {out} instead of {root}, or where you copy that folder to")
 
 
 def add_command(add_parser: Callable) -> None:

@@ -119,7 +119,7 @@ def read_view(
             photo = turned
         elif camera.size:
             sizes = f"{photo.shape[1]}x{photo.shape[0]}, but its camera is for {size[0]}x{size[1]}"
-            remedy = "take the photographs as they were when the cameras were found"
+            remedy = "use the images from which the cameras were estimated"
             raise ValueError(f"{path}: {sizes}: {remedy}")
     K = scale_camera(camera.K, size, photo.shape[1::-1]) if camera.size else camera.K
     return undistort(photo, K, camera.distortion), K

@@ -1,7 +1,7 @@
 # Trains the included tracker `base` again, on a CPU, into workspace/lbm_base.safetensors. After a stop, the same command goes on.
-# bash lbm/configs/base.sh PHOTOS...    folders with pictures of any kind
+# bash lbm/configs/base.sh PHOTOS...    folders with images of any kind
 set -e
-: "${1:?name a folder of pictures}"
+: "${1:?name a folder of images}"
 
 clips=data/base/clips
 if [ ! -e $clips ]; then
@@ -10,7 +10,7 @@ if [ ! -e $clips ]; then
     mv $clips.part $clips
 fi
 
-# The small tracker, trained on with clips made of photographs, and then at a higher resolution
+# The small tracker, trained on with clips made of real images, and then at a higher resolution
 train="python lbm/train.py --config lbm/configs/base.yaml"
 $train
 $train --init workspace/lbm_base --workspace workspace/lbm_base_2 \

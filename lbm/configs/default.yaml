@@ -8,7 +8,7 @@ data:
   points: 256                        # tracks in a clip
   min_points: 16                     # minimum number of points visible in a crop's first frame, if the clip has that many
   resize: null                       # true: resize frames to just cover the crop; false: cut it out of the original frames; null: true, or as the run began
-  augment: true                      # colours, occluders, a moving crop; false: the middle of the picture
+  augment: true                      # colours, occluders, a moving crop; false: the middle of the image
   aug_scale: 1.0                     # scales the augmentations' lengths in pixels; 1: for frames of 512x512
   check: true                        # before training, test in some clips that the tracks follow the image content
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
@@ -19,7 +19,7 @@ val:
   dataset: davis                     # davis | kinetics | robotap | rgb_stacking
   videos: null                       # use only the first N; null: all
   memory_size: null                  # frames of memory; null: 20 davis and rgb_stacking, 36 kinetics, 60 robotap
-  drawn: 4                           # videos in pictures, at every validation
+  drawn: 4                           # videos that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | its file or folder;
@@ -86,7 +86,7 @@ workers: 8                           # loader processes a GPU
 log_every: 20                        # steps; 0, here and below: never
 save_every: 700                      # null: once an epoch
 validate_every: 700                  # null: once an epoch
-vis_every: 700                       # pictures of predictions
+vis_every: 700                       # images of predictions
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

@@ -1,5 +1,5 @@
-"""Clips cut out of photographs, with exact tracks: pieces that move, turn, grow and bend before a
-ground, which moves as if filmed by hand.
+"""Clips cut out of images, with exact tracks: pieces that move, turn, grow and bend before a
+background, which moves as with a hand-held camera.
 
 python lbm/tools/collage.py OUT --photos FOLDER FOLDER --clips 500
 """
@@ -12,6 +12,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.collage", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -161,7 +162,7 @@ def clip(
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("out", type=Path)
-    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of pictures")
+    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
     parser.add_argument("--clips", type=config.number(int, 1), default=500)
     parser.add_argument("--frames", type=config.number(int, 2), default=10)
     parser.add_argument("--height", type=config.number(int, 32), default=192, help="of a frame")

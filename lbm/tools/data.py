@@ -24,6 +24,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -223,7 +224,7 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
     pictures = [read_image(folder / "frames" / str(name)) for name in names]
     sizes = {picture.shape[:2] for picture in pictures}
     if len(sizes) != 1:
-        raise ValueError(f"{folder / 'frames'}: the pictures differ in size: {sorted(sizes)}")
+        raise ValueError(f"{folder / 'frames'}: the images differ in size: {sorted(sizes)}")
     marked = visible.sum()
     missing = (tracks == 0).all(-1) & visible  # as pose programs write what they have not found
     if tracks[0][visible[0]].any() and 2 * missing.sum() < marked:
@@ -289,7 +290,7 @@ def main() -> None:
     survey.add_options(checking, "data.exclude")
     add = checking.add_argument
     add("root")
-    add("--out", default="check.png", help="output picture")
+    add("--out", default="check.png", help="output image")
     add = commands.add_parser("prepare", help="write copies that load faster").add_argument
     add("root")
     add("--out", help="output folder; default: beside the originals")

@@ -17,7 +17,7 @@ $train --init workspace/moge_encoder --workspace workspace/moge_last --steps 110
 # LoRA factors in the whole encoder
 $train --config moge/configs/base_lora.yaml --model.num_tokens_range "[336,640]"
 
-# The mean of the weights before and after this is best on photographs
+# The mean of the weights before and after this is best on real images
 python - <<'END'
 import torch
 from common.weights import read_weights, write_small

@@ -20,7 +20,7 @@ data:
   roll: 0.0                          # * standard deviation of a view's turn around its axis, in degrees, as if the camera was held askew
   image_augmentation: [jittering, jpeg_loss, blurring]  # * of these, dof (depth of field) and shot_noise
   interpolation: lanczos             # of the images, as in the official code | cubic: takes a loader a fifth less time, and
-                                     # changes photographs by 0.2 to 0.8 grey levels on average
+                                     # changes images by 0.2 to 0.8 grey levels on average
   samples: null                      # so many views are drawn, kept in memory and repeated; null: each is new
   check: true                        # before training, test in some images that the depth is plausible
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
@@ -30,7 +30,7 @@ val:
   datasets: []                       # list of {path, name, split, width, height, depth_unit}, see moge/eval.py; []: no validation.
                                      # path: null is that of the first training set
   images: null                       # use only the first N of each data set; null: all
-  drawn: 4                           # images of the first set in pictures, at every validation
+  drawn: 4                           # images of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
@@ -49,7 +49,7 @@ model:                               # arguments of MoGeV1 or MoGeV2 in moge/mod
   num_tokens_range: [1200, 2500]     # range of patches of 14 x 14 pixels to which an image is resized
   last_conv_channels: 32
   last_conv_size: 1
-backbone_weights: null               # any DINOv2, or timm/NAME, which replaces model.encoder (docs/encoders.md); null: the weights of
+backbone_weights: null               # any DINOv2, or timm/NAME, which replaces model.encoder (docs/fine-tuning.md); null: the weights of
                                      # model.encoder, from torch hub's cache or Hugging Face
 allow_random_backbone: false         # train without them: for small networks
 
@@ -115,7 +115,7 @@ workers: 8                           # loader processes a GPU
 log_every: 100                       # steps; 0, here and below: never
 save_every: 10000
 validate_every: 10000
-vis_every: 0                         # pictures of predictions
+vis_every: 0                         # images of predictions
 num_vis_images: 32                   # how many training images are drawn
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this

@@ -11,12 +11,12 @@ val:
   datasets:
     - {name: own, path: null, split: .val.txt}   # null: that of the training
   images: 50
-optimizer:                           # MoGe's authors advise at most these rates, and at least 32 images a step
+optimizer:                           # MoGe's authors advise at most these learning rates, and at least 32 images a step
   type: AdamW
   params:
     - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 1.0e-5}
     - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}
-lr_scheduler:                        # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the rate
+lr_scheduler:                        # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
   type: LambdaLR
   params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
 steps: 2000

@@ -31,6 +31,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 from tqdm import tqdm
@@ -189,7 +190,7 @@ def main() -> None:
     add("--depth", default="depth.png", help="name of the depth maps")
     words = "metres in which depth is stored; default: unknown, it is right up to scale"
     add("--depth_unit", type=float, default=0.0, help=words)
-    add("--out", default="check.png", help="output picture")
+    add("--out", default="check.png", help="output image")
     command = commands.add_parser("convert", help="convert RGB-D frames to this format")
     add = command.add_argument
     add("source", type=Path)

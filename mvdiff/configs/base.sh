@@ -1,11 +1,11 @@
 # Trains the included UNet `base` again, on a CPU, into workspace/mvdiff_base.safetensors. After a stop, the same command goes on.
-# bash mvdiff/configs/base.sh PHOTOS    a folder with pictures of any kind, which half of the objects show
+# bash mvdiff/configs/base.sh PHOTOS    a folder with images of any kind, which half of the objects show
 #
 # The autoencoder in mvdiff/base comes from
 # python -m synth mvdiff data/base/vae --scenes 800 --size 64x64 --seed 100 --photos PHOTOS
 # python mvdiff/tools/make_tiny.py --data data/base/vae --out mvdiff/base --width 16 --minutes 20
 set -e
-: "${1:?name a folder of pictures}"
+: "${1:?name a folder of images}"
 
 python -m synth mvdiff data/base/mvdiff --scenes 4000 --size 64x64 --seed 11 --photos "$1"
 python mvdiff/tools/data.py cache data/base/latents --config mvdiff/configs/base.yaml

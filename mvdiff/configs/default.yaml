@@ -8,13 +8,13 @@ data:
   max_objects: null                  # train on the first N; null: all
   pred_type: mix                     # joint: normals and colours of each object | mix: one of them at random | normal | color
   resolution: 256                    # side of the images
-  condition_view: front              # the view that is the input picture
-  augment: false                     # draw the input picture among the views
+  condition_view: front              # the view that is the input image
+  augment: false                     # draw the input image among the views
   background: three_choices          # white | black | gray | "0.5" | random | three_choices; validation is on white
   crop: null                         # null: files are square | center | random: fit the shorter side, one window an object
   check: true                        # before training, test in some objects that normals and views fit together
   clean_normals: false               # unit length after resizing, no undefined values at soft edges; false as published
-  clip_resize: pil                   # picture for CLIP: pil as in sampling | tensor_noaa as in the published training
+  clip_resize: pil                   # image for CLIP: pil as in sampling | tensor_noaa as in the published training
   cache: null                        # folder written by `python mvdiff/tools/data.py cache`, to train from
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
   replay_from: generated             # generated objects | a folder like `root`
@@ -24,12 +24,12 @@ val:
   objects: 32                        # number of last objects that are not trained on, but sampled and scored; 0: none
   root: null                         # use those of this folder instead, and train on all
   train_objects: 32                  # number of training objects to score as well
-  pictures: null                     # also sample from every picture of this folder
+  pictures: null                     # also sample from every image of this folder
   steps: 50                          # of the sampler
   guidance: [1.0, 3.0]
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
   batch_size: 4                      # objects at a time
-  drawn: 4                           # objects of each set in pictures
+  drawn: 4                           # objects of each set that are drawn
   first: false                       # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
@@ -64,10 +64,10 @@ noise:
   one_step: false                    # train on pure noise alone: a network that finds the mean of all likely views, in one step
   offset: 0.0                        # times one more normal number for each view and channel
   perturbation: 0.0                  # of the input alone, not of the target
-  cond_latent: mode                  # latent of the input picture: mode | sample
-  drop_conditions: true              # sometimes train without the input picture, for guidance in sampling
+  cond_latent: mode                  # latent of the input image: mode | sample
+  drop_conditions: true              # sometimes train without the input image, for guidance in sampling
   drop_rate: 0.05
-  drop_rule: separate                # separate: its embedding, both, or its latent, at this rate each | both: both together
+  drop_rule: separate                # separate: its embedding, both, or its latent, with this probability each | both: both together
   drop_type: drop_as_a_whole         # for: drop_as_a_whole, an object | drop_joint, a view in both domains | drop_independent, a view
 prediction_type: null                # epsilon | v_prediction | sample; null: the scheduler's
 
@@ -108,7 +108,7 @@ workers: 8                           # loader processes a GPU
 log_every: 50                        # steps; 0, here and below: never
 save_every: 5000
 validate_every: 1250
-vis_every: 0                         # pictures between validations, without scores; validations draw them anyway
+vis_every: 0                         # images between validations, without scores; validations draw them anyway
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

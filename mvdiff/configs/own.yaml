@@ -1,4 +1,4 @@
-# Fine-tuning on your own objects: meshes with normals, or photographs, which have colours alone. See docs/fine-tuning.md.
+# Fine-tuning on your own objects: meshes with normals, or turntable images, which have colours alone. See docs/fine-tuning.md.
 # python mvdiff/train.py --config mvdiff/configs/own.yaml --data.root my_views --init official
 # python mvdiff/train.py --config mvdiff/configs/own.yaml --data.root my_views --init variations --data.pred_type color --model.cd_attention_mid false
 # `--init small` needs no GPU

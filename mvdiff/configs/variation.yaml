@@ -1,5 +1,5 @@
 # One joint training from image-variation weights, by the rules of the users' document: a time step for every view, both
-# conditions dropped together, a sampled latent of the input picture.
+# conditions dropped together, a sampled latent of the input image.
 # torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --data.root DATA --init variations
 data: {pred_type: joint, background: white}
 val: {train_objects: 0, steps: 20, guidance: [1.0], eta: 0.0}
@@ -9,7 +9,7 @@ noise:
   cond_latent: sample
   drop_rate: 0.1                     # p_uncond
   drop_rule: both
-  drop_type: drop_as_a_whole         # or drop_independent: but the sampler drops the picture for all views together
+  drop_type: drop_as_a_whole         # or drop_independent: but the sampler drops the image for all views together
 loss: {snr_gamma: null}
 steps: 200
 batch_size: 2

@@ -1,7 +1,7 @@
 """Rendered objects: check them, convert your own, make them load faster.
 
 python mvdiff/tools/data.py check ROOT                     list unusable objects, draw some others
-python mvdiff/tools/data.py convert PHOTOS OUT             convert turntable photographs
+python mvdiff/tools/data.py convert PHOTOS OUT             convert turntable images
 python mvdiff/tools/data.py prepare ROOT --out PREPARED    one file an object: loads faster
 python mvdiff/tools/data.py cache CACHE --config FILE ...  store the encoders' output to train on
 python mvdiff/tools/data.py pack ROOT OUT                  pack into a few large files
@@ -20,6 +20,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import numpy as np
 from PIL import Image
@@ -85,7 +86,7 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
     """
     files = list_photographs(part_of(folder, COLOUR) or folder)
     if len(files) < 8:
-        raise ValueError(f"{folder}: {len(files)} pictures, at least 8 of one turn are needed")
+        raise ValueError(f"{folder}: {len(files)} images, at least 8 of one turn are needed")
     images, boxes, doubts = {}, [], []
     for view, degrees in AZIMUTHS.items():
         turned = degrees if clockwise else 360 - degrees
@@ -93,7 +94,7 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
         image = Image.fromarray(read_cut_out(file))
         levels = np.asarray(image.convert("L"))
         if not has_alpha(image) and ((levels > 15) & (levels < 240)).mean() < 0.02:
-            raise ValueError(f"{file}: only black and white: a mask, not a photograph")
+            raise ValueError(f"{file}: only black and white: a mask, not a colour image")
         images[view] = cut_out(image, doubts)
         box = images[view].getchannel("A").getbbox()
         if box is None:
@@ -101,7 +102,7 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
             raise ValueError(f"{file}: {what}")
         boxes.append(box)
     for doubt in dict.fromkeys(doubts):
-        remedy = "look at the result, or put a mask NAME_mask.png beside each photograph"
+        remedy = "look at the result, or put a mask NAME_mask.png beside each image"
         tqdm.write(f"WARNING: {folder}: {doubt}: {remedy}")
 
     left, top = np.min(boxes, 0)[:2]
@@ -213,9 +214,9 @@ def main() -> None:
     survey.add_options(checking, "data.invalid_list", is_all=True)
     add = checking.add_argument
     add("root")
-    add("--out", default="check.png", help="output picture")
+    add("--out", default="check.png", help="output image")
     add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
-    add = command("convert", help="convert turntable photographs").add_argument
+    add = command("convert", help="convert turntable images").add_argument
     add("source", type=Path, help="folder with a folder for each object")
     add("out", type=Path)
     add("--resolution", type=positive, default=256)

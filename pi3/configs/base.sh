@@ -1,7 +1,7 @@
 # Trains the included network `base` again, on a CPU, into workspace/pi3_base.safetensors. After a stop, the same command goes on.
-# bash pi3/configs/base.sh PHOTOS    a folder with pictures of any kind
+# bash pi3/configs/base.sh PHOTOS    a folder with images of any kind
 set -e
-: "${1:?name a folder of pictures}"
+: "${1:?name a folder of images}"
 
 python -m synth pi3 data/base/walks --fov 45 85 --roll 20 --frames 5 --scenes 800 --val_scenes 0 --size 168x224 --photos "$1"
 python -m synth rooms data/base/sequences --for pi3 --fov 45 85 --roll 20 --frames 5 --scenes 240 --val_scenes 12

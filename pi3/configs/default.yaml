@@ -88,7 +88,7 @@ data:
     camera: null                     # its name, where the camera file describes several that fit the images
     z_far: null                      # ignore depth from this many metres on; null: use all
     has_normals: true                # the depth is smooth enough to train normals
-    metres: null                     # as of `wai`; null: unless `convert` has made the sequence of photographs alone
+    metres: null                     # as of `wai`; null: unless `convert` has made the sequence of images alone
   image_num_range: [2, 24]           # views of a sample; drawn for each step, as is the image size
   resolution: [224, 224]             # width and height; null: drawn from the two ranges below
   pixel_count_range: [100000, 255000]
@@ -117,7 +117,7 @@ val:
     folder: 0
   image_num: 8                       # views of a sample
   resolution: []                     # width and height; []: those of data.resolution, or 518 x 336
-  drawn: 4                           # samples of the first set in pictures, at every validation
+  drawn: 4                           # samples of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | sequences as of data.folder;
@@ -182,7 +182,7 @@ sky:
 # Recipe
 load_vggt: true                      # encoder and decoder start from VGGT-1B; false: from random values
 vggt_path: null                      # its file; null: ckpts/VGGT-1B/model.safetensors, or else it is fetched, 5 GB
-encoder_weights: null                # with load_vggt false: any DINOv2, such as facebook/dinov2-small, or timm/NAME (docs/encoders.md)
+encoder_weights: null                # with load_vggt false: any DINOv2, such as facebook/dinov2-small, or timm/NAME (docs/fine-tuning.md)
 freeze_encoder: true
 keep_features: false                 # run a frozen encoder once for each image, needs data.augment false; up to 4 GB of memory
 conf_freeze: true                    # with model.train_conf: train only the confidence head
@@ -221,7 +221,7 @@ log_every: 10                        # steps; 0, here and below: never
 save_every: null                     # null: every `ckpt_interval` epochs
 ckpt_interval: 1                     # epochs
 validate_every: null                 # null: once an epoch
-vis_every: 800                       # pictures of predictions
+vis_every: 800                       # images of predictions
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

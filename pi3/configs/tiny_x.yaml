@@ -1,6 +1,8 @@
 # A small Pi3X from scratch on generated scenes: known cameras and depth help it, docs/results.md.
 # python -m synth pi3 data/small/pi3 --scenes 199 --val_scenes 64 --size 120x160
 # python pi3/train.py --config pi3/configs/tiny_x.yaml
+# python pi3/eval.py --checkpoint workspace/pi3x_tiny:1200 --kind tartanair --data data/small/pi3/val --metrics pose depth trajectory
+#     --align median --views 3 --max_frames 3 --conditions poses
 workspace: workspace/pi3x_tiny
 data:
   weights: {tartanair: 1, scannet: 0, co3d: 0}

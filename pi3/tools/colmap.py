@@ -143,7 +143,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     elif not folder.is_dir() and not images:
         folder = source.parent / "images"  # as nerfstudio has them, beside colmap/
     if not folder.is_dir():
-        raise ValueError(f"{folder}: no such folder: name that of the photographs by --images")
+        raise ValueError(f"{folder}: no such folder: name the image folder with --images")
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
     unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0  # else poses alone
 

@@ -20,6 +20,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -289,7 +290,7 @@ def main() -> None:
     command = commands.add_parser("check", help="list unusable frames and draw samples")
     add = command.add_argument
     add("root", type=Path, help="data set folder, in any supported format")
-    add("--out", default="check.png", help="output picture")
+    add("--out", default="check.png", help="output image")
     add("--samples", type=count, default=3, help="samples drawn from each split")
     add("--views", type=config.number(int, 2), default=4, help="views in a sample")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
@@ -302,7 +303,7 @@ def main() -> None:
     add("out", type=Path)
     add("--side", type=count, default=SIDE, help="largest side of an image in pixels")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
-    add("--images", type=Path, help="COLMAP: folder of the photographs; default: images/")
+    add("--images", type=Path, help="COLMAP: folder of the images; default: images/")
     words = "hold out the last N captures in OUT/val; of a single one its last quarter"
     add("--val", type=config.number(int, 0), default=0, help=words)
     add_folder_options(command)

@@ -1,7 +1,7 @@
 # Trains the included network `base` again, on a CPU, into workspace/stereo_base.safetensors. After a stop, the same command goes on.
-# bash stereo/configs/base.sh PHOTOS...    folders with pictures of any kind
+# bash stereo/configs/base.sh PHOTOS...    folders with images of any kind
 set -e
-: "${1:?name a folder of pictures}"
+: "${1:?name a folder of images}"
 
 collage=data/base/collage
 if [ ! -e $collage ]; then

@@ -30,7 +30,7 @@ val:
   datasets: []                       # as data.datasets, and mask: noc for pixels that both cameras see
   pairs: null                        # use only the first N of each data set; null: all
   iters: 32                          # iterations
-  drawn: 4                           # pairs of the first set in pictures, at every validation
+  drawn: 4                           # pairs of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
@@ -102,7 +102,7 @@ workers: 8                           # loader processes a GPU
 log_every: 100                       # steps; 0, here and below: never
 save_every: 5000
 validate_every: 5000
-vis_every: 5000                      # pictures of predictions, 13 MB each time
+vis_every: 5000                      # images of predictions, 13 MB each time
 num_vis_images: 16
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this

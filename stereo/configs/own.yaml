@@ -19,7 +19,7 @@ optimizer:
   no_decay_1d: true
   params:
     - {params: {include: ["*"]}, lr: 2.0e-5, weight_decay: 0.0}
-lr_scheduler:                            # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the rate
+lr_scheduler:                            # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
   type: LambdaLR
   params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
 batch_size: 2

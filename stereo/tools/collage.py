@@ -1,5 +1,5 @@
-"""Stereo pairs cut out of photographs: pieces with bent surfaces before a ground, each with a
-photograph on it. Disparities are exact, and a network that trains on them sees real textures.
+"""Stereo pairs cut out of images: pieces with bent surfaces in front of a background.
+Disparities are exact, and a network that trains on them sees real textures.
 
 python stereo/tools/collage.py OUT --photos FOLDER FOLDER --pairs 1000
 """
@@ -13,6 +13,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.collage", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -178,7 +179,7 @@ def collage(
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("out", type=Path)
-    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of pictures")
+    parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
     parser.add_argument("--pairs", type=config.number(int, 1), default=1000)
     parser.add_argument("--height", type=config.number(int, 32), default=128, help="of a view")
     parser.add_argument("--width", type=config.number(int, 32), default=224, help="of a view")

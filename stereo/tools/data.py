@@ -22,6 +22,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
+    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
@@ -166,7 +167,7 @@ def main() -> None:
     form.add_argument("--x_offset", type=natural, default=0, help=words)
     command = parser.add_subparsers(dest="command", required=True).add_parser
     checking = command("check", parents=[form], help="list bad pairs, draw others")
-    checking.add_argument("--out", default="check.png", help="output picture")
+    checking.add_argument("--out", default="check.png", help="output image")
     survey.add_options(checking, "exclude")
     add = command("convert", parents=[form], help="convert to the format above").add_argument
     add("out")

@@ -38,7 +38,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     for layout, (module, _, _) in LAYOUTS.items():
         module.arguments(parser)
         parser.set_defaults(**dict.fromkeys(defaults(layout)))
-    words = "folder of pictures to hang on the walls (the first 24)"
+    words = "folder of images to hang on the walls (the first 24)"
     parser.add_argument("--photos", type=Path, help=words)
     kinds = [make.__name__ for make in PLACES]
     parser.add_argument("--places", nargs="+", choices=kinds, default=[], help="default: all kinds")
