@@ -124,6 +124,7 @@ class Progress:
         if self.steps and self.steps[-1] > step:
             self.scores = {old: self.scores[old] for old in self.steps if old <= step}
             self.gone = [old for old in self.gone if old <= step]
+            self.scored_on = self.scored_on if self.scores else ""
             self.best = self.find_best()
             self.waited = self._count_waited()
             self.last_scored = max(self.steps, default=-1)
@@ -270,7 +271,7 @@ class Progress:
                 f"{own}: {gains[most]:.0%} better than before at step {most}, but"
                 f" {self.lost(most):.0%} worse there on the reference. val.keep_within allows"
                 f" {self.allowed:.0%}, so best.pt holds the weights of {label(self.best)}: lower"
-                f" the rate, or raise val.keep_within{self.doubts()}"
+                f" the learning rate, or raise val.keep_within{self.doubts()}"
             )
         remedy = "docs/fine-tuning.md lists what to check, under `If nothing improved`"
         return f"NOTHING IMPROVED: {remedy}{self.doubts()}"

@@ -44,7 +44,7 @@ class Run:
         self._step = 0  # to start from
         self._steps_per_epoch: int | None = None
         self._accumulation = cfg.accumulation  # as in the command
-        self._notes: list[str] = []  # lines that follow the decision
+        self._notes: list[str] = []  # lines about the steps to come, which follow the decision
         self.samples_a_step = self._fit_batch()
 
     def _fit_batch(self) -> int:
@@ -104,7 +104,9 @@ class Run:
             raise ValueError(decision.reason)
 
         self.log.text(f"{decision.action}: {decision.reason}")
-        for line in [*(f"WARNING: {text}" for text in decision.warnings), *self._notes]:
+        for text in decision.warnings:
+            self.log.text(f"WARNING: {text}")
+        for line in [] if decision.is_finished else self._notes:
             self.log.text(line)
         self.log.decision = decision
         self.log.keeps_config = decision.is_finished and then.options != now.options

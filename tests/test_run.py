@@ -251,6 +251,18 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
         assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
+    """The best weights score as they did, and scoring them leaves the training as it was."""
+    often = SYSTEMS[name].validate | {"validate_every": 1, "max_steps": 3}
+    runs.script(*words(often, {"workspace": tmp_path / "whole"}))
+    runs.script(*words(often, {"max_steps": 1}))
+    assert "scored again" not in runs.script(*words(often))
+    runs.same_end(tmp_path / "run", tmp_path / "whole", 3)
+    tables = [(tmp_path / run / "progress.json").read_text() for run in ("run", "whole")]
+    assert json.loads(tables[0])["scores"] == json.loads(tables[1])["scores"]
+
+
 @pytest.mark.parametrize(
     ("name", "key"),
     [("stereo", "steps"), ("moge", "low_resolution_training_steps"), ("mvdiff", "val.steps")],
