@@ -261,8 +261,8 @@ def test_a_folder_without_common_ends_with_one_line(name, tmp_path):
     (tmp_path / "common").mkdir()
     (tmp_path / "common" / "__init__.py").touch()
 
-    def start(*words):
-        options = {"cwd": tmp_path, "capture_output": True, "text": True}
+    def start(*words, typed=""):
+        options = {"cwd": tmp_path, "capture_output": True, "text": True, "input": typed}
         return subprocess.run([sys.executable, "-E", *words], **options)
 
     ways = {
@@ -274,6 +274,9 @@ def test_a_folder_without_common_ends_with_one_line(name, tmp_path):
     (line,) = ended.stderr.splitlines()
     assert ended.returncode == 2 and f"copy it to {tmp_path / 'third_party' / 'common'}," in line
     assert "Traceback" in start("-c", "import third_party.mine; from common import own").stderr
+    if name == "stereo":
+        session = start("-i", typed="import third_party.mine.weights\nprint('still open')\n")
+        assert "copy it to" in session.stderr and "still open" in session.stdout
 
 
 ADDED = """
