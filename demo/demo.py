@@ -201,7 +201,7 @@ def main() -> None:
     sections, cloud = show_networks(out, begin)
     training, scores = teach(out, args.steps, begin)
     write_page(out, [*sections, training], cloud, NEXT)
-    print(f"\nphotographs of a shelf that were held out:\n{scores}")
+    print(f"\nimages of a shelf that were held out:\n{scores}")
     print(f"\n{time.time() - begin:.0f} s. Open {out}/index.html in a browser.\n{NEXT}")
 
 

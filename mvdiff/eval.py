@@ -1,7 +1,7 @@
 """Sample the views of rendered objects from one of them, and compare them with the renderings.
 
 python mvdiff/eval.py --checkpoint workspace/mvdiff_joint --data data/mvdiff --out scores.json
-torchrun --nproc_per_node 4 mvdiff/eval.py --checkpoint wonder3d-v1.0 --data data/mvdiff
+torchrun --nproc_per_node 4 mvdiff/eval.py --checkpoint official --data data/mvdiff
 
 Every object has its own seed, so the batch size and the number of processes do not matter.
 """

@@ -1,7 +1,7 @@
 """Colours and normals of the object in an image, from six views: a PNG for each, and a grid.
 
 python mvdiff/infer.py owl.png --out views
-python mvdiff/infer.py --checkpoint wonder3d-v1.0 images/ --out views --guidance 3 --steps 50
+python mvdiff/infer.py --checkpoint official images/ --out views --guidance 3 --steps 50
 python mvdiff/infer.py owl.png --out views --mesh
 
 An image needs an alpha channel that cuts the object out. For each image, this writes
