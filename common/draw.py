@@ -48,6 +48,14 @@ def contact_sheet(
     return sheet
 
 
+def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarray:
+    """A contact sheet under the names of its columns."""
+    strip = np.full((20, sheet.shape[1], 3), 255, np.uint8)
+    for i, name in enumerate(names):
+        write(strip, name, ((sheet.shape[1] + gap) * i // len(names) + 4, 14), 0.42)
+    return np.concatenate([strip, sheet])
+
+
 def sheet(
     pictures: dict[str, np.ndarray], columns: int, scale: list[str] | None = None
 ) -> np.ndarray:

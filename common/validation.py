@@ -27,7 +27,7 @@ from torch import nn
 from . import aside, dist
 from .best import find_files, match_best
 from .checkpoint import Checkpoints, snapshot, write_file
-from .draw import contact_sheet, write
+from .draw import contact_sheet, with_captions
 from .files.disk import write_whole
 from .files.images import read_image
 from .log import Logger, due
@@ -303,7 +303,7 @@ class Validation:
         names = [*self.columns[: self.given]]
         names += [f"{name}, {label(step)}" for name in self.columns[self.given :]]
         sheet = contact_sheet(pictures, columns=len(names), gap=GAP, height=self.height)
-        self.log.image(*self.place(step), with_captions(sheet, names))
+        self.log.image(*self.place(step), with_captions(sheet, names, GAP))
 
     def place(self, step: float) -> tuple[int, str]:
         """The step and the name of the samples' picture."""
@@ -361,11 +361,3 @@ def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *name
         return
     for name in names:
         checkpoints.write(name, write_file, checkpoints.folder / name, value)
-
-
-def with_captions(sheet: np.ndarray, names: list[str]) -> np.ndarray:
-    """A contact sheet under the names of its columns."""
-    strip = np.full((20, sheet.shape[1], 3), 255, np.uint8)
-    for i, name in enumerate(names):
-        write(strip, name, ((sheet.shape[1] + GAP) * i // len(names) + 4, 14), 0.42)
-    return np.concatenate([strip, sheet])

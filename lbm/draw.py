@@ -3,8 +3,7 @@
 import cv2
 import numpy as np
 
-from common.draw import contact_sheet
-from common.validation import with_captions
+from common.draw import contact_sheet, with_captions
 
 BITS = 4  # OpenCV takes fixed-point places
 

@@ -7,9 +7,8 @@ import cv2
 import numpy as np
 import torch
 
-from common.draw import colorize, contact_sheet
+from common.draw import colorize, contact_sheet, with_captions
 from common.images import write_image, write_ply
-from common.validation import with_captions
 
 from .nets.geometry import depth_to_points, points_to_normal
 

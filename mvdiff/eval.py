@@ -27,11 +27,11 @@ from tqdm import tqdm
 
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.draw import with_captions
 from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
 from common.state import TrainState
-from common.validation import with_captions
 from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines

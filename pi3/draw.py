@@ -6,8 +6,7 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.draw import colorize, contact_sheet
-from common.validation import with_captions
+from common.draw import colorize, contact_sheet, with_captions
 
 from .nets.geometry import transform
 

@@ -24,14 +24,14 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
-from common.draw import contact_sheet
+from common.draw import contact_sheet, with_captions
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared, with_captions
+from common.validation import Validation, warn_if_shared
 
 from . import earlier
 from .baselines import sgbm
