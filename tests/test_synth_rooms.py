@@ -2,6 +2,8 @@
 that holds Blender's pictures against the truth.
 """
 
+import re
+import subprocess
 import sys
 import types
 
@@ -247,6 +249,20 @@ def test_workers_find_blenders_package(monkeypatch, tmp_path):
     main(["rooms", str(tmp_path / "out"), *nothing])
     assert "bpy" in sys.modules and "inner" not in sys.path
     monkeypatch.delitem(sys.modules, "bpy")
+
+
+def test_requirements_of_rooms_are_enough_to_start(root):
+    """Blender's environment lacks the other packages of requirements.txt."""
+
+    def packages(name: str) -> set[str]:
+        return set(re.findall(r"^\w[\w-]*", (root / name).read_text(), re.M))
+
+    missing = packages("requirements.txt") - packages("requirements-rooms.txt")
+    modules = ["yaml" if name == "pyyaml" else name for name in missing]
+    code = f"import runpy, sys; sys.modules.update(dict.fromkeys({modules}));"
+    code += "runpy.run_module('synth', run_name='__main__')"
+    words = [sys.executable, "-c", code, "rooms", "--help"]  # a fork would have imported them
+    assert "--scenes" in subprocess.check_output(words, cwd=root, text=True)
 
 
 def test_mistakes_end_in_a_line_that_names_the_remedy(monkeypatch, tmp_path):
