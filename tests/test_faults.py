@@ -392,7 +392,7 @@ def test_broken_samples_are_replaced_counted_and_limited(name, lab):
 @pytest.mark.parametrize("name", NAMES)
 def test_memory_and_files_stay_flat_over_2000_steps(name, lab):
     figures = long_run(name, 2000, lab.folder, data=lab.data)
-    assert is_flat(figures), figures
+    assert is_flat(figures), json.dumps(figures)  # pytest would cut a dict short
 
 
 @pytest.mark.slow

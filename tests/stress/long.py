@@ -56,6 +56,8 @@ def long_run(
     data = data or system.generate(folder / "data")
     often = {"log_every": every, "save_every": max(50, steps // 40), "keep_last": 2}
     often |= {"max_steps": steps, **LONGER[name]}
+    # The first drawing belongs in the quarter that is left out; some systems' tests draw nothing
+    often["vis_every"] = system.options.get("vis_every", steps // 10)
     words = system.words(data, folder / "run", system.one, often)
     run = forks.start(*words, ranks=0, output=folder / "output")
     while run.running():
