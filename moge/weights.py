@@ -155,18 +155,18 @@ def all_arguments(section: dict) -> dict:
     return full
 
 
-def adopt_arguments(cfg, saved: Saved | None) -> None:
+def adopt_arguments(cfg, saved: dict | None) -> None:
     """Give `cfg.model` the arguments of `init`, or of the checkpoint `saved`, if the config leaves
     it as it is or only adds keys to it, such as a head.
     """
     defaults = cfg.defaults.model
     if all(cfg.model.get(key) == value for key, value in defaults.items()):
         added = {key: value for key, value in cfg.model.items() if key not in defaults}
-        stored = saved.about if saved else read_network(cfg.init)[1]
+        stored = Saved(saved).about if saved else read_network(cfg.init)[1]
         cfg.model = config.Config(arguments_of(stored, cfg.init) | added)
 
 
-def adopt_encoder(cfg, saved: Saved | None, say: Callable[[str], None]) -> None:
+def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
     """Make the encoder in `cfg.model` that of `backbone_weights`, or of the checkpoint `saved`, and
     fit to it what depends on its width and depth.
     """
@@ -177,7 +177,7 @@ def adopt_encoder(cfg, saved: Saved | None, say: Callable[[str], None]) -> None:
         return
     options = section.get("encoder_options") or {}
     if saved:
-        stored = encoder_section(saved.config or cfg.model)
+        stored = encoder_section(Saved(saved).config or cfg.model)
         new_name = stored.get(name_key, name)
         sizes = stored.get("encoder_options") or {}
     else:

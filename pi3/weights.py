@@ -127,22 +127,22 @@ def stored_config(cfg) -> dict:
     return {**cfg.model, "resolution": cfg.data.resolution}
 
 
-def stored_arguments(name: str | Path, saved: Saved | None = None) -> dict:
+def stored_arguments(name: str | Path, saved: dict | None = None) -> dict:
     """The model's arguments that are stored with weights to start from, or with the checkpoint
     `saved`, as `Checkpoints.find` returns it; {} for published weights.
     """
     if saved:
-        return saved.config
+        return Saved(saved).config
     weights, about = read_network(name)
     stored = {"network": "pi3x", "train_conf": True} if "metric_token" in weights else {}
     return stored | about.get("config", {})
 
 
-def adopt_encoder(cfg, saved: Saved | None, say: Callable[[str], None]) -> None:
+def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
     """Make the encoder in `cfg.model` that of `encoder_weights`, or of the checkpoint `saved`."""
     if saved:
         keys = ("encoder", "enc_registers", "enc_num_registers", *ENCODER_KEYS.values())
-        found = {key: value for key, value in saved.config.items() if key in keys}
+        found = {key: value for key, value in Saved(saved).config.items() if key in keys}
     elif network := timm_name(cfg.encoder_weights) or cfg.model.encoder:
         found = {"encoder": network}
     else:

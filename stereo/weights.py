@@ -108,10 +108,11 @@ def load_weights(
     return fit_weights(model, weights, allow, origin, option)
 
 
-def build_model(cfg, log: Logger, saved: Saved | None = None) -> FoundationStereo:
+def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo:
     """The network of a training, with its first weights, unless it resumes from `saved`."""
     if cfg.bn not in (None, "train", "sync", "frozen"):  # in training GPUs share their statistics
         raise ValueError(f"bn is '{cfg.bn}', it must be train, frozen or null")
+    saved = Saved(saved) if saved else None
     weights, about = (saved.weights, saved.about) if saved else (None, {})
     if saved is None and cfg.init:
         weights, about = read_network(cfg.init)
@@ -135,7 +136,7 @@ def build_model(cfg, log: Logger, saved: Saved | None = None) -> FoundationStere
     return model
 
 
-def started_from_weights(cfg, saved: Saved | None) -> bool:
+def started_from_weights(cfg, saved: dict | None) -> bool:
     """Whether the run has begun with trained weights of this network, which may be gone by now."""
     if cfg.init or not saved:
         return bool(cfg.init)

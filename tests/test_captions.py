@@ -7,7 +7,7 @@ import torch
 import lbm.draw
 import moge.draw
 import pi3.draw
-from common import validation
+from common import draw
 from moge.weights import load_model
 
 
@@ -15,13 +15,13 @@ from moge.weights import load_model
 def captions(monkeypatch):
     """The texts that are drawn, in their order."""
     texts = []
-    write = validation.write
+    write = draw.write
 
     def record(strip, text, *others):
         texts.append(text)
         write(strip, text, *others)
 
-    monkeypatch.setattr(validation, "write", record)
+    monkeypatch.setattr(draw, "write", record)
     return texts
 
 

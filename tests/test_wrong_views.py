@@ -147,7 +147,7 @@ def instances(depth) -> list[dict]:
     [
         (lambda depth: depth, ""),
         (lambda depth: np.floor(depth / 0.3) * 0.3, "depth goes in steps of 8 bits"),
-        (lambda depth: np.where(RAYS[..., 0] % 16 < 3, 60, depth), "the largest depth seems to s"),
+        (lambda depth: np.where(RAYS[..., 0] % 16 < 3, 60, depth), "the largest depth seems to m"),
     ],
 )
 def test_what_the_maps_alone_show(depth, fault):
