@@ -107,7 +107,8 @@ def _changed_options(then: Record, now: Record, command: Command) -> list[_Chang
     has_only_grown = bool(old_names) and old_names <= names  # no option has been renamed
     changes = []
     for key in now.options | then.options:
-        before, after = then.options.get(key, "unset"), now.options.get(key, "unset")
+        before = then.options.get(key, "unset")
+        after = now.options.get(key, "unset")
         if before == after or key in now.weights:
             continue
         is_shared = key in then.options and key in now.options

@@ -131,7 +131,10 @@ class Progress:
 
     def clear(self) -> None:
         """Forget all scores, as they are of other samples."""
-        self.scores, self.first, self.baseline, self.gone = {}, {}, {}, []
+        self.scores = {}
+        self.first = {}
+        self.baseline = {}
+        self.gone = []
         self.count = {"own": 0, "reference": 0}
         self.best = None
 

@@ -139,10 +139,11 @@ class Run:
         if names_weights or self.command.checkpoint == then.weights.get("checkpoint", [""])[0]:
             now["checkpoint"] = self.command.checkpoint
         stored = {key: then.options[key] for key in keys if key in then.options}
-        pairs = lambda names: {key: [value, digest(value)] for key, value in names.items()}
+        asked = {key: [value, digest(value)] for key, value in now.items()}
+        began = then.weights or {key: [value, digest(value)] for key, value in stored.items()}
         scores = self.log.folder / "progress.json"
         ended = is_out_of_patience(scores, self.cfg.patience, self._step)
-        return then.weights or pairs(stored), pairs(now), ended
+        return began, asked, ended
 
     def _completed(self, then: Record, now: Record, source: Source) -> Record:
         """The record of the checkpoints to come."""
@@ -160,9 +161,11 @@ class Run:
             now.name, now.scored_on = then.name, then.scored_on
             now.went_back_to = then.went_back_to
 
-        now.checkpoint, now.command = command.checkpoint, command.options
+        now.checkpoint = command.checkpoint
+        now.command = command.options
         if not self.checkpoints.is_named and source == "newest":
-            now.checkpoint, now.command = then.checkpoint, then.command or command.options
+            now.checkpoint = then.checkpoint
+            now.command = then.command or command.options
         elif source in ("newest", "earlier"):
             now.went_back_to = self._step
         if self.is_new:
