@@ -68,14 +68,19 @@ def export(
     package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
     for name, value in about.items():
         file.model.metadata_props[name] = json.dumps(value)
-    file.save(path)  # what exceeds 2 GiB has its weights beside it, in NAME.data
+    weights = path.with_name(f"{path.name}.data")  # where PyTorch puts more than 1.5 GiB of them
+    weights.unlink(missing_ok=True)  # those of the file that is replaced
+    file.save(path)
     try:
         compare(path, checks, limits)
     except BaseException:
         path.unlink()
-        path.with_name(f"{path.name}.data").unlink(missing_ok=True)
+        weights.unlink(missing_ok=True)
         raise
     print(f"{path}: {path.stat().st_size / 2**20:.1f} MiB")
+    if weights.exists():
+        size = weights.stat().st_size / 2**20
+        print(f"{weights}: {size:.1f} MiB of weights; keep both files in one folder")
 
 
 def compare(path: Path, checks: list[tuple[dict, dict]], limits: dict) -> None:
@@ -109,7 +114,12 @@ class OnnxFile:
         if gpu and "CUDAExecutionProvider" in runtime.get_available_providers():
             providers.insert(0, "CUDAExecutionProvider")
         self.path = path
-        self.session = runtime.InferenceSession(path, providers=providers)
+        try:
+            self.session = runtime.InferenceSession(path, providers=providers)
+        except Exception as error:  # onnxruntime's errors have no common base class
+            reason = " ".join(str(error).split())
+            remedy = f"export it again, or copy {Path(path).name}.data too if the export wrote one"
+            raise ValueError(f"{path} cannot be loaded: {remedy} ({reason})") from error
         about = self.session.get_modelmeta().custom_metadata_map
         self.about = {name: json.loads(value) for name, value in about.items()}
 

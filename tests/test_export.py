@@ -12,6 +12,7 @@ import json
 import re
 import shlex
 import time
+from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -163,10 +164,9 @@ def run_commands(system: str, export: str = "", infer: str = "") -> None:
     block = section.split("```sh\n")[1].split("```")[0]
     block = re.sub(r"--checkpoint \S+", "--checkpoint model.pt", block)
     lines = [shlex.split(line, comments=True) for line in block.splitlines()]
-    assert (ROOT / lines[0][-1]).exists()  # the packages
-    assert [line[1] for line in lines[1:]] == [f"{system}/export.py", f"{system}/infer.py"]
-    assert call(module(f"{system}.export").main, *lines[1][2:], *export.split()) == 0
-    assert call(module(f"{system}.infer").main, *lines[2][2:], *infer.split()) == 0
+    assert [line[1] for line in lines] == [f"{system}/export.py", f"{system}/infer.py"]
+    assert call(module(f"{system}.export").main, *lines[0][2:], *export.split()) == 0
+    assert call(module(f"{system}.infer").main, *lines[1][2:], *infer.split()) == 0
 
 
 def run_python(system: str, **replaced: str) -> dict:
@@ -379,6 +379,41 @@ def test_a_file_that_differs_is_removed(tmp_path):
 def test_a_free_axis_that_the_code_fixes_is_an_error(tmp_path):
     with pytest.raises(Exception, match="specialized it to be a constant"):
         write(Fixed(), tmp_path / "x.onnx")
+
+
+class Weighted(nn.Module):
+    """The identity, through weights that are large enough for a second file."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("up", torch.eye(2, 65536))
+
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"y": (x @ self.up)[:, :2]}
+
+
+def test_a_second_file_of_weights_is_named_and_needed(tmp_path, monkeypatch, capsys):
+    path, weights = tmp_path / "x.onnx", tmp_path / "x.onnx.data"
+    with monkeypatch.context() as patch:  # as PyTorch does above 1.5 GiB
+        save = partialmethod(torch.onnx.ONNXProgram.save, external_data=True)
+        patch.setattr(torch.onnx.ONNXProgram, "save", save)
+        write(Weighted().eval(), path)
+    assert f"{weights}: 0.5 MiB of weights" in capsys.readouterr().out
+    alone = tmp_path / "copy" / "x.onnx"
+    alone.parent.mkdir()
+    alone.write_bytes(path.read_bytes())
+    with pytest.raises(ValueError, match=r"x\.onnx cannot be loaded: .* copy x\.onnx\.data too"):
+        exporting.OnnxFile(alone)
+    write(Weighted().eval(), path)  # a small network in its place
+    assert not weights.exists() and ".data" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("content", [b"", b"not a network"])
+def test_a_damaged_file_is_refused_in_one_line(content, tmp_path):
+    (tmp_path / "x.onnx").write_bytes(content)
+    with pytest.raises(ValueError, match=r"x\.onnx cannot be loaded: export it again") as caught:
+        exporting.OnnxFile(tmp_path / "x.onnx")
+    assert "\n" not in str(caught.value)
 
 
 def test_missing_packages_are_named(tmp_path, monkeypatch):
