@@ -303,9 +303,11 @@ def assert_same_results(found, expected) -> None:
 @cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
-    runs.script(*words, tmp_path / "cpu")
-    output = run(*words, tmp_path / "gpu", gpu=card)
+    amp = [] if name == "mvdiff" else ["--amp", "on"]
+    on_cpu = runs.script(*words, tmp_path / "cpu", *amp)
+    output = run(*words, tmp_path / "gpu", *amp, gpu=card)
     assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
+    assert ("--amp has no effect" in on_cpu) == bool(amp) and "no effect" not in output
     assert output.count("attention kernel") == (name == "lbm")
 
 
