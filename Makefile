@@ -1,9 +1,9 @@
-# make demo: install, run the five small models, and fine-tune one on photographs.
+# make demo: install, run the five small models, and fine-tune one on RGB-D images.
 # make test: set up and run all tests. make quick-lbm: those of one folder.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long test-very-long test-windows quick fuzz stress lint bench gpu
+.PHONY: demo test test-long test-very-long test-blender test-windows quick fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
@@ -33,11 +33,18 @@ test: .venv/ready
 	$(PYTEST) -m "not slow"
 
 test-long: .venv/ready
-	$(PYTEST) -m "slow and not very_slow"
+	$(PYTEST) -m "slow and not very_slow and not blender"
 
 # One test at a time, as an export at the published size needs much memory
 test-very-long: .venv/ready
 	$(PY) -m pytest -m very_slow
+
+# Blender's package needs Python 3.11 and an older NumPy, so it gets its own environment
+ROOMS = .venv/rooms/bin/python
+test-blender:
+	@test -x $(ROOMS) || python3.11 -m venv .venv/rooms
+	$(ROOMS) -m pip install -q --disable-pip-version-check -r requirements-rooms.txt pyyaml pytest pytest-xdist pytest-timeout
+	$(ROOMS) -m pytest -m blender tests/test_synth_rooms.py
 
 # Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
 test-windows: .venv/ready

@@ -1,5 +1,5 @@
-"""Rooms and streets: all that does not need Blender, with a painter in its place, and a long test
-that holds Blender's pictures against the truth.
+"""Rooms and streets: all that does not need Blender, with a painter in its place, and for
+`make test-blender` the tests that render with it.
 """
 
 import re
@@ -281,10 +281,12 @@ def test_mistakes_end_in_a_line_that_names_the_remedy(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.blender
 @pytest.mark.parametrize("make", PLACES)
 def test_blender_sees_what_the_truth_says(make):
     """Where all surfaces shine as bright as they are far, the picture is the depth."""
-    bpy = pytest.importorskip("bpy")
+    import bpy
+
     from synth.rooms.blender import Stage
 
     rng = np.random.default_rng(4)
@@ -310,3 +312,25 @@ def test_blender_sees_what_the_truth_says(make):
     error = np.abs(drawn - depth)[hit] / depth[hit]
     print(f"depth differs by {np.median(error):.1e}, {100 * (error > 1e-3).mean():.2f} % by 0.1 %")
     assert np.median(error) < 1e-4 and (error < 1e-3).mean() > 0.95
+
+
+@pytest.mark.slow
+@pytest.mark.blender
+def test_blender_renders_pairs_that_fit_their_disparities(root, tmp_path):
+    """The command as a user starts it, with a worker process for each scene."""
+    words = "--for stereo --scenes 2 --val_scenes 0 --size 96x128 --workers 2".split()
+    subprocess.run([sys.executable, "-m", "synth", "rooms", tmp_path, *words], cwd=root, check=True)
+    paths = sorted((tmp_path / "train" / "left" / "disparity").iterdir())
+    assert len(paths) == 2
+    for path in paths:
+        disparity = cv2.imread(str(path)) @ np.float32([1, 255, 65025]) / 1000
+        left, right = (
+            cv2.imread(str(next((tmp_path / "train" / side / "rgb").glob(f"{path.stem}.*"))))
+            for side in ("left", "right")
+        )
+        y, x = np.indices(disparity.shape, np.float32)
+        warped = cv2.remap(right, x - disparity, y, cv2.INTER_LINEAR)
+        known = (disparity > 0) & (x >= disparity)
+        errors = [cv2.absdiff(left, image)[known].mean() for image in (warped, right)]
+        print(f"mean difference: {errors[0]:.1f} warped, {errors[1]:.1f} as it is")
+        assert errors[0] < errors[1] / 2
