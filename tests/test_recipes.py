@@ -123,7 +123,8 @@ def test_the_command_of_the_readme_is_the_recipe_of_the_table(name):
     assert is_half == (name != "moge-v1")
 
     table = table_of(system)
-    assert list(table) == ["start weights", "data", "samples a step", "steps", "rates", "precision"]
+    rows = ["start weights", "data", "samples a step", "steps", "optimizer", "precision"]
+    assert list(table) == rows
     assert all(len(cells) == 3 and all(cells) for cells in table.values())
     stage = [key for key in RECIPES if RECIPES[key].system == system].index(name)
     for row, number in (("samples a step", samples), ("steps", round(steps, -3))):

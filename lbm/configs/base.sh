@@ -10,7 +10,7 @@ if [ ! -e $clips ]; then
     mv $clips.part $clips
 fi
 
-# The small tracker, trained on with clips made of real images, and then at a higher resolution
+# The small tracker, trained further on clips made of real images, and then at a higher resolution
 train="python lbm/train.py --config lbm/configs/base.yaml"
 $train
 $train --init workspace/lbm_base --workspace workspace/lbm_base_2 \

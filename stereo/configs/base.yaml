@@ -1,4 +1,4 @@
-# The included network `base`: the small one, trained on with surfaces from real images. base.sh has all steps.
+# The included network `base`: the small one, trained further on surfaces from real images. base.sh has all steps.
 data:
   datasets:
     - {name: collage, path: data/base/collage, weight: 2}
