@@ -416,6 +416,11 @@ def test_a_damaged_file_is_refused_in_one_line(content, tmp_path):
     assert "\n" not in str(caught.value)
 
 
+def test_the_page_names_the_packages():
+    requirements = re.search(r"pip install -r ([\w.-]+)", (ROOT / "docs" / "onnx.md").read_text())
+    assert (ROOT / requirements[1]).exists()
+
+
 def test_missing_packages_are_named(tmp_path, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "onnxruntime", None)
     with pytest.raises(ValueError, match="pip install onnx onnxscript onnxruntime"):

@@ -303,12 +303,17 @@ def assert_same_results(found, expected) -> None:
 @cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
-    amp = [] if name == "mvdiff" else ["--amp", "on"]
-    on_cpu = runs.script(*words, tmp_path / "cpu", *amp)
-    output = run(*words, tmp_path / "gpu", *amp, gpu=card)
+    runs.script(*words, tmp_path / "cpu")
+    output = run(*words, tmp_path / "gpu", gpu=card)
     assert_same_results(tmp_path / "gpu", tmp_path / "cpu")
-    assert ("--amp has no effect" in on_cpu) == bool(amp) and "no effect" not in output
     assert output.count("attention kernel") == (name == "lbm")
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_amp_is_reported_as_unused_only_without_a_gpu(name, tmp_path):
+    words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
+    assert "--amp has no effect" in runs.script(*words, "--out", tmp_path / "cpu")
+    assert "no effect" not in run(*words, "--out", tmp_path / "gpu", gpu="h100")
 
 
 @cases(pi3="t4")

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from common.sets.tartanair import TartanAir
+from stereo.readers import list_pairs, read_truth, read_views
 from synth.__main__ import main
 from synth.polygons import face_normals, unit
 from synth.rooms import scenes, shapes, things, truth, views
@@ -320,17 +321,14 @@ def test_blender_renders_pairs_that_fit_their_disparities(root, tmp_path):
     """The command as a user starts it, with a worker process for each scene."""
     words = "--for stereo --scenes 2 --val_scenes 0 --size 96x128 --workers 2".split()
     subprocess.run([sys.executable, "-m", "synth", "rooms", tmp_path, *words], cwd=root, check=True)
-    paths = sorted((tmp_path / "train" / "left" / "disparity").iterdir())
-    assert len(paths) == 2
-    for path in paths:
-        disparity = cv2.imread(str(path)) @ np.float32([1, 255, 65025]) / 1000
-        left, right = (
-            cv2.imread(str(next((tmp_path / "train" / side / "rgb").glob(f"{path.stem}.*"))))
-            for side in ("left", "right")
-        )
+    pairs = list_pairs(tmp_path / "train")
+    assert len(pairs) == 2
+    for pair in pairs:
+        left, right = read_views(pair)
+        disparity = read_truth(pair)
         y, x = np.indices(disparity.shape, np.float32)
         warped = cv2.remap(right, x - disparity, y, cv2.INTER_LINEAR)
         known = (disparity > 0) & (x >= disparity)
-        errors = [cv2.absdiff(left, image)[known].mean() for image in (warped, right)]
-        print(f"mean difference: {errors[0]:.1f} warped, {errors[1]:.1f} as it is")
-        assert errors[0] < errors[1] / 2
+        error_warped = cv2.absdiff(left, warped)[known].mean()
+        error_unwarped = cv2.absdiff(left, right)[known].mean()
+        assert error_warped < error_unwarped / 2
