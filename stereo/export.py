@@ -13,7 +13,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[1])
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.export", __file__)
-    __import__(__package__)  # which reports a missing common/ in one line
 
 import torch
 import torch.nn.functional as F

@@ -157,7 +157,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[{depth}])
     __package__ = {package}
     __spec__ = spec_from_file_location(f"{{__package__}}.{name}", __file__)
-    __import__(__package__)  # which reports a missing common/ in one line
 """
 
 
@@ -254,29 +253,13 @@ def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_folder_without_common_ends_with_one_line(name, tmp_path):
-    """Also if the project has a `common` of its own. Other errors keep their traceback."""
-    ignore = shutil.ignore_patterns("*.pt", "*.safetensors", "docs", "__pycache__")
-    shutil.copytree(ROOT / name, tmp_path / "third_party" / "mine", ignore=ignore)
-    (tmp_path / "common").mkdir()
-    (tmp_path / "common" / "__init__.py").touch()
-
-    def start(*words, typed=""):
-        options = {"cwd": tmp_path, "capture_output": True, "text": True, "input": typed}
-        return subprocess.run([sys.executable, "-E", *words], **options)
-
-    ways = {
-        "lbm": ["-m", "third_party.mine.infer"],
-        "stereo": ["-c", "from third_party.mine.weights import load_model"],
-        "moge": ["third_party/mine/tools/data.py"],
-    }
-    ended = start(*ways.get(name, ["third_party/mine/train.py"]))
-    (line,) = ended.stderr.splitlines()
-    assert ended.returncode == 2 and f"copy it to {tmp_path / 'third_party' / 'common'}," in line
-    assert "Traceback" in start("-c", "import third_party.mine; from common import own").stderr
-    if name == "stereo":
-        session = start("-i", typed="import third_party.mine.weights\nprint('still open')\n")
-        assert "copy it to" in session.stderr and "still open" in session.stdout
+def test_a_folder_without_common_leaves_the_process_alone(name, tmp_path):
+    """Whoever copies only the network imports the folder's __init__.py too."""
+    (tmp_path / "third_party" / "mine").mkdir(parents=True)
+    shutil.copy(ROOT / name / "__init__.py", tmp_path / "third_party" / "mine")
+    code = "import sys; hook = sys.excepthook; import third_party.mine"
+    code += "; print(sys.excepthook is hook)"
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path).strip() == b"True"
 
 
 ADDED = """

@@ -22,7 +22,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
-    __import__(__package__)  # which reports a missing common/ in one line
 
 import cv2
 import numpy as np
