@@ -76,6 +76,8 @@ class Graph(nn.Module):
         if isinstance(model, Pi3X):  # a graph has no loop over parts of the views
             model.point_head.forward = model.point_head.maps
             model.conf_head.forward = model.conf_head.maps
+        if model.matches is not None:  # likewise
+            model.matches.in_parts = False
         if size:
             grid = (size[0] // PATCH, size[1] // PATCH)
             position = model.encoder.interpolate_pos_embed(*grid).detach()

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from bench.imagined_gpu import Probe
 from common import config
 from common.weights import read_weights
 from common.zoo import hub
@@ -17,7 +18,7 @@ from pi3.nets.dinov2 import DINOv2
 from pi3.nets.feature_store import FeatureStore
 from pi3.nets.given import known_views
 from pi3.nets.geometry import make_poses, nearest_rotation
-from pi3.nets.matches import displacements
+from pi3.nets.matches import Matches, displacements
 from pi3.nets.rope import rope_tables, rotate, token_positions
 from pi3.nets.segformer import SegFormer
 from pi3.train import DEFAULTS, build_optimizer, compile_blocks
@@ -262,6 +263,32 @@ def test_matches_tell_how_far_patches_move():
     assert torch.allclose(back[1:, 2:], torch.tensor([-2.0, -1.0, 1.0]), atol=0.01)
     assert to_other[9, :, 2].max() < 0.5  # what the other view does not show
     assert not displacements(views[:, :1], 10, 10).any()
+
+
+@pytest.mark.parametrize("views", [3, 13, 70])
+def test_matches_in_parts_are_those_of_all_views_at_once(views):
+    patches = torch.randn(2, views, 12, 8, generator=torch.Generator().manual_seed(0))
+    at_once = displacements(patches, 3, 4, in_parts=False)
+    torch.testing.assert_close(displacements(patches, 3, 4), at_once)
+
+
+def test_memory_of_matches_is_linear_in_the_number_of_views():
+    def peak(views: int) -> int:
+        patches = torch.randn(views, 36, 8)
+        with Probe(device="cpu") as probe:
+            Matches(8)(patches, views, 6, 6)
+        return probe.peak
+
+    assert peak(128) < 2.1 * peak(64)
+
+
+def test_matches_are_float32_under_autocast():
+    matches = Matches(8)
+    matches.embed = nn.Identity()
+    patches = torch.randn(3, 36, 8)
+    with torch.autocast("cpu", torch.bfloat16):
+        found = matches(patches, 3, 6, 6)
+    assert torch.equal(found, matches(patches, 3, 6, 6))
 
 
 def test_matches_favour_no_view():

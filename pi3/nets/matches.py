@@ -6,6 +6,7 @@ from torch import Tensor, nn
 
 SHARPNESS = 20.0  # of the choice among patches, by the cosine of their tokens
 UNIT = 0.1  # of displacements, as a share of the longer side
+_PAIRS = 64  # pairs of views compared at once; with more views than this, one view against all
 
 
 class Matches(nn.Module):
@@ -18,23 +19,37 @@ class Matches(nn.Module):
     def __init__(self, dim: int):
         super().__init__()
         self.embed = nn.Linear(3, dim)
+        self.in_parts = True  # see `displacements`
 
     def forward(self, patches: Tensor, views: int, h: int, w: int) -> Tensor:
         """The encoder's tokens (B * N, h * w, C) -> (B * N, h * w, dim)."""
-        with torch.no_grad():
-            moves = displacements(patches.unflatten(0, (-1, views)).float(), h, w)
+        with torch.no_grad(), torch.autocast(patches.device.type, enabled=False):
+            moves = displacements(patches.unflatten(0, (-1, views)).float(), h, w, self.in_parts)
         return self.embed(moves.flatten(0, 1).to(patches.dtype))
 
 
-def displacements(patches: Tensor, h: int, w: int) -> Tensor:
-    """Tokens (B, N, L, C) -> mean ways (x, y) to the other views, and how sure: (B, N, L, 3)."""
+def displacements(patches: Tensor, h: int, w: int, in_parts: bool = True) -> Tensor:
+    """Tokens (B, N, L, C) -> mean ways (x, y) to the other views, and how sure: (B, N, L, 3).
+
+    in_parts: compare a few views at a time with all N, so that memory grows with N, not its square.
+    """
     y, x = torch.meshgrid(torch.arange(h), torch.arange(w), indexing="ij")
     place = torch.stack((x, y), -1).flatten(0, 1).to(patches) / (UNIT * max(h, w))
     patches = F.normalize(patches - patches.mean((1, 2), keepdim=True), dim=-1)
-    likeness = patches[:, :, None] @ patches[:, None].mT  # (B, N, N, L, L), of each view to each
+    views = torch.arange(patches.shape[1], device=patches.device)
+    if not in_parts:
+        return _displacements_of(views, patches, place)
+    parts = views.split(max(1, _PAIRS // len(views)))
+    return torch.cat([_displacements_of(part, patches, place) for part in parts], 1)
+
+
+def _displacements_of(views: Tensor, patches: Tensor, place: Tensor) -> Tensor:
+    """The result (B, n, L, 3) for n view indices, from unit tokens and their positions (L, 2)."""
+    likeness = patches[:, views, None] @ patches[:, None].mT  # (B, n, N, L, L)
     choice = (SHARPNESS * likeness).softmax(-1)
-    own = torch.eye(patches.shape[1]).to(patches)[:, :, None, None]
-    weight = choice.amax(-1, keepdim=True) * (1 - own)
+    is_other = views[:, None] != torch.arange(patches.shape[1], device=views.device)
+    others = is_other.to(patches)[:, :, None, None]
+    weight = choice.amax(-1, keepdim=True) * others
     total = weight.sum(2)
     move = (weight * (choice @ place - place)).sum(2) / total.clamp(min=1e-6)
-    return torch.cat((move, total / (1 - own).sum(1).clamp(min=1)), -1)  # a single view: zeros
+    return torch.cat((move, total / others.sum(1).clamp(min=1)), -1)  # a single view: zeros
