@@ -33,18 +33,19 @@ from common.files.images import IMAGES, read_visible
 from common.files.npy import load_npy
 from common.files.photographs import list_photographs
 from common.files.tables import read_table
-from common.images import read_video, write_image
+from common.files.video import Mp4Writer, VideoReader
+from common.images import write_image
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise
 
 from . import baselines
-from .backward import _read_backwards
+from .backward import read_backwards
 from .draw import Drawing, colours
 from .eval import add_model_options, open_model
 from .export import OnnxLBM
 from .labels import write_labels
 from .model import _track_backward, at_frame, check_points, point_grid, track
-from .table import _write_csv
+from .table import write_csv
 from .weights import NETWORKS, QUALITY
 
 
@@ -58,23 +59,31 @@ class Video:
         self.limit = limit
         self.fps = 25.0  # frames per second
         self.names = None  # of the pictures
+        self.reader = None  # of a video file
+        self.times: list[float] = []  # in seconds, of the frames of a file that have been read
         self.damaged: dict[str, str] = {}  # names, and why
         if path.is_dir():
             self.names = [file.name for file in list_photographs(path) if file != but][:limit]
             if not self.names:
                 raise ValueError(f"{path}: no image in it, of {', '.join(IMAGES)}")
         elif path.is_file():
-            self.fps = cv2.VideoCapture(str(path)).get(cv2.CAP_PROP_FPS) or 25.0
+            self.reader = VideoReader(path)
+            self.fps = self.reader.fps
         else:
             raise FileNotFoundError(f"{path}: no such video file or folder of frames")
-        self.size = next(iter(self)).shape[:2]  # height and width
+        # Height and width; as a player shows them, which differs if the pixels are not square
+        self.size = self.reader.size if self.reader else next(iter(self)).shape[:2]
+        self.display_size = self.reader.display_size if self.reader else self.size
 
     def __iter__(self) -> Iterator[np.ndarray]:
-        if self.names is None:
-            yield from islice(read_video(self.path), self.limit)
+        if self.reader:
+            for number, time, image in islice(self.reader.frames(), self.limit):
+                if number == len(self.times):
+                    self.times.append(time)
+                yield image
             return
         last = None
-        for name in self.names:
+        for name in self.names or ():
             try:
                 frame, _ = read_visible(self.path / name)
             except (OSError, ValueError) as error:
@@ -88,10 +97,14 @@ class Video:
             yield (last := frame)
 
     def has_frame(self, number: int) -> bool:
-        """Whether the video is so long. Of a file the frames up to there are decoded."""
-        if self.names is not None:
-            return number < len(self.names)
-        return next(islice(self, number, None), None) is not None
+        """Whether the video is so long. A file that does not say is decoded up to there."""
+        if self.reader is None:
+            return number < len(self.names or ())
+        if self.limit is not None and number >= self.limit:
+            return False
+        if self.reader.length is not None:
+            return number < self.reader.length
+        return next(self.reader.frames([number]), None) is not None
 
 
 class _Backwards:
@@ -103,8 +116,8 @@ class _Backwards:
 
     def __iter__(self) -> Iterator[np.ndarray]:
         video = self.video
-        if video.names is None:
-            yield from _read_backwards(video.path, self.count, video.size)
+        if video.reader:
+            yield from read_backwards(video.reader, self.count)
             return
         for number in reversed(range(self.count)):
             while video.names[number] in video.damaged:
@@ -126,29 +139,27 @@ def read_points(path: Path, video: Video) -> np.ndarray:
 
 
 def mp4_rate(fps: float) -> float:
-    """The nearest rate that OpenCV can write: 16 bits over 1, 10, 100 or 1000."""
+    """The nearest rate that OpenCV can write as mp4v. Kept for programs that import it."""
     rates = (round(fps, digits) for digits in (3, 2, 1, 0) if fps * 10**digits < 2**16)
     return next(rates, 2**16 - 1)
 
 
 def draw(out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries) -> None:
     """Write the frames with the tracks drawn on them as a video, and six of them as a picture."""
-    height, width = video.size
-    path = out / "tracks.mp4"
-    code = cv2.VideoWriter_fourcc(*"mp4v")
-    writer = cv2.VideoWriter(str(path), code, mp4_rate(video.fps), (width, height))
-    drawing = Drawing(video.size, colours(queries[:, 2]))
+    size = video.display_size
+    stretch = np.float32(size[::-1]) / np.float32(video.size[::-1])
+    drawing = Drawing(size, colours(queries[:, 2]))
     wanted = np.linspace(0, len(tracks) - 1, min(6, len(tracks))).astype(int)
     shown = {}
-    for t, frame in enumerate(tqdm(video, "draw", len(tracks), unit="frame", disable=None)):
-        picture = drawing.next(frame, tracks[t], visible[t])
-        writer.write(cv2.cvtColor(picture, cv2.COLOR_RGB2BGR))
-        if t in wanted:
-            shown[video.names[t] if video.names else f"frame {t}"] = picture
+    with Mp4Writer(out / "tracks.mp4", size, video.fps) as writer:
+        for t, frame in enumerate(tqdm(video, "draw", len(tracks), unit="frame", disable=None)):
+            if size != video.size:
+                frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
+            picture = drawing.next(frame, tracks[t] * stretch, visible[t])
+            writer.write(picture, video.times[t] if video.reader else None)
+            if t in wanted:
+                shown[video.names[t] if video.names else f"frame {t}"] = picture
     write_image(out / "tracks.png", sheet(shown, columns=3))
-    if not writer.isOpened():
-        raise ValueError(f"{path}: OpenCV cannot write mp4 here; the .npz and .png are complete")
-    writer.release()
 
 
 def _tell_unused(args: Namespace, device: torch.device) -> None:
@@ -229,18 +240,20 @@ def main() -> None:
 
     args.out.mkdir(parents=True, exist_ok=True)
     result |= {"queries": queries, "fps": video.fps, "pixel_center": 0.5}
-    if video.names is not None:
+    if video.reader:
+        result |= {"times": np.array(video.times), "pixel_aspect": video.reader.pixel_aspect}
+    else:
         result["frames"] = np.array(video.names)
     np.savez_compressed(args.out / "tracks.npz", **result)
     if args.csv:
-        _write_csv(table, tracks, visible)
+        write_csv(table, tracks, visible, result.get("times"))
     draw(args.out, video, tracks, visible & (uncertainty < 0.5), queries)
     share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
     print(f"{len(queries)} points tracked through {len(tracks)} frames; {share:.0%} visible")
     content = "tracks (T, N, 2) px, visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
     print(f"{args.out / 'tracks.npz'}: {content}")
     if args.csv:
-        print(f"{table}: frame, point, x, y, visible")
+        print(f"{table}: frame, point, x, y, visible{', time' if video.reader else ''}")
     elif table.exists():
         print(f"{table} is from an earlier call: --csv updates it")
     print(f"{args.out / 'tracks.mp4'}, {args.out / 'tracks.png'}")

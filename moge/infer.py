@@ -10,7 +10,7 @@ Each image becomes a folder OUT/NAME: image.jpg, depth.png and meta.json, an ins
 format (readers.py); depth.npy, points.npy and normal.npy, float32, infinite and 0 where masked;
 mask.png, 255 where valid; fov.json in degrees, depth_vis.png, normal_vis.png, overview.jpg and
 pointcloud.ply. Images above two megapixels are resized first, as the network sees half of one.
-A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, depth_vis.mp4 and fov.json.
+A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, times.npy, depth_vis.mp4, fov.json.
 """
 
 import argparse
@@ -35,8 +35,9 @@ from common import config, dist
 from common.draw import sheet, write_points
 from common.files.depth import fit_depth
 from common.files.faults import noting
-from common.files.images import IMAGES, VIDEOS, read_visible
+from common.files.images import IMAGES, read_visible
 from common.files.photographs import list_photographs, result_names
+from common.files.video import is_video
 from common.images import write_image, write_ply
 from common.memory import free_memory
 from common.zoo import hub
@@ -51,7 +52,7 @@ from .mesh import _require_trimesh, _write_image_mesh, _write_panorama_mesh
 from .model import MoGe
 from .nets.panorama import infer_panorama
 from .readers import write_depth, write_instance
-from .video import _write_video
+from .video import write_video
 from .weights import NETWORKS, QUALITY
 
 SHOWN = 8  # images in TensorBoard's 3-D view
@@ -205,7 +206,7 @@ def main() -> None:
 
     device = dist.start(chosen=args.device)
     images = find_images(args.images)
-    videos = [path for path in images if path.suffix.lower() in VIDEOS]
+    videos = [path for path in images if is_video(path)]
     if videos and args.panorama:
         raise ValueError(f"{videos[0]}: --panorama takes images: extract the video's frames")
     if args.glb:
@@ -226,7 +227,7 @@ def main() -> None:
             if path in videos:
                 infer = partial(model.infer, **options)
                 resize = partial(shrink, longest=args.resize, most=fitting)
-                text = _write_video(folder, path, infer, resize, args.fov_x, args.maps)
+                text = write_video(folder, path, infer, resize, args.fov_x, args.maps)
                 tqdm.write(f"{folder}: {text}")
                 continue
             photo, visible = read_visible(path)

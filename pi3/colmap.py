@@ -1,6 +1,6 @@
 """Images, cameras and points as a COLMAP project, for `infer.py --colmap`.
 
-images/                                    full size and upright
+images/                                    full size and upright, with alpha and ASCII names
 sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
 files.json                                 the files above, which a later call may replace
 
@@ -11,6 +11,7 @@ import json
 import os
 import shutil
 import struct
+import unicodedata
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +22,7 @@ from PIL import ExifTags, Image
 from scipy.spatial.transform import Rotation
 
 from common.files.disk import blame, write_bytes
+from common.files.images import read_alpha, read_image
 from common.images import write_image
 
 from .nets.geometry import window
@@ -52,13 +54,14 @@ def _lens_of(path: Path | None) -> tuple[str, ...]:
     return ()
 
 
-def _views_of(
+def views_of(
     shapes: dict[str, tuple[int, ...]], files: dict[str, Path], size: tuple[int, int]
 ) -> list[_View]:
     """Describe the images of these names and shapes, which the network saw at `size`. Images are
     of one camera if they have the same size, in portrait or landscape, and the same `_lens_of`.
     """
     first = next(iter(shapes.values()))
+    stems = _ascii_names(list(shapes))
     views = []
     for name, shape in shapes.items():
         file = files.get(name)
@@ -66,11 +69,31 @@ def _views_of(
         camera = (*sorted(shape[:2]), *_lens_of(file))
         left, top, right, bottom = window(shape, first, size)
         seen = np.array([right - left, bottom - top])
-        views.append(_View(name + suffix, camera, (shape[1], shape[0]), seen))
+        views.append(_View(stems[name] + suffix, camera, (shape[1], shape[0]), seen))
     return views
 
 
-def _earlier_files(folder: Path, inputs: Iterable[Path]) -> list[Path]:
+def _ascii_names(names: list[str]) -> dict[str, str]:
+    """A distinct ASCII name for each name: loaders of splatting decode images.bin byte by byte.
+    Accents are dropped, and other characters become their code point, as in u53a8.
+    """
+    found = {name: name for name in names if name.isascii()}
+    taken = {name.lower() for name in found}
+    for name in names:
+        if name in found:
+            continue
+        letters = [c for c in unicodedata.normalize("NFD", name) if not unicodedata.combining(c)]
+        stem = "".join(c if c.isascii() else f"u{ord(c):04x}" for c in letters)[:200]
+        found[name] = stem
+        number = 1
+        while found[name].lower() in taken:
+            number += 1
+            found[name] = f"{stem}_{number}"
+        taken.add(found[name].lower())
+    return found
+
+
+def earlier_files(folder: Path, inputs: Iterable[Path]) -> list[Path]:
     """The files of an earlier export. ValueError if other files or inputs are in their folders."""
     for path in inputs:
         if path.resolve().is_relative_to((folder / "images").resolve()):
@@ -88,7 +111,7 @@ def _earlier_files(folder: Path, inputs: Iterable[Path]) -> list[Path]:
     return found
 
 
-def _write_project(
+def write_project(
     folder: Path,
     views: Sequence[_View],
     images: Iterable[tuple[np.ndarray, Path | None]],
@@ -117,7 +140,7 @@ def _write_project(
         _pack_points(points, colours.reshape(-1, 3)[chosen], observations),
     )
 
-    for path in _earlier_files(folder, []):
+    for path in earlier_files(folder, []):
         path.unlink()
     names = [f"images/{view.name}" for view in views]
     write_bytes(folder / "files.json", json.dumps([*names, *_MODEL]).encode())
@@ -126,12 +149,18 @@ def _write_project(
     for name, records in zip(_MODEL, contents, strict=True):
         write_bytes(folder / name, struct.pack("<Q", len(records)), *records)
     counts = f"{len(views)} images, {len(ids)} camera{'s' * (len(ids) > 1)}, {len(points)} points"
-    return f"{folder}: a COLMAP project of {counts}"
+    line = f"{folder}: a COLMAP project of {counts}"
+    pairs = zip(scene["names"].tolist(), views, strict=True)
+    renamed = [f"{name} to {view.name}" for name, view in pairs if not name.isascii()]
+    if renamed:
+        line += f"; {len(renamed)} renamed, as splatting tools need ASCII names: {renamed[0]}"
+        line += ", ..." * (len(renamed) > 1)
+    return line
 
 
 def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
     """Copy a colour JPEG that needs no rotation, and encode any other image again: programs differ
-    in whether they apply the EXIF orientation.
+    in whether they apply the EXIF orientation. A cut-out keeps its alpha.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     if file and file.suffix.lower() in _JPEG:
@@ -140,6 +169,12 @@ def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
             if is_upright and stored.format == "JPEG" and stored.mode == "RGB":
                 shutil.copyfile(file, path)
                 return
+    alpha = read_alpha(file) if file else None
+    if file and alpha is not None and alpha.any():  # some renderers write 0 everywhere
+        colours = read_image(file)  # `image` is blended with white
+        colours[alpha == 0] = 255  # for programs that ignore alpha
+        Image.fromarray(np.dstack([colours, alpha])).save(path, compress_level=1)
+        return
     write_image(path, image)
 
 

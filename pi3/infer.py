@@ -33,15 +33,16 @@ from common.files.images import IMAGES, image_size, read_visible
 from common.files.pairing import pair_with
 from common.files.photographs import has_aspect, list_photographs, result_names
 from common.files.tables import read_pose
+from common.files.video import VideoReader
 from common.gpu import DEVICES
-from common.images import read_video, write_image, write_ply
+from common.images import write_image, write_ply
 from common.memory import is_exhausted
 from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
 
-from .colmap import _earlier_files, _views_of, _write_project
+from .colmap import earlier_files, views_of, write_project
 from .draw import depth_limits, depth_pictures, top_down
 from .eval import predict_scene
 from .metrics import align_poses, umeyama
@@ -85,17 +86,20 @@ def read_inputs(
     interval: int | None,
     failed: list[str],
     visible: dict[str, np.ndarray] | None = None,
+    times: list[float] | None = None,
 ) -> Iterator[tuple[str, np.ndarray]]:
     """(name, image (h, w, 3) uint8 RGB) of each image file, or of every 10th frame of a video; with
     `interval` of every N-th.
 
     failed: gets a line for each image that cannot be read; ValueError if none can. visible: gets
-    the mask (h, w) of each image that has transparent parts.
+    the mask (h, w) of each image that has transparent parts. times: gets each frame's, in seconds.
     """
     if _is_video(paths):
-        for number, frame in enumerate(read_video(paths[0])):
-            if number % (interval or 10) == 0:
-                yield f"{number:06d}", frame
+        video = VideoReader(paths[0], square_pixels=True)
+        for number, time, image in video.frames(range(0, sys.maxsize, interval or 10)):
+            if times is not None:
+                times.append(time)
+            yield f"{number:06d}", image
         return
     files = _files_by_name(paths, interval)
     for name, path in files.items():
@@ -294,7 +298,7 @@ def main() -> None:
     refuse_to_overwrite(inputs, args.out)
     project = args.out / "colmap"
     if args.colmap:
-        _earlier_files(project, inputs)  # a refusal need not wait for the network
+        earlier_files(project, inputs)  # a refusal need not wait for the network
     if args.onnx:
         model = OnnxFile(args.onnx)
         pixel_limit = model.about.get("pixel_limit", 255_000)
@@ -306,12 +310,14 @@ def main() -> None:
     unit = " m" if isinstance(model, Pi3X) else ""  # else up to scale
     failed = []
     visible = {}
+    times = []
     pixel_limit = args.pixel_limit or pixel_limit
-    images, shapes = to_one_size(read_inputs(inputs, args.interval, failed, visible), pixel_limit)
+    full_size = read_inputs(inputs, args.interval, failed, visible, times)
+    images, shapes = to_one_size(full_size, pixel_limit)
     names = list(shapes)
     size = images.shape[2:0:-1]
     files = _files_by_name(inputs, args.interval)
-    views = _views_of(shapes, files, size)
+    views = views_of(shapes, files, size)
     if _is_video(inputs) and not args.interval:
         print(f"{inputs[0]}: every 10th frame is used; --interval sets another step")
     given = None
@@ -359,6 +365,8 @@ def main() -> None:
         K = intrinsics_from_points(torch.from_numpy(out["local_points"])).numpy()
     arrays = {"names": np.array(names), "camera_to_world": poses, "intrinsics": K}
     arrays |= {"size": np.array(size), "depth": depth, "keep": keep}
+    if times:
+        arrays["times"] = np.array(times)
     np.savez_compressed(args.out / "cameras.npz", **arrays)
     maps = depth_pictures(np.where(keep, depth, 0))
     for name, picture in zip(names, maps, strict=True):
@@ -376,7 +384,7 @@ def main() -> None:
         again = read_inputs(inputs, args.interval, [])
         sources = ((image, files.get(name)) for name, image in again)
         most = min(args.max_points, _COLMAP_POINTS)
-        print(_write_project(project, views, sources, arrays, images, most))
+        print(write_project(project, views, sources, arrays, images, most))
         if not refined:
             print("WARNING: unrefined cameras may be too inaccurate for splatting: see --refine")
     elif (project / "files.json").exists():

@@ -16,7 +16,6 @@ from common.files.cameras import read_camera
 from common.files.images import read_image, read_visible, write_image
 from common.files.pairing import pair_with
 from common.files.png import write_png16
-from common.files.video import is_cut_short, read_video
 from common.sets.folders import camera_of, list_pairs, read_frame
 from moge.readers import read_instance
 from moge.tools import data as moge_data
@@ -474,33 +473,3 @@ def test_masks_of_renderings_in_any_format(images, mask, tmp_path):
     Image.fromarray(disc).save(tmp_path / "box" / f"mask_000_front.{mask}", quality=90)
     renderings = Renderings(tmp_path, ["box"], ("front",), 96)
     assert (renderings.read("box", {"front": ("color",)})["front"]["color"][..., 3] == disc).all()
-
-
-# ------------------------------------------------------------------------------ videos
-
-
-@pytest.mark.parametrize(("ending", "codec"), [("mp4", "mp4v"), ("mkv", "MJPG"), ("avi", "MJPG")])
-def test_a_video_is_called_damaged_only_on_proof(ending, codec, tmp_path, monkeypatch, capsys):
-    path = tmp_path / f"a.{ending}"
-    writer = cv2.VideoWriter(str(path), cv2.VideoWriter_fourcc(*codec), 25, (64, 48))
-    for number in range(10):
-        writer.write(photo(seed=number))
-    writer.release()
-
-    class Trimmed:
-        """A video whose header counts more frames than are shown."""
-
-        def __init__(self, name, capture=cv2.VideoCapture):
-            self.video = capture(name)
-            self.read = self.video.read
-            self.grab = self.video.grab
-
-        def get(self, _):
-            return 30
-
-    monkeypatch.setattr(cv2, "VideoCapture", Trimmed)
-    assert len(list(read_video(path))) == 10
-    output = capsys.readouterr().out
-    assert "10 frames, while its header suggests 30" in output and "WARNING" not in output
-    path.write_bytes(path.read_bytes()[:-500])
-    assert is_cut_short(path)

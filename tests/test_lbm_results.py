@@ -8,6 +8,7 @@ import pytest
 from runs import ROOT, run, script
 
 from common.files.tables import read_table
+from common.files.video import VideoReader
 from common.images import read_image, read_video, write_image
 from lbm import backward, baselines, infer
 from lbm.labels import write_labels
@@ -73,8 +74,13 @@ def test_a_video_is_read_backwards_in_parts_even_if_seeking_misses(miss, tmp_pat
     for number in range(30):
         writer.write(np.roll(FRAMES[0], 2 * number, 1))
     writer.release()
-    seek, starts = backward._seek, []
-    monkeypatch.setattr(backward, "_seek", lambda path, t: starts.append(t) or seek(path, t + miss))
+    seek, starts = VideoReader.seek, []
+
+    def missing(video, time):
+        starts.append(round(25 * time))
+        return seek(video, time + miss / 25)
+
+    monkeypatch.setattr(VideoReader, "seek", missing)
     monkeypatch.setattr(backward, "free_memory", lambda: 4 * 8 * FRAMES[0].nbytes)
     found = list(infer._Backwards(infer.Video(path), 27))
     assert np.array_equal(found, list(read_video(path))[26::-1]) and starts == [19, 11, 3, 0]

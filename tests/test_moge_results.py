@@ -137,7 +137,7 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
         levels = np.linspace(0, 250, count)
         write_video(tmp_path / "a.mp4", [np.full((48, 64, 3), x, np.uint8) for x in levels])
         tracemalloc.start()
-        video._write_video(tmp_path, tmp_path / "a.mp4", infer, lambda x: x, None, False)
+        video.write_video(tmp_path, tmp_path / "a.mp4", infer, lambda x: x, None, False)
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[1] < 1.5 * peaks[0] and not (tmp_path / "depth").exists()

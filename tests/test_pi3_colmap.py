@@ -125,7 +125,7 @@ def test_images_are_upright_and_whole_and_points_have_their_colours(tmp_path):
 
     model = model_in(tmp_path / "out")
     images = [model.images[number] for number in range(1, 6)]
-    names = ["a_0_jpg.jpg", "b_0_jpg.jpg", "my é.JPG", "g.jpg", "z.jpg"]
+    names = ["a_0_jpg.jpg", "b_0_jpg.jpg", "my e.JPG", "g.jpg", "z.jpg"]
     assert [image.name for image in images] == names
     assert [image.camera_id for image in images] == [1, 1, 2, 1, 3]
     folder = tmp_path / "out/colmap/images"

@@ -537,7 +537,7 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     write(folder / "portrait.jpg", np.zeros((128, 96, 3), np.uint8))
     infer(folder, "--interval", "3")
     assert "1 images differ in size from the first one: cropped" in capsys.readouterr().out
-    with pytest.raises(ValueError, match="OpenCV cannot open this video"):
+    with pytest.raises(ValueError, match="cannot open this video"):
         infer(out / "points.ply")
     (folder / "004.jpg").write_bytes(b"cut")
     with pytest.raises(ValueError, match=r"^1 images left out: .*004\.jpg: not a readable"):

@@ -22,7 +22,7 @@ IMAGES += (".avif", ".jp2", ".ppm", ".pgm")
 UNREAD = (".gif", ".psd", ".dng", ".cr2", ".cr3", ".nef", ".arw", ".raf", ".jxl")
 HEIF = (".heic", ".heif", ".hif")  # of telephones
 VIDEOS = (".mp4", ".mov", ".m4v", ".avi", ".mkv", ".webm", ".mpg", ".mpeg", ".wmv", ".mts")
-VIDEOS += (".m2ts", ".ts", ".3gp", ".flv", ".ogv")
+VIDEOS += (".m2ts", ".ts", ".3gp", ".flv", ".ogv", ".mxf", ".dv", ".vob", ".m2v", ".h264", ".hevc")
 REMEDY = "save as JPEG or PNG"
 try:
     import pillow_heif  # optional

@@ -1,41 +1,293 @@
-"""The frames of a video file."""
+"""Read videos as a player shows them, and write them so that a browser plays them.
 
-from collections.abc import Iterator
+PyAV is imported only when a video is opened, and so after OpenCV: in the other order, `cv2.imshow`
+hangs. The reader and the writer can be used in worker threads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterator
+from contextlib import contextmanager, suppress
+from fractions import Fraction
+from itertools import chain, dropwhile
 from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, NamedTuple
 
 import cv2
 import numpy as np
+from PIL import Image
 
-from .disk import tell_once
-from .images import HEIF, REMEDY, UNREAD
+from .disk import blame, tell_once
+from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
+
+if TYPE_CHECKING:
+    import av
+    from av.container import InputContainer
+    from av.filter import Graph
+
+# FFmpeg's codes
+_NARROW_GAMUTS = (0, 1, 2, 3, 4, 5, 6, 7)  # the primaries of BT.709 and BT.601, or unspecified
+_HDR_TRANSFERS = (16, 18)  # PQ and HLG
+
+_TICKS = 360_000  # per second in a written video; frames at the usual rates last whole ticks
+_LONGEST_SIDE = 16_384  # that libx264 encodes
+
+
+class Frame(NamedTuple):
+    number: int  # from 0
+    time: float  # seconds since the first frame
+    image: np.ndarray  # (H, W, 3) uint8 RGB
 
 
 def read_video(path: str | Path) -> Iterator[np.ndarray]:
-    """The frames of a video, (H, W, 3) uint8 RGB. Tells where many of them cannot be read."""
-    if Path(path).suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
-        raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
-    video = cv2.VideoCapture(str(path))
-    announced = int(video.get(cv2.CAP_PROP_FRAME_COUNT))
-    found, frame = video.read()
-    if not found:
-        raise ValueError(f"{path}: OpenCV cannot open this video: it may be damaged or cut short")
-    count = 0
-    while found:
-        count += 1
-        yield cv2.cvtColor(frame, cv2.COLOR_BGR2RGB)
-        found, frame = video.read()
-    if count >= min(announced - 3, 0.98 * announced):  # a few missing at the end are usual
-        return
-    goes_on = any(video.grab() for _ in range(min(announced - count, 1000)))
-    if goes_on or is_cut_short(path):
-        tell_once(f"WARNING: {path}: {count} of {announced} frames could be read: it is damaged")
-    else:
-        usual = "as is usual after trimming, with a variable frame rate, or with longer audio"
-        tell_once(f"{path}: {count} frames, while its header suggests {announced}, {usual}")
+    """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched."""
+    for frame in VideoReader(path).frames():
+        yield frame.image
+
+
+def is_video(path: Path) -> bool:
+    """Whether a file is a video rather than an image: by its suffix, or else by its content."""
+    suffix = path.suffix.lower()
+    if suffix in VIDEOS + IMAGES + UNREAD + HEIF:
+        return suffix in VIDEOS
+    with suppress(OSError), Image.open(path):
+        return False
+    with suppress(ValueError), _open(path) as (container, _):
+        return not container.format.name.endswith(("_pipe", "image2"))  # FFmpeg's image formats
+    return False
+
+
+class VideoReader:
+    """A video file, rotated and mirrored as a player shows it, with HDR mapped to 8-bit BT.709.
+
+    square_pixels: stretch the frames to `display_size` if the file's pixels are not square.
+
+    size          (height, width) of the frames
+    display_size  (height, width) with square pixels
+    pixel_aspect  width over height of the file's pixels, after rotation
+    fps           mean frames per second
+    length        number of frames if the file has an index of them, as MP4 and MOV do; else None
+    """
+
+    def __init__(self, path: str | Path, square_pixels: bool = False) -> None:
+        self.path = Path(path)
+        if self.path.suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
+            raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
+        with _open(self.path) as (container, stream):
+            self.length = _indexed_length(container, stream)
+            first = next(filter(None, _decode(container, stream)), None)
+            if first is None:
+                raise ValueError(f"{path}: no frame can be decoded: it may be damaged or cut short")
+            is_raw = first.pts is None or container.format.name == "dv"  # these have no mean rate
+            self.fps = float((not is_raw and stream.average_rate) or stream.guessed_rate or 25)
+            self._announced = stream.frames or round((container.duration or 0) / 1e6 * self.fps)
+            self._first_stamp = _timestamp(stream, first)
+            self.pixel_aspect = float(stream.sample_aspect_ratio or 1)
+        self._orientation = is_transposed, _ = _orientation(first)
+
+        height, width = first.height, first.width
+        if is_transposed:
+            height, width = width, height
+            self.pixel_aspect = 1 / self.pixel_aspect
+        if abs(self.pixel_aspect - 1) < 0.005:  # left by a resize to even sides
+            self.pixel_aspect = 1.0
+        self.display_size = (
+            max(height, round(height / self.pixel_aspect)),
+            max(width, round(width * self.pixel_aspect)),
+        )
+        self.size = self.display_size if square_pixels else (height, width)
+        if self.display_size != (height, width):
+            stored = f"the stored {width} x {height}"
+            shown = f"{self.display_size[1]} x {self.display_size[0]}"
+            effect = f"coordinates refer to {stored}, which a player stretches to {shown}"
+            if square_pixels:
+                effect = f"frames are stretched from {stored} to {shown}, as in a player"
+            tell_once(f"{path}: its pixels are not square: {effect}")
+
+    def frames(self, numbers: Container[int] | None = None) -> Iterator[Frame]:
+        """All frames, or those with these numbers, such as a range. The others are decoded, which
+        keeps the numbers exact, but not converted. Warns at the end if the file is damaged.
+        """
+        convert = _Converter(self.size, *self._orientation)
+        for number, (time, frame) in enumerate(self._timed()):
+            if numbers is None or number in numbers:
+                with blame(self.path, f"frame {number} cannot be converted to RGB"):
+                    image = convert(frame)
+                yield Frame(number, time, image)
+
+    def seek(self, time: float) -> Iterator[np.ndarray]:
+        """The images from the frame at this time on, without decoding the video from its start.
+        In a file without an index or with wrong timestamps, they may be other ones, or none.
+        """
+        if self._first_stamp is None:
+            return
+        wanted = self._first_stamp + time
+        convert = _Converter(self.size, *self._orientation)
+        with _open(self.path) as (container, stream), suppress(_av().FFmpegError):
+
+            def lead(frame: av.VideoFrame) -> float:
+                return wanted - (_timestamp(stream, frame) or 0)
+
+            for margin in (0, 1, 4, 16):  # seconds: MPEG-TS lands behind the keyframe that it needs
+                container.seek(round((wanted - margin) / (stream.time_base or 1)), stream=stream)
+                frames = filter(None, _decode(container, stream))
+                first = next(frames, None)
+                if first and (first.key_frame or self.length) and lead(first) > -1e-6:
+                    frames = dropwhile(lambda frame: lead(frame) > 1e-6, chain([first], frames))
+                    yield from map(convert, frames)
+                    return
+
+    def count(self) -> int:
+        """`length`, or else the number of packets, which needs no decoding. A damaged file, or one
+        with a packet for each field, has fewer frames than packets.
+        """
+        if self.length is not None:
+            return self.length
+        count = 0
+        with _open(self.path) as (container, stream), suppress(_av().FFmpegError):
+            for packet in container.demux(stream):
+                count += packet.size > 0
+        return count
+
+    def _timed(self) -> Iterator[tuple[float, av.VideoFrame]]:
+        """The decoded frames with their times, which start at 0 and always increase."""
+        count = 0
+        is_damaged = False
+        time = -1 / self.fps
+        origin = None  # the timestamp of time 0
+        with _open(self.path) as (container, stream):
+            for frame in _decode(container, stream):
+                is_damaged |= frame is None or frame.is_corrupt
+                if frame is None:
+                    continue
+                stamp = _timestamp(stream, frame)
+                if stamp is not None and origin is not None and stamp - origin > time:
+                    time = stamp - origin
+                else:  # the first frame, one without a timestamp, or the clock was reset
+                    time += 1 / self.fps
+                    origin = origin if stamp is None else stamp - time
+                count += 1
+                yield time, frame
+        if is_damaged or (count < self._announced and is_cut_short(self.path)):
+            read = f"{count} of {self._announced}" if count < self._announced else count
+            tell_once(f"WARNING: {self.path}: {read} frames could be read: it is damaged")
+
+
+class _Converter:
+    """Turns the decoded frames of one pass over a video into upright RGB images of one size. The
+    colours are those that OpenCV's reader gives.
+    """
+
+    def __init__(self, size: tuple[int, int], is_transposed: bool, flips: list[int]) -> None:
+        self.height, self.width = size[::-1] if is_transposed else size
+        self.is_transposed = is_transposed
+        self.flips = flips
+        self.reformatter = _av().video.reformatter.VideoReformatter()
+        self.colour_map: Graph | None = None
+
+    def __call__(self, frame: av.VideoFrame) -> np.ndarray:
+        if frame.color_primaries not in _NARROW_GAMUTS or frame.color_trc in _HDR_TRANSFERS:
+            if self.colour_map is None:  # takes some seconds
+                self.colour_map = _colour_map(frame)
+            self.colour_map.vpush(frame)
+            frame = self.colour_map.vpull()
+        size = self.width, self.height
+        frame = self.reformatter.reformat(frame, *size, "bgr24", interpolation="BICUBIC")
+        image = frame.to_ndarray()
+        if self.is_transposed:
+            image = cv2.transpose(image)
+        for axis in self.flips:
+            image = cv2.flip(image, axis)
+        return cv2.cvtColor(image, cv2.COLOR_BGR2RGB)  # FFmpeg's rgb24 rounds 10 bits differently
+
+
+def _colour_map(frame: av.VideoFrame) -> Graph:
+    """A filter from HDR or a wide gamut to BT.709, which PyAV 17's reformatter does not convert."""
+    options = "flags=bicubic:in_chroma_loc=left:out_primaries=bt709"
+    if frame.color_trc in _HDR_TRANSFERS:
+        options += ":out_transfer=bt709"
+    source = f"video_size={frame.width}x{frame.height}:pix_fmt={frame.format.name}:time_base=1"
+    graph = _av().filter.Graph()
+    graph.link_nodes(
+        graph.add("buffer", source),
+        graph.add("scale", options),
+        graph.add("format", "bgr24"),
+        graph.add("buffersink"),
+    ).configure()
+    return graph
+
+
+@contextmanager
+def _open(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
+    """The file and its first video stream. ValueError names the file."""
+    av = _av()
+    try:
+        container = av.open(_url(path), metadata_errors="replace")
+    except av.FFmpegError as error:
+        reason = "it may be damaged or cut short"
+        if isinstance(error, FileNotFoundError | PermissionError | IsADirectoryError):
+            reason = error.strerror
+        raise ValueError(f"{path}: cannot open this video: {reason}") from None
+    with container:
+        cover = av.stream.Disposition.attached_pic
+        streams = [stream for stream in container.streams.video if not stream.disposition & cover]
+        is_text = container.format.name == "tty"  # FFmpeg would render it
+        if is_text or not streams or streams[0].codec_context is None:
+            raise ValueError(f"{path}: has no video stream that FFmpeg can decode")
+        streams[0].thread_type = "AUTO"
+        yield container, streams[0]
+
+
+def _decode(container: InputContainer, stream: av.VideoStream) -> Iterator[av.VideoFrame | None]:
+    """The frames of a stream, and None for each error. Like a player, it continues after one."""
+    failure = _av().FFmpegError
+    packets = (packet for packet in container.demux(stream) if packet.size)
+    while True:
+        try:
+            packet = next(packets, None)  # None flushes the decoder
+        except failure:
+            packet = None
+            yield None
+        try:
+            yield from stream.decode(packet)
+        except failure:
+            yield None
+        if packet is None:
+            return
+
+
+def _timestamp(stream: av.VideoStream, frame: av.VideoFrame) -> float | None:
+    """A frame's time in seconds by the file's clock. AVI stores only the times of decoding."""
+    ticks = frame.dts if stream.container.format.name == "avi" else frame.pts
+    return None if ticks is None else float(ticks * (stream.time_base or 0))
+
+
+def _indexed_length(container: InputContainer, stream: av.VideoStream) -> int | None:
+    """The frames in the index of an MP4 or MOV file that its edit list shows and that it holds."""
+    if "mp4" not in container.format.name or not stream.frames:  # fragments have no common index
+        return None
+    size = container.size or 0
+    entries = stream.index_entries
+    return sum(not entry.is_discard and entry.pos + entry.size <= size for entry in entries)
+
+
+def _orientation(frame: av.VideoFrame) -> tuple[bool, list[int]]:
+    """Whether the display matrix transposes a frame, and the axes that it then flips."""
+    matrix = frame.side_data.get("DISPLAYMATRIX")
+    if matrix is None:
+        return False, []
+    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()  # x, y -> ax + cy, bx + dy
+    is_transposed = abs(b) > abs(a)
+    signs = (b, c) if is_transposed else (d, a)
+    return is_transposed, [axis for axis, sign in enumerate(signs) if sign < 0]
 
 
 def is_cut_short(path: str | Path) -> bool:
-    """Whether a file of AVI, Matroska or MP4 ends before the end that it announces."""
+    """Whether a file of AVI, Matroska or MP4 ends before the end that it announces. PyAV
+    reaches the end of such a file without an error.
+    """
     size = Path(path).stat().st_size
     with open(path, "rb") as file:
         start = file.read(256)
@@ -58,3 +310,97 @@ def is_cut_short(path: str | Path) -> bool:
                 length = int.from_bytes(header[8:], "big")
             place += length or size - place
         return place > size
+
+
+class Mp4Writer:
+    """H.264 in yuv420p with the index at the front. Use it in a `with` block.
+
+    size: (height, width) of the images. An odd side is padded by repeating its last pixel, and
+    images with a side above 16,384 pixels are scaled down. If the file cannot be written
+    completely, it is removed and OSError is raised.
+    """
+
+    def __init__(self, path: str | Path, size: tuple[int, int], fps: float) -> None:
+        self.path = Path(path)
+        self._interval = max(1, round(_TICKS / fps))
+        self._ticks: int | None = None  # of the last frame
+        self._is_open = True
+        factor = min(1, _LONGEST_SIDE / max(size))
+        self._size = height, width = [max(1, round(side * factor)) for side in size]
+        if factor < 1:
+            print(f"{path}: scaled down to {width} x {height} pixels, the limit of H.264 here")
+
+        self._container = _av().open(_url(self.path), "w", "mp4", {"movflags": "+faststart"})
+        rate = Fraction(fps).limit_denominator(1001) or 1
+        options = {"preset": "ultrafast", "crf": "20"}
+        self._stream = stream = self._container.add_stream("libx264", rate, options)
+        stream.height = 2 * math.ceil(height / 2)
+        stream.width = 2 * math.ceil(width / 2)
+        stream.pix_fmt = "yuv420p"
+        stream.time_base = stream.codec_context.time_base = Fraction(1, _TICKS)
+        # What OpenCV converts to, in 3 ms at 1080p against FFmpeg's 7: BT.601 with limited range
+        stream.colorspace = 6
+        stream.color_range = 1
+        stream.color_primaries = 1  # BT.709
+        stream.color_trc = 13  # sRGB
+
+    def write(self, image: np.ndarray, time: float | None = None) -> None:
+        """Add an image (H, W, 3) uint8 RGB at `time` seconds; by default 1 / fps after the last."""
+        height, width = self._size
+        if image.shape[:2] != (height, width):
+            image = cv2.resize(image, (width, height), interpolation=cv2.INTER_AREA)
+        if height % 2 or width % 2:
+            image = cv2.copyMakeBorder(image, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE)
+        planes = cv2.cvtColor(image, cv2.COLOR_RGB2YUV_I420)
+        frame = _av().VideoFrame.from_numpy_buffer(planes, "yuv420p")
+        if self._ticks is None:
+            self._ticks = round((time or 0) * _TICKS)
+        elif time is None:
+            self._ticks += self._interval
+        else:
+            self._ticks = max(self._ticks + 1, round(time * _TICKS))
+        frame.pts = self._ticks
+        with self._reporting():
+            self._encode(frame)
+
+    def __enter__(self) -> Mp4Writer:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Finish the file. After an error in the block, it holds the frames written until then."""
+        if self._is_open:
+            with self._reporting():
+                self._encode(None)
+                self._container.close()
+
+    def _encode(self, frame: av.VideoFrame | None) -> None:
+        for packet in self._stream.encode(frame):
+            packet.duration = self._interval  # counts only for the last frame
+            self._container.mux(packet)
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        """Turn FFmpeg's errors into one that names the file, and leave no unplayable file."""
+        try:
+            yield
+        except _av().FFmpegError as error:
+            self._is_open = False
+            with suppress(_av().FFmpegError):
+                self._container.close()
+            with suppress(OSError):
+                self.path.unlink()
+            reason = f"{error.strerror}: free some space, or choose another folder"
+            raise OSError(f"{self.path}: cannot write this video: {reason}") from None
+
+
+def _url(path: Path) -> str:
+    """Without `file:`, FFmpeg takes whatever precedes a colon in a name for a protocol."""
+    return f"file:{path}"
+
+
+def _av() -> ModuleType:
+    try:
+        import av
+    except ModuleNotFoundError:
+        raise ValueError("videos need PyAV: pip install -r requirements.txt") from None
+    return av
