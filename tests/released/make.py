@@ -18,6 +18,7 @@ VERSION/SYSTEM/ holds
     plain.tar.xz    plain/, what plain.py has written after two steps, without mvdiff's frozen parts
     plain.json      its data, what was changed in its TINY, and the losses of steps 3 and 4
     train.py.txt    its train.py, as somebody's fork of it
+    results.tar.xz  folders that its infer.py and data tools have written, see results.py
 VERSION/ holds surface.json, see surface.py; modules.txt and signatures.json, see signatures.py.
 data/ is small generated data of every kind, written by 8b84466.
 """
@@ -37,7 +38,7 @@ import cv2
 import numpy as np
 import torch
 from outputs import SIZES
-from surface import filled, unpack
+from surface import filled, replace_in_records, unpack
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 HERE = Path(__file__).resolve().parent
@@ -157,7 +158,7 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-for version in ("9c32a4c", "f27ce82", "776e621", "6f41629"):
+for version in ("9c32a4c", "f27ce82", "776e621", "6f41629", "5285555"):
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
     FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
@@ -170,6 +171,7 @@ FINISHED = {
         "pi3": ("epochs=2 iters_per_epoch=2", "epochs=3"),
     },
 }
+FINISHED["5285555"] = FINISHED["6f41629"]
 # These have no plain.py, and only their module paths are stored, not their signatures or train.py
 EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
 # The data of plain.py below data/, and what replaces arguments of its TINY["model"]
@@ -383,6 +385,7 @@ def tidy(run: Path, home: str, data: str) -> None:
     (run / "lock").unlink(missing_ok=True)
     for path in (run / "config.yaml", run / "log.txt"):
         path.write_text(path.read_text().replace(str(DATA), data).replace(str(run.parent), home))
+    replace_in_records(run, {str(DATA): "{data}", str(run.parent): "{home}"})
     path = run / "progress.json"
     if path.exists():  # its scores count for the validation sets that it names
         path.write_text(path.read_text().replace(str(DATA), "{data}"))

@@ -113,7 +113,7 @@ WEIGHTS = {
         "mvdiff": ["--unet {home}/run", "--unet {home}/weights/unet"],
     },
 }
-for version in ("9c32a4c", "f27ce82", "776e621", "6f41629"):
+for version in ("9c32a4c", "f27ce82", "776e621", "6f41629", "5285555"):
     EXPORT[version] = EXPORT["4edcd63"] | {
         "moge": ["moge/tools/convert.py -i {home}/weights/run -o {home}/weights/published.pt"],
     }
@@ -163,7 +163,7 @@ def spread(path: Path, out: Path) -> None:
 def store(checkout: Path, version: str, system: str) -> None:
     """Write the commands of a system, and add weights and outputs to what is stored."""
     from make import DATA, run  # the test that imports this file needs no such thing
-    from surface import filled
+    from surface import filled, replace_in_records
 
     place = HERE / version / system
     others = INFER[version][system]
@@ -187,6 +187,7 @@ def store(checkout: Path, version: str, system: str) -> None:
             copy = shutil.copytree(home, Path(folder, "copy"))
             shutil.copy(place / "unet.json", copy)
             (copy / "run/config.yaml").unlink()  # a finished run refuses other paths
+            replace_in_records(copy / "run", {"{home}": str(copy)})
             words = (place / "command.txt").read_text().replace("{home}/config", f"{place}/config")
             run(checkout, [[*filled(words, copy, DATA, copy / "run"), "max_steps=2"]])
             shutil.copytree(copy / "run/pipeline/unet", home / "weights/unet")

@@ -12,6 +12,8 @@ import shutil
 import sys
 from pathlib import Path
 
+import torch
+
 SYSTEMS = ("lbm", "stereo", "moge", "pi3", "mvdiff")
 # Tools of 8b84466, whose commands are those of tools/data.py today: the folders' own tests run them
 MOVED = ("dataset.py", "codec.py", "textures.py", "convert_rgbd.py", "weights.py")
@@ -34,6 +36,25 @@ def unpack(stored: Path, home: Path, data: Path, finished: bool = False) -> None
         if path.exists():
             text = path.read_text().replace("{data}", str(data))
             path.write_text(text.replace("{home}", str(home)))
+    replace_in_records(home / "run", {"{data}": str(data), "{home}": str(home)})
+
+
+def replace_in_records(run: Path, texts: dict[str, str]) -> None:
+    """Replace paths in the record that a checkpoint has from format 3 on."""
+
+    def replaced(value):
+        if isinstance(value, dict):
+            return {key: replaced(each) for key, each in value.items()}
+        if isinstance(value, list):
+            return [replaced(each) for each in value]
+        for old, new in texts.items() if isinstance(value, str) else ():
+            value = value.replace(old, new)
+        return value
+
+    for path in run.glob("checkpoint/*_optimizer.pt"):
+        saved = torch.load(path, weights_only=True)
+        if "record" in saved:
+            torch.save(saved | {"record": replaced(saved["record"])}, path)
 
 
 class Found(BaseException):
