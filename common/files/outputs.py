@@ -1,0 +1,311 @@
+"""Which files a command may replace.
+
+In a folder: only those that it has recorded as its own, and that nobody has changed since. The
+records are in FOLDER/.written, one for each item, so that several processes can share a folder.
+A single output file: any but an input or a checkpoint, once the new one is complete.
+"""
+
+import hashlib
+import json
+import os
+import re
+import tempfile
+import zipfile
+import zlib
+from argparse import ArgumentParser
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .. import system
+from .disk import safe_join, write_whole
+
+RECORDS = ".written"
+_CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|best)\.pt")
+
+
+class InTheWay(FileExistsError, ValueError):
+    """A command would replace a file that is not its own."""
+
+
+class Item(NamedTuple):
+    """What a command writes for one input, such as an image or a sequence. Paths are relative to
+    the output folder, with /.
+    """
+
+    name: str
+    files: Sequence[str] = ()
+    patterns: Sequence[str] = ()  # for `Path.glob`, where the files are not known in advance
+    # Finds the files of a version that kept no record, by what only this command writes
+    unrecorded: Callable[[], Iterable[str]] = tuple
+    source: str | Path | None = None  # if given, another source of the same name is refused
+    job: str = ""  # equal for calls that give the same result: see `Outputs.progress`
+
+
+class Outputs:
+    """The output folder of a command. `check` all items first, then write each in `writing`.
+
+    inputs: files, and folders of them. overwrite: replace other files too, but never an input.
+    option: what a refusal asks to choose another of.
+    """
+
+    def __init__(
+        self,
+        folder: str | Path,
+        command: str,
+        inputs: Iterable[str | Path | None] = (),
+        overwrite: bool = False,
+        option: str = "folder for --out",
+    ):
+        self.folder = Path(folder)
+        self.command = command
+        self.overwrite = overwrite
+        self._option = option
+        self._inputs = inputs
+        self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
+
+    def check(self, items: Iterable[Item]) -> None:
+        """InTheWay or OSError if one of the items cannot be written. Changes nothing."""
+        _check_writable(self.folder)
+        for item in items:
+            self._replaced(item)
+
+    def progress(self, item: Item) -> str:
+        """How far the same job got with an item: "done", "begun", or "" if it has no such files."""
+        record = self._read(item)
+        if not item.job or record.get("job") != item.job:
+            return ""
+        if not record["done"]:
+            return "begun"
+        files = record["files"].items()
+        return "done" if all(_is_unchanged(self.folder / name, it) for name, it in files) else ""
+
+    @contextmanager
+    def writing(self, item: Item, keep: bool = False) -> Iterator[None]:
+        """Remove the item's earlier files, and record those that the block writes. keep: remove
+        nothing, as the block continues the files or replaces them itself.
+        """
+        earlier = self._replaced(item)
+        names = [*item.files, *earlier]
+        self._write(item, dict.fromkeys(names), item.patterns)  # if killed, these are its own
+        if not keep:
+            self._delete(earlier)
+        done = False
+        try:
+            yield
+            done = True
+        finally:
+            files = self._fingerprints(self._find(names, item.patterns))
+            self._write(item, files, (), done)
+            self._remove_empty_folders(name for name in earlier if name not in files)
+
+    def remove(self, item: Item) -> None:
+        """Remove an item's earlier files, where there will be no new ones."""
+        names = [name for name in self._own(item) if not self._is_input(name, is_own=True)]
+        self._delete(names)
+        self._remove_empty_folders(names)
+        self._record_of(item).unlink(missing_ok=True)
+
+    def _replaced(self, item: Item) -> list[str]:
+        """The files that writing an item replaces or outdates."""
+        in_the_way = self._find(item.files, item.patterns)  # first: others record, then write
+        own = self._own(item)
+        remedy = f"choose another {self._option}"
+        for name in in_the_way:
+            path = self.folder / name
+            if self._is_input(name, name in own):
+                raise InTheWay(f"{path} would be overwritten, but is an input: {remedy}")
+            if path.is_dir():
+                raise InTheWay(f"{path} is a folder, where a file is to be written: {remedy}")
+            if name not in own and not self.overwrite:
+                fault = f"was not written by {self.command}, or has changed since"
+                raise InTheWay(f"{path} {fault}: {remedy}, or replace it with --overwrite")
+        record = self._read(item)
+        before = record.get("source") if own or not record.get("files") else None
+        if before and not self.overwrite and not _is_same_source(before, self._source_of(item)):
+            path = self.folder / min(own, default=item.name)
+            fault = f"was made from {before[0]}, not from {item.source}"
+            raise InTheWay(f"{path} {fault}: {remedy}, or replace it with --overwrite")
+        stale = own.difference(in_the_way)
+        return in_the_way + sorted(name for name in stale if not self._is_input(name, is_own=True))
+
+    def _own(self, item: Item) -> set[str]:
+        """The files of an item that are as this command left them."""
+        record = self._read(item)
+        if record:
+            files = dict.fromkeys(self._find((), record["patterns"])) | record["files"]
+        elif item.name in self._adopted:
+            files = self._adopted[item.name]
+        else:
+            files = {}
+            with suppress(OSError, ValueError, LookupError):  # what is unreadable proves nothing
+                files = self._fingerprints(item.unrecorded())
+            if files:
+                self._adopted[item.name] = files
+        return {name for name, it in files.items() if _is_unchanged(self.folder / name, it)}
+
+    def _is_input(self, name: str, is_own: bool) -> bool:
+        path = self.folder / name
+        if _identity(path) in self._input_ids:
+            return True
+        holders = self._input_ids.intersection(map(_identity, path.resolve().parents))
+        if is_own:  # results in DATA or DATA/out are not part of the input DATA
+            holders -= set(map(_identity, [self.folder, *self.folder.resolve().parents]))
+        return bool(holders)
+
+    @cached_property
+    def _input_ids(self) -> set:
+        return {_identity(path) for path in self._inputs if path} - {None}
+
+    def _find(self, names: Iterable[str], patterns: Iterable[str]) -> list[str]:
+        found = {name for name in names if os.path.lexists(self.folder / name)}
+        for pattern in patterns:
+            paths = self.folder.glob(pattern)
+            found.update(path.relative_to(self.folder).as_posix() for path in paths)
+        return sorted(found)
+
+    def _fingerprints(self, names: Iterable[str]) -> dict[str, list[int]]:
+        files = {}
+        for name in names:
+            with suppress(FileNotFoundError, IsADirectoryError):
+                status = (self.folder / name).stat()
+                files[name] = [status.st_size, status.st_mtime_ns, _checksum(self.folder / name)]
+        return files
+
+    def _delete(self, names: Iterable[str]) -> None:
+        for name in names:
+            safe_join(self.folder, name).unlink(missing_ok=True)
+
+    def _remove_empty_folders(self, deleted: Iterable[str]) -> None:
+        for name in deleted:
+            with suppress(OSError):
+                for parent in Path(name).parents[:-1]:
+                    (self.folder / parent).rmdir()
+
+    def _source_of(self, item: Item) -> list[str] | None:
+        """The path of an item's source: absolute, and from the output folder."""
+        if item.source is None:
+            return None
+        path = relative = os.path.realpath(item.source)
+        with suppress(ValueError):  # on another drive
+            relative = os.path.relpath(path, self.folder.resolve())
+        return [system.with_slashes(path), system.with_slashes(relative)]
+
+    def _record_of(self, item: Item) -> Path:
+        key = hashlib.sha256(os.fsencode(f"{self.command} {item.name}")).hexdigest()
+        return self.folder / RECORDS / f"{key[:24]}.json"
+
+    def _read(self, item: Item) -> dict[str, Any]:
+        with suppress(FileNotFoundError, NotADirectoryError, ValueError):
+            return json.loads(self._record_of(item).read_bytes())
+        return {}
+
+    def _write(self, item: Item, files: dict, patterns: Sequence[str], done: bool = False) -> None:
+        record = {"command": self.command, "item": item.name, "source": self._source_of(item)}
+        record |= {"job": item.job, "done": done, "patterns": list(patterns), "files": files}
+        write_whole(self._record_of(item), [json.dumps(record).encode()])
+
+
+def add_overwrite(parser: ArgumentParser) -> None:
+    words = "also replace files that this command did not write; never an input"
+    parser.add_argument("--overwrite", action="store_true", help=words)
+
+
+def _is_unchanged(path: Path, fingerprint: list[int] | None) -> bool:
+    """Whether a file has this size, time and checksum. None: it was being written."""
+    if not path.is_file():
+        return False
+    if fingerprint is None:
+        return True
+    size, time, checksum = fingerprint
+    status = path.stat()
+    if status.st_size != size:
+        return False
+    return status.st_mtime_ns == time or _checksum(path) == checksum  # a copy has another time
+
+
+def _checksum(path: Path) -> int:
+    checksum = 0
+    with open(path, "rb") as file:
+        while block := file.read(2**20):
+            checksum = zlib.crc32(block, checksum)
+    return checksum
+
+
+def _is_same_source(before: list[str], now: list[str] | None) -> bool:
+    """Whether a source is the recorded one, perhaps moved with the output folder or alone."""
+    if now is None or before[0] == now[0] or before[1] == now[1]:
+        return True
+    return not os.path.exists(before[0]) and before[0].split("/")[-2:] == now[0].split("/")[-2:]
+
+
+def _identity(path: str | Path) -> tuple[int, int] | str | None:
+    """What all names of a file have in common; None if there is no such file."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return (status.st_dev, status.st_ino) if status.st_ino else os.path.realpath(path)
+
+
+def _check_writable(folder: Path) -> None:
+    """OSError if no file can be made in a folder, or the folder itself."""
+    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    try:
+        tempfile.TemporaryFile(dir=nearest).close()
+    except OSError as error:
+        reason = error.strerror if nearest.is_dir() else f"{nearest} is a file"
+        raise OSError(f"{folder} cannot be written ({reason}): choose another folder") from None
+
+
+# ------------------------------------------------------------------------------ single files
+
+
+def check_file(
+    path: Path,
+    inputs: Iterable[str | Path | None],
+    is_result: Callable[[Path], bool] = lambda path: False,
+) -> None:
+    """InTheWay or OSError if a command cannot write its one output file.
+
+    inputs: files, and folders of them. is_result: recognises an earlier result in such a folder.
+    """
+    remedy = "choose another name"
+    if path.is_dir():
+        raise InTheWay(f"{path} is a folder: name a file")
+    if _is_checkpoint(path):
+        raise InTheWay(f"{path} is a run's checkpoint: {remedy}")
+    if not path.exists():
+        _check_writable(path.parent)
+        return
+    given = {_identity(each) for each in inputs if each} - {None}
+    is_inside = given.intersection(map(_identity, path.resolve().parents))
+    if _identity(path) in given or (is_inside and not is_result(path)):
+        raise InTheWay(f"{path} would be overwritten, but is an input: {remedy}")
+
+
+def _is_checkpoint(path: Path) -> bool:
+    """Whether a file is, or would be, part of train.py's checkpoints, or has an optimizer state."""
+    if _CHECKPOINT.fullmatch(path.name) and path.with_name("latest.pt").exists():
+        return True
+    if not path.is_file() or not zipfile.is_zipfile(path):
+        return False
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:  # of torch.save
+        pickles = [name for name in archive.namelist() if name.endswith("/data.pkl")]
+        return any(b"param_groups" in archive.read(name) for name in pickles)
+    return False
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[Path]:
+    """Yields a temporary file of the same name, which replaces `path` if the block succeeds."""
+    if path.exists() and not path.is_file():  # /dev/stdout
+        yield path
+        return
+    target = path.resolve()
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".unfinished-", dir=target.parent) as folder:
+        yield Path(folder, path.name)
+        system.replace(Path(folder, path.name), target)

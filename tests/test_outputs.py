@@ -1,0 +1,198 @@
+"""common/files/outputs.py: which files a command may replace. test_writing_commands.py holds every
+command to that rule.
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import runs
+import torch
+
+from common.files.outputs import InTheWay, Item, Outputs, check_file, replacing
+
+ITEM = Item("a", ["a.txt", "maps/a.txt"])
+
+
+def write(folder, item=ITEM, text="result", names=None, **options):
+    outputs = Outputs(folder, "test", **options)
+    outputs.check([item])
+    with outputs.writing(item):
+        for name in names or item.files:
+            put(folder / name, text)
+    return outputs
+
+
+def put(path, text="the user's"):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def content(folder) -> dict[str, str]:
+    files = [path for path in folder.rglob("*") if path.is_file() and ".written" not in path.parts]
+    return {path.relative_to(folder).as_posix(): path.read_text() for path in files}
+
+
+def test_only_own_files_are_replaced(tmp_path):
+    put(tmp_path / "notes.txt")
+    write(tmp_path)
+    write(tmp_path, Item("b", ["b.txt"]))
+    write(tmp_path, Item("a", ["a.txt"]), "new")
+    assert content(tmp_path) == {"a.txt": "new", "b.txt": "result", "notes.txt": "the user's"}
+    assert not (tmp_path / "maps").exists()
+    with pytest.raises(InTheWay, match=r"notes\.txt was not written by test.*--out.*--overwrite"):
+        write(tmp_path, Item("a", ["a.txt", "notes.txt"]))
+    with pytest.raises(InTheWay, match=r"b\.txt was not written by other"):
+        Outputs(tmp_path, "other").check([Item("b", ["b.txt"])])
+    assert content(tmp_path)["a.txt"] == "new"
+    write(tmp_path, Item("a", ["notes.txt"]), overwrite=True)
+    assert content(tmp_path) == {"b.txt": "result", "notes.txt": "result"}
+
+
+def test_an_edited_result_is_the_users(tmp_path):
+    write(tmp_path)
+    put(tmp_path / "maps/a.txt", "edited")  # of the same size
+    os.utime(tmp_path / "maps/a.txt", (1, 1))
+    with pytest.raises(InTheWay, match="or has changed since"):
+        write(tmp_path)
+    write(tmp_path, Item("a", ["a.txt"]))
+    assert content(tmp_path)["maps/a.txt"] == "edited"
+
+
+def test_a_copy_is_a_result_folder_too(tmp_path):
+    write(tmp_path / "out")
+    shutil.copytree(tmp_path / "out", tmp_path / "copy", copy_function=shutil.copyfile)
+    os.utime(tmp_path / "copy/a.txt", (1, 1))
+    shutil.copytree(tmp_path / "out", tmp_path / "linked", copy_function=os.link)
+    for name in ("copy", "linked"):
+        write(tmp_path / name, text="new")
+        assert set(content(tmp_path / name).values()) == {"new"}
+    assert set(content(tmp_path / "out").values()) == {"result"}
+
+
+@pytest.mark.parametrize("spelling", ["itself", "link", "hard link", "folder"])
+def test_nothing_replaces_an_input(spelling, tmp_path):
+    given = put(tmp_path / "out/maps/a.txt")
+    if spelling == "folder":
+        given = given.parent
+    elif spelling != "itself":
+        (os.symlink if spelling == "link" else os.link)(given, tmp_path / "input")
+        given = tmp_path / "input"
+    with pytest.raises(InTheWay, match="is an input"):
+        write(tmp_path / "out", inputs=[given], overwrite=True)
+    assert content(tmp_path / "out") == {"maps/a.txt": "the user's"}
+
+
+def test_an_earlier_result_that_is_an_input_stays(tmp_path):
+    write(tmp_path)
+    with pytest.raises(InTheWay, match="is an input"):
+        write(tmp_path, inputs=[tmp_path / "a.txt"])
+    write(tmp_path, Item("a", ["b.txt"]), inputs=[tmp_path / "a.txt"])
+    assert set(content(tmp_path)) == {"a.txt", "b.txt"}
+
+
+def test_overwrite_replaces_a_link_and_not_its_target(tmp_path):
+    original = put(tmp_path / "original.txt")
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/a.txt").symlink_to(original)
+    write(tmp_path / "out", overwrite=True)
+    assert original.read_text() == "the user's"
+
+
+KILLED = """
+import os, sys
+from pathlib import Path
+from common.files.outputs import Item, Outputs
+with Outputs(sys.argv[1], "test").writing(Item("a", ["a.txt"], ["[0-9].txt"], job="x")):
+    for name in ("a.txt", "1.txt", "2.txt"):
+        Path(sys.argv[1], name).write_text("half")
+    os._exit(9)
+"""
+
+
+def test_a_killed_command_leaves_its_own_files(tmp_path):
+    runs.run("-c", KILLED, tmp_path, code=9)
+    item = Item("a", ["a.txt"], ["[0-9].txt"], job="x")
+    assert Outputs(tmp_path, "test").progress(item) == "begun"
+    outputs = write(tmp_path, item, names=["a.txt", "1.txt"])
+    assert content(tmp_path) == {"a.txt": "result", "1.txt": "result"}
+    assert outputs.progress(item) == "done" and outputs.progress(item._replace(job="y")) == ""
+    (tmp_path / "1.txt").unlink()
+    assert outputs.progress(item) == ""
+
+
+def test_an_interrupted_command_does_not_claim_what_it_has_not_written(tmp_path):
+    with pytest.raises(KeyboardInterrupt), Outputs(tmp_path, "test").writing(ITEM):
+        put(tmp_path / "a.txt", "half")
+        raise KeyboardInterrupt
+    put(tmp_path / "maps/a.txt")
+    with pytest.raises(InTheWay, match=r"maps.a\.txt"):
+        write(tmp_path)
+
+
+def test_another_source_of_the_same_name_is_refused(tmp_path):
+    first, second = put(tmp_path / "old/one/clip/0.jpg"), put(tmp_path / "old/two/clip/0.jpg")
+    write(tmp_path / "old/out", ITEM._replace(source=first.parent))
+    with pytest.raises(InTheWay, match=r"was made from .*one/clip, not from .*two.clip"):
+        write(tmp_path / "old/out", ITEM._replace(source=second.parent))
+    new = shutil.copytree(tmp_path / "old", tmp_path / "new")
+    write(new / "out", ITEM._replace(source=new / "one/clip"))
+    moved = (new / "one").rename(tmp_path / "one")
+    write(new / "out", ITEM._replace(source=moved / "clip"))
+    write(new / "out", ITEM._replace(source=second.parent), "new", overwrite=True)
+    assert set(content(new / "out").values()) == {"new"}
+
+
+def test_a_folder_that_cannot_be_written_is_refused_first(tmp_path):
+    with pytest.raises(OSError, match=r"out cannot be written \(.*file is a file\)"):
+        Outputs(put(tmp_path / "file") / "out", "test").check([])
+    Outputs(tmp_path / "new/out", "test").check([ITEM])
+    assert not (tmp_path / "new").exists()
+
+
+def test_each_item_costs_the_same_among_ten_times_as_many(tmp_path, monkeypatch):
+    def calls(count: int) -> float:
+        items = [Item(str(number), [f"{number}.txt"]) for number in range(count)]
+        for item in items:
+            write(tmp_path / str(count), item)
+        inputs = [put(tmp_path / f"in/{number}") for number in range(count)]
+        seen = []
+        with monkeypatch.context() as patch:
+            for name in ("stat", "lstat", "scandir"):
+                call = getattr(os, name)
+                patch.setattr(os, name, lambda *a, call=call, **k: seen.append(1) or call(*a, **k))
+            Outputs(tmp_path / str(count), "test", inputs).check(items)
+        return len(seen) / count
+
+    assert 0 < calls(100) <= calls(10)
+
+
+def test_a_single_file_is_replaced_once_it_is_complete(tmp_path):
+    path = put(tmp_path / "model.onnx", "good")
+    with pytest.raises(SystemExit), replacing(path) as new:
+        put(new, "bad")
+        raise SystemExit
+    assert [file.name for file in tmp_path.iterdir()] == [path.name] and path.read_text() == "good"
+    with replacing(path) as new:
+        put(new, "better")
+    assert content(tmp_path) == {"model.onnx": "better"}
+    with replacing(Path(os.devnull)) as new:
+        assert new == Path(os.devnull)
+
+
+def test_a_single_file_is_no_input_and_no_checkpoint(tmp_path):
+    weight = torch.nn.Parameter(torch.ones(1))
+    torch.save({"model": {"weight": weight}}, tmp_path / "exported.pt")
+    torch.save({"optimizer": torch.optim.SGD([weight]).state_dict()}, tmp_path / "model.pt")
+    put(tmp_path / "checkpoint/latest.pt")
+    check_file(tmp_path / "exported.pt", [tmp_path / "model.pt", None, "owner/name"])
+    for name in ("model.pt", "checkpoint/latest.pt", "checkpoint/00000005_ema.pt"):
+        with pytest.raises(InTheWay, match="is a run's checkpoint"):
+            check_file(tmp_path / name, [])
+    for given in (tmp_path / "exported.pt", tmp_path):
+        with pytest.raises(InTheWay, match="is an input"):
+            check_file(tmp_path / "exported.pt", [given])
+    check_file(tmp_path / "exported.pt", [tmp_path], is_result=lambda path: True)
+    check_file(tmp_path / "new.pt", [tmp_path])
