@@ -1,5 +1,7 @@
 """Drawing results: colour maps, contact sheets, and point clouds for TensorBoard's 3-D view."""
 
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +10,8 @@ import numpy as np
 import torch
 
 from . import system
+from .files.images import read_image
+from .files.outputs import Item, Outputs
 
 MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
 HEIGHT = 400  # of a picture, at least
@@ -46,6 +50,16 @@ def contact_sheet(
         y, x = i // columns * high, i % columns * wide
         sheet[y : y + image.shape[0], x : x + image.shape[1]] = image
     return sheet
+
+
+def sheet_item(folder: Path, *names: str) -> Item:
+    """Contact sheets as an item of `Outputs`. Unrecorded ones are known by their white gaps."""
+
+    def unrecorded() -> list[str]:
+        is_white = read_image(folder / names[0]).min(2) > 200
+        return list(names) if is_white.all(0).any() else []
+
+    return Item(names[0], names, unrecorded=unrecorded)
 
 
 def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarray:
@@ -119,13 +133,28 @@ def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, pose
 
 
 def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
-    """Write {tag: what `show_points` takes} to a folder for TensorBoard, and say how to look."""
+    """Write {tag: what `show_points` takes} to a folder for TensorBoard, in place of the points of
+    an earlier call, and say how to look. Other logs in the folder stay.
+    """
+    outputs = Outputs(folder, "infer.py", overwrite=True)  # nobody else writes such a name
+    item = Item("points", (), ["events.out.*.points"], partial(_unrecorded_points, Path(folder)))
+    if not scenes:
+        outputs.remove(item)
+        return
     from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
-    with SummaryWriter(folder, purge_step=0) as board:  # in place of what is there
+    with outputs.writing(item), SummaryWriter(folder, filename_suffix=".points") as board:
         for tag, scene in scenes.items():
             show_points(board, 0, tag, *scene)
     print(f"the points in 3-D: tensorboard --logdir {system.quote(folder)}")
+
+
+def _unrecorded_points(folder: Path) -> Iterator[str]:
+    """The logs in a folder that begin with a point cloud, as those of a training do not."""
+    for path in folder.glob("events.out.*"):
+        with open(path, "rb") as file:
+            if b"_VERTEX" in file.read(512):
+                yield path.name
 
 
 def camera_lines(pose: np.ndarray, size: float) -> np.ndarray:

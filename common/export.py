@@ -3,11 +3,15 @@
 import importlib
 import json
 import logging
+import os
 import warnings
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
+
+from . import system
+from .files.outputs import InTheWay, check_file, replacing
 
 OPSET = 18
 FOLDED = 10**9  # constants of up to this size are computed now, and not whenever the file runs
@@ -43,7 +47,6 @@ def export(
     for name in ("onnx", "onnxscript", "onnxruntime"):
         package(name)
     path = Path(path)
-    path.parent.mkdir(parents=True, exist_ok=True)
     outputs = [name for name in limits if name in checks[0][1]]
     axes = tuple(free.get(name, {}) for name in inputs)
     dynamic = tuple(dict.fromkeys(numbers, torch.export.Dim.DYNAMIC) for numbers in axes)
@@ -69,18 +72,31 @@ def export(
     for name, value in about.items():
         file.model.metadata_props[name] = json.dumps(value)
     weights = path.with_name(f"{path.name}.data")  # where PyTorch puts more than 1.5 GiB of them
-    weights.unlink(missing_ok=True)  # those of the file that is replaced
-    file.save(path)
-    try:
-        compare(path, checks, limits)
-    except BaseException:
-        path.unlink()
-        weights.unlink(missing_ok=True)
-        raise
+    had_weights = weights.exists() and path.exists() and _names(path, weights)
+    with replacing(path) as new:
+        file.save(new)
+        compare(new, checks, limits)
+        has_weights = new.with_name(weights.name).exists()
+        if has_weights and weights.exists() and not had_weights:
+            raise InTheWay(f"{weights} belongs to another ONNX file: choose another name")
+        if has_weights:
+            system.replace(new.with_name(weights.name), weights)
+    if had_weights and not has_weights:
+        weights.unlink()
     print(f"{path}: {path.stat().st_size / 2**20:.1f} MiB")
-    if weights.exists():
+    if has_weights:
         size = weights.stat().st_size / 2**20
         print(f"{weights}: {size:.1f} MiB of weights; keep both files in one folder")
+
+
+def _names(path: Path, weights: Path) -> bool:
+    """Whether an ONNX file keeps its weights in this other file."""
+    return os.fsencode(weights.name) in path.read_bytes()
+
+
+def check_out(path: Path, weights: str | Path) -> None:
+    """Refuse an output file that cannot be written, or that holds these weights or a checkpoint."""
+    check_file(path, [weights], is_result=lambda file: file.suffix == ".onnx")
 
 
 def compare(path: Path, checks: list[tuple[dict, dict]], limits: dict) -> None:
@@ -96,7 +112,7 @@ def compare(path: Path, checks: list[tuple[dict, dict]], limits: dict) -> None:
             print(f"    {fault}")
             if not torch.allclose(value, wanted, relative, absolute):
                 allowed = f"{absolute:g} and {relative:g} of the value"
-                raise SystemExit(f"error: {fault}; allowed {allowed}: {path} is not written")
+                raise SystemExit(f"error: {fault}; allowed {allowed}: {path.name} is not written")
 
 
 class OnnxFile:

@@ -24,6 +24,7 @@ from tqdm import tqdm
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.files import storage
+from common.files.results import check_results
 from common.gpu import DEVICES
 from common.progress import Result
 from common.sets import verdict
@@ -216,6 +217,7 @@ def main() -> None:
     add("--baselines", action="store_true", help="also score Lucas-Kanade, and points that stay")
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each video")
     args = parse_with_benchmark(parser, BENCHMARKS)
+    check_results([args.out], args.data, args.config, file_of(args.checkpoint))
 
     device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None

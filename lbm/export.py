@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from common import config, dist
-from common.export import OnnxFile, export
+from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import LBM, at_frame, at_queries, closeness, encode
@@ -167,6 +167,7 @@ def main() -> None:
     add("--memory_size", type=positive, default=20, help="frames that a point remembers")
     add("--vis_threshold", type=config.number(float, 0, 1), help="visible above this probability")
     args = parser.parse_args()
+    check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, msda="torch").with_memory_size(args.memory_size)
     tell_weights(file_of(args.checkpoint))
     if args.vis_threshold is not None:

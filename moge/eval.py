@@ -10,8 +10,10 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from importlib.util import spec_from_file_location
+from itertools import chain
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -26,9 +28,11 @@ from tqdm import tqdm
 
 from common import config, data, dist, replay, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.draw import contact_sheet
+from common.draw import contact_sheet, sheet_item
 from common.files import storage
-from common.files.disk import safe_join
+from common.files.disk import blame, safe_join
+from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.results import check_results
 from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
@@ -352,6 +356,37 @@ def write_image_results(args, about: dict, sample: dict, predictions: dict) -> N
             write_image(args.pictures / f"{str(place).replace('/', '_')}.jpg", row)
 
 
+def _image_outputs(
+    args: argparse.Namespace, sets: list[dict], methods: list[str]
+) -> dict[tuple[str, str], list[tuple[Outputs, Item]]]:
+    """{(set, image): the files that `write_image_results` writes for it}."""
+    inputs = [entry["path"] for entry in sets]
+    dumped = ["gt"] * args.dump_gt + methods * args.dump_pred
+    if dumped:
+        dumps = Outputs(args.out[-1].with_suffix(""), "eval.py", inputs, args.overwrite, "--out")
+    if args.pictures:
+        pictures = Outputs(args.pictures, "eval.py", inputs, args.overwrite, "--pictures")
+    found = defaultdict(list)
+    for entry in sets:
+        for _, image in entry["images"][: args.limit]:
+            place = (Path(entry["name"]) / image).as_posix()
+            files = found[entry["name"], image]
+            for name in (f"{place}/{kind}.npz" for kind in dumped):
+                earlier = partial(_unrecorded_dump, dumps.folder, name)
+                files.append((dumps, Item(name, [name], unrecorded=earlier)))
+            if args.pictures:
+                name = f"{place.replace('/', '_')}.jpg"
+                files.append((pictures, sheet_item(args.pictures, name)))
+    return found
+
+
+def _unrecorded_dump(folder: Path, name: str) -> list[str]:
+    """A file of --dump_gt or --dump_pred is known by the names of its arrays."""
+    with blame(folder / name), np.load(folder / name) as arrays:
+        is_dump = any(key.startswith(("depth_", "points_")) for key in arrays)
+    return [name] if is_dump else []
+
+
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     """The options of a model, the same in eval.py and infer.py. amp: the default precision."""
     add = parser.add_argument
@@ -404,6 +439,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--dump_pred", action="store_true", help="write predictions beside --out")
     add("--dump_gt", action="store_true", help="write the true maps beside --out")
     add("--pictures", type=Path, help="folder for images of the predictions")
+    add_overwrite(parser)
     add_model_options(parser, amp="off")
     args = parse_with_benchmark(parser, BENCHMARKS)
     if args.benchmark and (args.config or not args.data):
@@ -444,16 +480,28 @@ def main() -> None:
         way_out = "" if args.no_check else "--no_check scores it anyway"
         sets = [open_set(entry, way_out) for entry in entries]
 
+    args.checkpoint = args.checkpoint or included(Path(__file__).parent)
+    folders = [entry["path"] for entry in sets]
+    check_results(args.out, *folders, args.config, args.baseline, file_of(args.checkpoint))
+
     methods = {}
     if args.baselines:
         methods["constant plane"] = constant_plane
     if args.baseline:
         methods[Path(args.baseline).stem] = load_baseline(args.baseline)
-    model = open_model(args, device)
     method = Path(args.checkpoint).stem
+    files = _image_outputs(args, sets, [*methods, method])
+    for outputs, item in chain(*files.values()):
+        outputs.check([item])
+    model = open_model(args, device)
     methods[method] = predictor(model, **model_options(args, device))
 
-    write = partial(write_image_results, args)
+    def write(about: dict, sample: dict, predictions: dict) -> None:
+        with ExitStack() as stack:
+            for outputs, item in files[about["set"], about["image"]]:
+                stack.enter_context(outputs.writing(item))
+            write_image_results(args, about, sample, predictions)
+
     rows = []
     for entry in sets:
         images = entry["images"][: args.limit]

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from common import config, dist
-from common.export import OnnxFile, export
+from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, MoGe, MoGeV1, MoGeV2
@@ -132,6 +132,7 @@ def main() -> None:
     add("--size", type=config.number(int, PATCH), nargs=2, metavar=("H", "W"), help=words)
     add("--num_tokens", type=config.number(int, 4), help="patches at that size; default: the most")
     args = parser.parse_args()
+    check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
     export_model(model, args.out, args.size, args.num_tokens, str(args.checkpoint))

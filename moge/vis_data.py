@@ -10,6 +10,7 @@ pointcloud.ply (x right, y up, z backward).
 import argparse
 import math
 import sys
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -21,11 +22,41 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 
 from common import config, dist
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import relative_paths
 from common.images import write_image
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
 from .readers import read_instance
+
+_FILES = ("depth_vis.png", "normal_vis.png", "pointcloud.ply")
+
+
+def _unrecorded(folder: Path) -> list[str]:
+    """The files of an earlier call, which wrote both images."""
+    return list(_FILES) if all((folder / name).exists() for name in _FILES[:2]) else []
+
+
+def _draw(folder: Path, to: Path, args: argparse.Namespace) -> str:
+    """Write the views of an instance into a folder. Returns a line about it."""
+    instance = read_instance(folder, args.depth)
+    depth, K = instance["depth"], instance["intrinsics"]
+    points = unproject(depth, K)
+    write_image(to / "depth_vis.png", depth_picture(depth))
+    write_image(to / "normal_vis.png", normal_picture(normals_of(points)))
+    finite = depth[np.isfinite(depth)]
+    fov = math.degrees(2 * math.atan(0.5 / K[0, 0]))
+    text = f"{to}: {finite.size / depth.size:.0%} of the depth known, {fov:.1f} degrees wide"
+    if finite.size:
+        text += f", {finite.min():.3g} to {finite.max():.3g}"
+    if args.ply and finite.size:
+        keep = np.isfinite(depth) & (depth <= args.max_depth * finite.min())
+        if args.inf:
+            keep |= np.isinf(depth)
+            points = unproject(np.where(np.isinf(depth), 2 * finite.max(), depth), K)
+        write_point_cloud(to / "pointcloud.ply", points, instance["image"], keep)
+        text += f"; {keep.sum()} points"
+    return text
 
 
 def main() -> None:
@@ -39,6 +70,7 @@ def main() -> None:
     add("--depth", default="depth.png", help="name of the depth maps")
     for flag in ("--depth_vis", "--fov", "--version", "--show"):  # of the official command
         add(flag, action="store_true", help=argparse.SUPPRESS)
+    add_overwrite(parser)
     args = parser.parse_args()
     if args.show:
         print("--show has no effect: there is no viewer; open the files of --ply in MeshLab")
@@ -53,26 +85,16 @@ def main() -> None:
     if not folders:
         raise ValueError(f"{args.paths[0]}: contains no instance (a folder with a meta.json)")
     names = relative_paths([folder.resolve() for folder in folders])
+    targets = {}
     for folder, name in zip(folders, names, strict=True):
-        instance = read_instance(folder, args.depth)
         to = args.output / name if args.output else folder
-        depth, K = instance["depth"], instance["intrinsics"]
-        points = unproject(depth, K)
-        write_image(to / "depth_vis.png", depth_picture(depth))
-        write_image(to / "normal_vis.png", normal_picture(normals_of(points)))
-        finite = depth[np.isfinite(depth)]
-        fov = math.degrees(2 * math.atan(0.5 / K[0, 0]))
-        text = f"{to}: {finite.size / depth.size:.0%} of the depth known, {fov:.1f} degrees wide"
-        if finite.size:
-            text += f", {finite.min():.3g} to {finite.max():.3g}"
-        if args.ply and finite.size:
-            keep = np.isfinite(depth) & (depth <= args.max_depth * finite.min())
-            if args.inf:
-                keep |= np.isinf(depth)
-                points = unproject(np.where(np.isinf(depth), 2 * finite.max(), depth), K)
-            write_point_cloud(to / "pointcloud.ply", points, instance["image"], keep)
-            text += f"; {keep.sum()} points"
-        print(text)
+        outputs = Outputs(to, "vis_data.py", [folder / args.depth], args.overwrite, "--output")
+        item = Item("views", _FILES if args.ply else _FILES[:2], (), partial(_unrecorded, to))
+        outputs.check([item])
+        targets[folder] = outputs, item
+    for folder, (outputs, item) in targets.items():
+        with outputs.writing(item):
+            print(_draw(folder, outputs.folder, args))
 
 
 if __name__ == "__main__":

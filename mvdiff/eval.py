@@ -26,7 +26,9 @@ from tqdm import tqdm
 
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.draw import with_captions
+from common.draw import sheet_item, with_captions
+from common.files.outputs import Outputs, add_overwrite
+from common.files.results import check_results
 from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
@@ -274,6 +276,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--tb", help="folder in which TensorBoard finds the table")
     add("--pictures", type=int, default=0, help="draw the first PICTURES objects")
     add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the drawings")
+    add_overwrite(parser)
     return parse_with_benchmark(parser, BENCHMARKS)
 
 
@@ -291,8 +294,8 @@ def open_lpips(device: torch.device, benchmark: Benchmark | None) -> Distance | 
 def main() -> None:
     args = parse_arguments()
     files = [path for path in (args.out, args.json) if path]
-    for path in files:
-        path.parent.mkdir(parents=True, exist_ok=True)  # not possible: an error now, not later
+    weights = [folder_of(name) for name in (args.checkpoint, args.unet) if name]
+    check_results(files, args.data, args.object_list, *weights)
 
     device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
@@ -321,6 +324,11 @@ def main() -> None:
         samplers[f"guidance {guidance:g}"] = sampler(unet, frozen, steps, guidance, args.eta, dtype)
     runs |= samplers
 
+    outputs = Outputs(args.picture_dir, "eval.py", [args.data], args.overwrite, "--picture_dir")
+    drawings = {name: sheet_item(outputs.folder, f"{name.replace(' ', '_')}.png") for name in runs}
+    if args.pictures:
+        outputs.check(drawings.values())
+
     results = {}
     for name, generate in runs.items():
         options = (args.seed, args.batch, args.limit, args.pictures)
@@ -330,8 +338,8 @@ def main() -> None:
             raise ValueError(f"{args.data}: not one object could be read")
         pictures = results[name].pop("pictures")
         if pictures and dist.is_main():
-            path = args.picture_dir / f"{name.replace(' ', '_')}.png"
-            write_image(path, np.concatenate(pictures))
+            with outputs.writing(drawings[name]):
+                write_image(args.picture_dir / drawings[name].name, np.concatenate(pictures))
     objects = len(results[name]["objects"])
     compared = None
     if benchmark:

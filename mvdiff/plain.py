@@ -443,6 +443,14 @@ def parse_args() -> argparse.Namespace:
     return args
 
 
+def _check_out(out: Path) -> None:
+    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    others = "unet/*.safetensors", "unet/?*model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
+    for pattern in others:
+        for path in out.glob(pattern):
+            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+
+
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     """The recipe above, or the one that a resumed run began with; the command line overrides it."""
     recipe = TINY if args.tiny else PUBLISHED
@@ -538,6 +546,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     # Recipe, data and network, of a new run or of the one in OUT
     path = args.out / "unet" / "model.bin"
     with one_line_errors():
+        _check_out(args.out)
         saved = read_file(path) if path.exists() else {}  # on the CPU
         recipe = choose_recipe(args, saved)
         samples = Samples(args.data, recipe["size"], recipe["augment"])
@@ -551,9 +560,14 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             model, recipe = initial_model(recipe)
         source = args.out if "recipe" in saved else recipe["init"] or TINY_PARTS
         frozen, configs = load_frozen(source, recipe)
-        if rank == 0 and source != args.out:
-            write_pipeline(args.out, frozen, configs, recipe)
+        writes_parts = rank == 0 and source != args.out
+        if writes_parts and not saved and not any(args.out.glob("events.out.*")):  # a first start
+            for part in ("unet", "vae", "image_encoder", "scheduler"):
+                if (args.out / part).exists():
+                    raise ValueError(f"{args.out / part} is not this run's: choose another OUT")
         writer = SummaryWriter(args.out) if rank == 0 else None
+        if writes_parts:
+            write_pipeline(args.out, frozen, configs, recipe)
     model.to(device).train()
     frozen.to(device).cast(amp_dtype(device))
     total = sum(parameter.numel() for parameter in model.parameters())

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from common import data, system
 from common.files.mapped import read_metadata
+from common.files.outputs import Item
 from common.log import Logger
 from common.saved import Saved
 from common.weights import fit_weights, matches, read_weights
@@ -370,6 +371,21 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
     }
     write_json(out / "feature_extractor" / "preprocessor_config.json", preprocessor)
     shutil.copy(HERE / "configs" / "model_index.json", out)
+
+
+def pipeline_item(out: Path) -> Item:
+    """The files of `start_pipeline` and of the UNet's `write_part`, for `Outputs`."""
+    files = ["model_index.json", "feature_extractor/preprocessor_config.json"]
+    files += [f"{part}/{config_name(part)}" for part in PARTS]
+    patterns = [f"{part}/*.{kind}" for part in PARTS for kind in ("safetensors", "bin")]
+
+    def unrecorded() -> list[str]:
+        if read_json(out / files[0]) != read_json(HERE / "configs" / "model_index.json"):
+            return []
+        weights = [path for part in PARTS for path in (out / part).glob("*.safetensors")]
+        return files + [path.relative_to(out).as_posix() for path in weights]
+
+    return Item("weights", files, patterns, unrecorded)
 
 
 def write_part(folder: Path, part: str, config: dict, network: nn.Module) -> None:

@@ -16,6 +16,7 @@ import math
 import sys
 from argparse import ArgumentParser, BooleanOptionalAction, Namespace
 from collections.abc import Callable
+from contextlib import nullcontext
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -34,8 +35,10 @@ from tqdm import tqdm
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.gpu import DEVICES
-from common.draw import contact_sheet
+from common.draw import contact_sheet, sheet_item
 from common.files.faults import noting
+from common.files.outputs import Outputs, add_overwrite
+from common.files.results import check_results
 from common.images import write_image
 from common.progress import Measure, Result
 from common.state import TrainState
@@ -388,6 +391,8 @@ def choose_frames(reader: Reader, args: Namespace) -> dict[int, tuple[list[int],
 
 def main() -> None:
     args = parse_arguments()
+    args.checkpoint = args.checkpoint or included(Path(__file__).parent)
+    check_results([args.out], args.data, file_of(args.checkpoint))
     device = dist.start(chosen=args.device)
     is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
@@ -404,16 +409,23 @@ def main() -> None:
     else:
         reader = open_checked(args)
         chosen = choose_frames(reader, args)
-    args.checkpoint = args.checkpoint or included(Path(__file__).parent)
+    items = {reader.name(item): item for item in list(chosen)[: args.limit]}
+    if args.pictures:
+        outputs = Outputs(args.pictures, "eval.py", [args.data], args.overwrite, "--pictures")
+        drawings = {}
+        for name, item in items.items():
+            stem = name.replace("/", "_")
+            drawings[item] = sheet_item(args.pictures, f"{stem}_depth.png", f"{stem}_map.png")
+        outputs.check(drawings.values())
     model = load_model(args.checkpoint, device)
     tell_weights(file_of(args.checkpoint))
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
 
     def score(item: int) -> dict:
-        return score_sequence(model, reader, item, *chosen[item], args, dtype)
+        with outputs.writing(drawings[item]) if args.pictures else nullcontext():
+            return score_sequence(model, reader, item, *chosen[item], args, dtype)
 
-    items = {reader.name(item): item for item in list(chosen)[: args.limit]}
     rows, problems = score_all(items, score)
     compared = None
     if benchmark and rows:
@@ -503,6 +515,7 @@ def parse_arguments() -> Namespace:
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each sequence")
     add("--pictures", type=Path, help="folder for images of depth, and of cameras from above")
+    add_overwrite(parser)
     add("--no_check", action="store_true", help="score even if poses and depth do not fit")
     add("--permutation", action="store_true", help="also measure what the order of views changes")
     add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")

@@ -20,7 +20,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, dist
-from common.export import export
+from common.export import check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, Pi3, Pi3X
@@ -112,6 +112,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.size and (args.size[0] % PATCH or args.size[1] % PATCH):
         parser.error(f"--size {args.size[0]} {args.size[1]}: sides must be multiples of {PATCH}")
+    check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
     export_model(model, args.out, args.size, str(args.checkpoint))

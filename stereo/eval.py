@@ -23,9 +23,12 @@ from tqdm import tqdm
 
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.files.outputs import add_overwrite
+from common.files.results import check_results
 from common.gpu import DEVICES
 from common.memory import free_memory
 from common.progress import Result
+from common.sets import check_files
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 
@@ -243,6 +246,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each pair")
     add("--exclude", type=Path, help="file for the names of bad pairs, for `exclude` in training")
     add("--exclude_above", type=float, default=60.0, help="bp2 above which a pair counts as bad")
+    add_overwrite(parser)
     args = parse_with_benchmark(parser, BENCHMARKS)
     if args.refine is None:
         args.refine = args.checkpoint == "base"
@@ -266,6 +270,10 @@ def score_benchmark(
 
 def main() -> None:
     args = parse_arguments()
+    check_results([args.out], args.data, file_of(args.checkpoint))
+    if args.exclude:
+        outputs, item = check_files.list_output(args.exclude, "eval.py", args.data, args.overwrite)
+        outputs.check([item])
     device = dist.start(chosen=args.device)
     is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
@@ -342,9 +350,9 @@ def main() -> None:
         print(args.out)
     if args.exclude:
         bad = [row["pair"] for row in last["per_pair"] if not row["bp2"] <= args.exclude_above]
-        args.exclude.parent.mkdir(parents=True, exist_ok=True)
         lines = [f"{name}\n" for name in [*bad, *last["unreadable"]]]
-        args.exclude.write_text("".join(lines), encoding="utf-8")
+        with outputs.writing(item):
+            args.exclude.write_text("".join(lines), encoding="utf-8")
         print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
         print(f"left out: {reason}")

@@ -19,7 +19,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, dist
-from common.export import OnnxFile, export
+from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import FoundationStereo, padding
@@ -90,6 +90,7 @@ def main() -> None:
     add("--max_disp", type=positive, help="largest disparity; default: that of the weights")
     args = parser.parse_args()
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
+    check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, **changes)
     tell_weights(file_of(args.checkpoint))
     export_model(model, args.out, args.size, args.iters, str(args.checkpoint))

@@ -399,6 +399,14 @@ def parse_args() -> argparse.Namespace:
     return args
 
 
+def _check_out(out: Path) -> None:
+    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
+    for pattern in others:
+        for path in out.glob(pattern):
+            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+
+
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     """The recipe above, or the one that a resumed run began with; the command line overrides it."""
     recipe = TINY if args.tiny else PUBLISHED
@@ -492,6 +500,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     # Recipe, data and network, of a new run or of the one in OUT
     path = args.out / "model.pt"
     with one_line_errors():
+        _check_out(args.out)
         saved = read_file(path) if path.exists() else {}  # on the CPU
         recipe = choose_recipe(args, saved)
         samples = Samples(args.data, recipe["size"], augment=recipe["augment"])

@@ -2,19 +2,37 @@
 
 import csv
 import json
+import re
+from collections.abc import Iterable
 from pathlib import Path
+
+from .outputs import check_file, replacing
+
+_SCORES = re.compile(rb'"(per_video|per_pair|per_image|refined|mean)": ')  # one is in each file
+
+
+def check_results(paths: Iterable[Path | None], *inputs: str | Path | None) -> None:
+    """Refuse result files that cannot be written, or would replace an input or a file in one."""
+    for path in filter(None, paths):
+        check_file(path, inputs, _holds_scores)
+
+
+def _holds_scores(path: Path) -> bool:
+    if path.suffix.lower() == ".csv":  # no data set has such a file
+        return True
+    with open(path, "rb") as file:
+        return file.read(4) in (b'{\n "', b"{\r\n ") and bool(_SCORES.search(file.read()))
 
 
 def write_results(path: str | Path, content: dict, rows: list[dict]) -> None:
     """Write `content` as JSON, or `rows` as a table where the name ends in .csv."""
-    path = Path(path)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    if path.suffix.lower() != ".csv":
-        known = json.loads(json.dumps(content, default=str), parse_constant=lambda name: None)
-        path.write_text(json.dumps(known, indent=1), encoding="utf-8")  # NaN is null: JSON has none
-        return
-    columns = dict.fromkeys(name for row in rows for name in row)
-    with open(path, "w", newline="", encoding="utf-8") as file:
-        table = csv.DictWriter(file, list(columns))
-        table.writeheader()
-        table.writerows(rows)
+    with replacing(Path(path)) as new:
+        if new.suffix.lower() != ".csv":
+            known = json.loads(json.dumps(content, default=str), parse_constant=lambda name: None)
+            new.write_text(json.dumps(known, indent=1), encoding="utf-8")  # JSON has no NaN: null
+            return
+        columns = dict.fromkeys(name for row in rows for name in row)
+        with open(new, "w", newline="", encoding="utf-8") as file:
+            table = csv.DictWriter(file, list(columns))
+            table.writeheader()
+            table.writerows(rows)

@@ -11,14 +11,18 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..config import parser
+from ..files.outputs import add_overwrite, check_file, replacing
 from ..weights import read_tensors, read_weights
 from . import lora
 from .find import find_weights
 
 
-def parse(doc: str | None, file_of: Callable[[str], str | Path], output: str) -> argparse.Namespace:
-    """The arguments of a tools/convert.py. file_of: what names such as `small` stand for. With
-    --lora_only the factors are written here, and the script ends.
+def parse(
+    doc: str | None, file_of: Callable[[str], str | Path], output: str, is_folder: bool = False
+) -> argparse.Namespace:
+    """The arguments of a tools/convert.py. file_of: what names such as `small` stand for.
+    is_folder: the output is a folder. With --lora_only the factors are written here, and the script
+    ends.
     """
     options = parser(doc)
     add = options.add_argument
@@ -26,8 +30,12 @@ def parse(doc: str | None, file_of: Callable[[str], str | Path], output: str) ->
     add("-o", "--output", "--export", required=True, type=Path, help=output)
     add("--lora", type=Path, metavar="FILE", help="merge these LoRA factors into the weights")
     add("--lora_only", action="store_true", help="write only the LoRA factors, a .safetensors file")
+    if is_folder:
+        add_overwrite(options)
     args = options.parse_args()
     args.input = file_of(args.input)
+    if args.lora_only or not is_folder:
+        check_file(args.output, [find_weights(args.input), args.lora])
     args.output.parent.mkdir(parents=True, exist_ok=True)
     if args.lora_only:
         write_factors(args.input, args.output)
@@ -68,5 +76,6 @@ def write_factors(name: str | Path, path: Path) -> None:
             norms[layer] = weights[f"{layer}.weight"].float().norm().item()
     if not factors:
         raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
-    save_file(factors, path, {"config": json.dumps({"norms": norms})})
+    with replacing(path) as new:
+        save_file(factors, new, {"config": json.dumps({"norms": norms})})
     print(f"{path}: LoRA factors of {len(norms)} layers, {path.stat().st_size / 1000:.0f} kB")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import torch
 
+from ..files.disk import tell_once
 from . import hub
 
 FORMER = ("best_aj.pt", "best_delta.pt", "best_oa.pt", "best_loss.pt")  # names of best.pt
@@ -19,6 +20,7 @@ def find_weights(name: str | Path) -> Path:
         return path.with_name("best.pt")
     for published in ("model.safetensors", "pytorch_model.bin"):
         if (path / published).is_file():
+            _warn_of_run(path, published)
             return path / published
     found = find_checkpoint(name)
     best = find_best(path)
@@ -40,6 +42,13 @@ def find_weights(name: str | Path) -> Path:
         if path.is_file():
             return path
     raise FileNotFoundError(f"{folder} has no checkpoint of step {step}")
+
+
+def _warn_of_run(folder: Path, loaded: str) -> None:
+    """Warn if an exported file hides the weights of a training in the same folder."""
+    if find_checkpoint(folder) or (folder / "model.pt").is_file():
+        remedy = f"for those, name their file, or move {loaded}"
+        tell_once(f"WARNING: {folder}: loading {loaded}, not the weights trained there: {remedy}")
 
 
 def find_best(run: Path) -> Path | None:

@@ -18,6 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 
 from common import dist
+from common.files.outputs import replacing
 from common.zoo import convert
 
 from ..model import LBM
@@ -30,7 +31,8 @@ def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
     config = {"config": about["config"]} if "config" in about else {}  # the model's arguments
-    torch.save({"model": weights} | config, args.output)
+    with replacing(args.output) as new:
+        torch.save({"model": weights} | config, new)
     print(f"{args.output}: {len(weights)} tensors, without the optimizer")
     published = LBM.__init__.__kwdefaults__
     arguments = published | about.get("config", {})

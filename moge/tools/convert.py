@@ -17,6 +17,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 
 from common import dist
+from common.files.outputs import replacing
 from common.zoo import convert
 
 from ..nets.timm_vit import PREFIX
@@ -41,7 +42,8 @@ def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
     arguments = arguments_of(about, args.input)
-    torch.save({"model_config": arguments, "model": weights}, args.output)
+    with replacing(args.output) as new:
+        torch.save({"model_config": arguments, "model": weights}, new)
     print(f"{args.output}: {len(weights)} tensors, without optimizer")
     own = _unofficial_parts(arguments)
     if own:

@@ -15,25 +15,35 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
 from common import dist
+from common.files.outputs import Outputs
 from common.weights import fit_weights
 from common.zoo import convert
+from common.zoo.find import find_checkpoint
 
 from ..model import UNet
 from ..weights import folder_of, folders_of, load_frozen, read_unet, unet_arguments
-from ..weights import start_pipeline, write_part
+from ..weights import part_folder, pipeline_item, start_pipeline, write_part
 
 
 def main() -> None:
-    args = convert.parse(__doc__, folder_of, "a weights folder")
+    args = convert.parse(__doc__, folder_of, "a weights folder", is_folder=True)
+    if find_checkpoint(args.output):  # which --checkpoint would load instead
+        raise ValueError(f"{args.output} holds a run's checkpoints: choose another folder")
     roots = folders_of(args.input)
+    parts = [part_folder(root, part) for part, root in roots.items()]
+    inputs = [args.lora, *(file for folder in parts for file in folder.glob("*"))]
+    outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
+    item = pipeline_item(args.output)
+    outputs.check([item])
     weights, unet_config = read_unet(args.input)
     frozen = load_frozen(roots, unet_config.get("prediction_type"))
     if args.lora:
         weights = convert.add_factors(weights, args.lora)
-    start_pipeline(args.output, roots, frozen, unet_config)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
-    write_part(args.output, "unet", unet_config, unet)
+    with outputs.writing(item):
+        start_pipeline(args.output, roots, frozen, unet_config)
+        write_part(args.output, "unet", unet_config, unet)
     print(f"{args.output}: a weights folder, its UNet has {len(weights)} tensors")
 
 

@@ -12,6 +12,7 @@ UNet has no weights here: it starts from scratch.
 import math
 import sys
 import time
+from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import product
 from pathlib import Path
@@ -27,6 +28,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, data, dist
+from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.storage import read_json
 
 from ..augment import compose
 from ..dataset import MultiViewDataset
@@ -39,6 +42,8 @@ from ..weights import TINY, arguments_of, read_config, write_json, write_part
 # All but the width is as in the folder that is there
 VAE, CLIP = read_config(TINY, "vae"), read_config(TINY, "image_encoder")
 CARRIER = 30.0  # a constant beside the signals of a norm's group: the norm divides by a constant
+_WRITTEN = [f"{part}/config.json" for part in ("image_encoder", "vae", "unet")]
+_WRITTEN += ["image_encoder/model.safetensors", "vae/diffusion_pytorch_model.safetensors"]
 
 
 class Components(NamedTuple):
@@ -171,6 +176,12 @@ def train_decoder(vae: AutoencoderKL, images: Tensor, minutes: float) -> None:
         step += 1
 
 
+def _unrecorded(out: Path) -> list[str]:
+    """The files of an earlier call: this image encoder, and no UNet that was trained with it."""
+    is_trained = any(path.suffix != ".json" for path in (out / "unet").iterdir())
+    return [] if is_trained or read_json(out / _WRITTEN[0]) != CLIP else _WRITTEN
+
+
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("--data", required=True, help="folder written by `python -m synth mvdiff`")
@@ -178,7 +189,11 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=10)
     words = "channels of the autoencoder's first level; the latents have 1.5 times as many"
     parser.add_argument("--width", type=int, choices=[8, 16, 24, 32], default=8, help=words)
+    add_overwrite(parser)
     args = parser.parse_args()
+    outputs = Outputs(args.out, "make_tiny.py", [args.data], args.overwrite)
+    item = Item("autoencoder", _WRITTEN, unrecorded=partial(_unrecorded, args.out))
+    outputs.check([item])
 
     torch.manual_seed(0)
     image_encoder = CLIPVision(**arguments_of(CLIPVision, CLIP, "image_encoder"))
@@ -202,9 +217,11 @@ def main() -> None:
         decoded = vae.decode(vae.encode(unseen)[0])
     quality = psnr(decoded / 2 + 0.5, unseen / 2 + 0.5).mean().item()
     settings["scaling_factor"] = round(1 / latents.std().item(), 5)
-    write_part(args.out, "vae", settings, vae.half())
-    write_part(args.out, "image_encoder", CLIP, image_encoder.half())
-    write_json(args.out / "unet" / "config.json", read_config(TINY, "unet"))
+    unet = read_config(TINY, "unet")  # now, as --out may be that folder
+    with outputs.writing(item):
+        write_part(args.out, "vae", settings, vae.half())
+        write_part(args.out, "image_encoder", CLIP, image_encoder.half())
+        write_json(args.out / "unet" / "config.json", unet)
     schedule = args.out / "scheduler" / "scheduler_config.json"
     if not schedule.exists():  # mvdiff/base has its own
         write_json(schedule, read_config(TINY, "scheduler"))

@@ -25,6 +25,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.mesh", __file__)
 
 from common import config, dist
+from common.files.outputs import check_file
 from common.images import write_image
 
 from ..mesh import reconstruct
@@ -54,8 +55,10 @@ def _check_arguments(args: argparse.Namespace) -> None:
         raise ValueError(f"--turntable {args.turntable}: name a .png or .jpg file")
     if args.truth_up and not args.truth:
         raise ValueError("--truth_up describes the ground truth: add --truth MESH")
-    if args.truth and args.truth.resolve() == args.out.resolve():
-        raise ValueError(f"--out {args.out} would overwrite the ground truth: choose another name")
+    views = args.views.glob("**/*_000_*.png")
+    inputs = [args.truth, *views]
+    for path in filter(None, (args.out, args.turntable)):
+        check_file(path, inputs)
 
 
 def main() -> None:

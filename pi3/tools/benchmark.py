@@ -30,6 +30,7 @@ from PIL import Image
 from common import config, dist
 from common.files.depth import read_npz
 from common.files.disk import safe_join
+from common.files.results import check_results
 from common.files.storage import read_json
 from common.images import read_image
 
@@ -37,7 +38,7 @@ from ..augment import nearest
 from ..eval import PAIRS, predict_scene, report, score_all
 from ..metrics import pose_accuracy, relative_pose_errors
 from ..model import PATCH, Pi3
-from ..weights import load_model
+from ..weights import file_of, load_model
 
 TRUTH_WIDTH = 518  # of the depth maps that are compared
 NEAREST, FARTHEST = 0.1, 100.0  # metres; true depth outside does not count
@@ -128,6 +129,7 @@ def main() -> None:
     add("--side", type=config.number(int, PATCH), default=518, help="longer side of the images")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
     args = parser.parse_args()
+    check_results([args.out], args.data, args.frames, file_of(args.checkpoint))
     device = dist.start()
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     frames = read_json(args.frames)

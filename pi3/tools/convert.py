@@ -18,6 +18,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 from safetensors.torch import save_file
 
 from common import dist
+from common.files.outputs import replacing
 from common.zoo import convert
 
 from ..model import Pi3
@@ -33,7 +34,8 @@ def main() -> None:
     sizes = None  # of a network that is not the published one
     if "config" in about:
         sizes = {"config": json.dumps(about["config"])}
-    save_file({name: value.contiguous() for name, value in weights.items()}, args.output, sizes)
+    with replacing(args.output) as new:
+        save_file({name: value.contiguous() for name, value in weights.items()}, new, sizes)
     print(f"{args.output}: {len(weights)} tensors")
     published = Pi3.__init__.__kwdefaults__
     own = []

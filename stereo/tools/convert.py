@@ -18,6 +18,7 @@ import torch
 import yaml
 
 from common import dist
+from common.files.outputs import replacing
 from common.zoo import convert
 from common.zoo.find import find_weights
 
@@ -54,7 +55,8 @@ def main() -> None:
     cfg = _REQUIRED | original | existing | arguments
     step = about.get("global_step", about.get("step", 0))
     progress = {"global_step": int(step), "epoch": int(about.get("epoch", 0))}
-    torch.save({"model": weights, "config": arguments} | progress, args.output)
+    with replacing(args.output) as new:
+        torch.save({"model": weights, "config": arguments} | progress, new)
     if cfg != existing:
         beside.write_text(yaml.safe_dump(cfg), encoding="utf-8")
     print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is beside it")

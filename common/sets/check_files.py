@@ -1,0 +1,43 @@
+"""The two files that `tools/data.py check` writes: its image, and the list of --exclude."""
+
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from ..files.outputs import Item, Outputs, check_file
+
+
+@contextmanager
+def writing(args: Namespace) -> Iterator[None]:
+    """Refuse --out and --exclude if another file is in the way, and record what the block writes.
+    The image needs a record only inside the data set: elsewhere it may replace any file.
+    """
+    image = Path(args.out)
+    files = []
+    if Path(args.root).resolve() in image.resolve().parents:
+        outputs = Outputs(image.parent, "check", [args.root], args.overwrite, "name for --out")
+        default = [image.name] if image.name == "check.png" else []
+        files.append((outputs, Item(image.name, [image.name], unrecorded=lambda: default)))
+    else:
+        check_file(image, [])
+    if args.exclude:
+        files.append(list_output(args.exclude, "check", args.root, args.overwrite))
+    for outputs, item in files:
+        outputs.check([item])
+    with ExitStack() as stack:
+        for outputs, item in files:
+            stack.enter_context(outputs.writing(item, keep=True))
+        yield
+
+
+def list_output(path: Path, command: str, root: str, overwrite: bool) -> tuple[Outputs, Item]:
+    """A list of scenes to exclude. Users edit such lists, so only a recorded or empty one is
+    replaced.
+    """
+
+    def unrecorded() -> list[str]:
+        return [path.name] if path.read_bytes().strip() in (b"", b"[]") else []
+
+    outputs = Outputs(path.parent, command, [root], overwrite, "name for --exclude")
+    return outputs, Item(path.name, [path.name], unrecorded=unrecorded)
