@@ -519,7 +519,7 @@ def test_prepared_is_exact_and_jpeg_is_close(kubric, tmp_path):
     exact, close = tmp_path / "exact", tmp_path / "close"
     assert call(tools.main, "prepare", kubric, "--out", exact, "--workers", "2") == 0
     assert call(tools.main, "prepare", kubric, "--out", close, "--quality", "95") == 0
-    files = {path.name for path in exact.rglob("*") if path.is_file()}
+    files = {path.name for path in exact.glob("[!.]*/*")}
     assert files == {"frames.npy", *(f"{i:04d}.npz" for i in range(5))}
     png, raw, jpeg = (KubricDataset(root, seed=4, **OPTIONS) for root in (kubric, exact, close))
     for position in range(6):

@@ -291,7 +291,7 @@ def test_a_data_set_grows_and_keeps_its_split(tmp_path, capsys):
     assert readers.read_index(out, ".val.txt") == ["one/a"]
     assert np.nanmax(readers.read_instance(out / "two/a")["depth"]) <= 3
     room(tmp_path / "other" / "one")
-    message = r"one holds the frames of .*/one: rename one of the folders"
+    message = r"was made from .*/one, not from .*other/one: choose another folder"
     with pytest.raises(ValueError, match=message):
         call(tools.main, "convert", tmp_path / "other" / "one", out)
 

@@ -18,6 +18,7 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.sets.collage import detailed_place, read_photos
 
 from .data import write_sequence
@@ -167,17 +168,21 @@ def main() -> None:
     parser.add_argument("--height", type=config.number(int, 32), default=192, help="of a frame")
     parser.add_argument("--width", type=config.number(int, 32), default=256, help="of a frame")
     parser.add_argument("--seed", type=int, default=0)
+    add_overwrite(parser)
     args = parser.parse_args()
-    if args.out.exists():
-        raise FileExistsError(f"{args.out} is there: choose another folder")
+    outputs = Outputs(args.out, "collage.py", args.photos, args.overwrite, "folder")
+    sequences = ["[0-9]*/frames/*", "[0-9]*/*.np[yz]"]  # any that training would take for clips
+    item = Item("clips", patterns=sequences)
+    outputs.check([item])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    for number in tqdm(range(args.clips), unit="clip"):
-        rng = np.random.default_rng([args.seed, number])
-        photos = folders[rng.integers(len(folders))]  # each folder in as many clips
-        video, coords, hidden = clip(rng, photos, args.frames, size)
-        truth = coords.swapaxes(0, 1), ~hidden.T, np.ones_like(hidden.T)
-        write_sequence(args.out / f"{number:04d}", video, *truth)
+    with outputs.writing(item):
+        for number in tqdm(range(args.clips), unit="clip"):
+            rng = np.random.default_rng([args.seed, number])
+            photos = folders[rng.integers(len(folders))]  # each folder in as many clips
+            video, coords, hidden = clip(rng, photos, args.frames, size)
+            truth = coords.swapaxes(0, 1), ~hidden.T, np.ones_like(hidden.T)
+            write_sequence(args.out / f"{number:04d}", video, *truth)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ python lbm/tools/data.py index ROOT            rebuild the index of sequences
 
 import io
 import pickle
-import pickletools
 import sys
 import zipfile
 from collections.abc import Iterable, Iterator
@@ -35,8 +34,9 @@ from common.files import index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
+from common.files.outputs import Item, add_overwrite
 from common.images import read_image, write_image
-from common.sets import survey, verdict
+from common.sets import check_files, survey, verdict
 
 from .. import agreement
 from ..dataset import KubricDataset, open_data
@@ -44,6 +44,7 @@ from ..draw import draw_tracks
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
 from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS
+from . import _clips, _prepared
 
 
 def check(
@@ -77,49 +78,63 @@ def check(
 
 
 def prepare(
-    root: str | Path, out: str | Path | None = None, quality: int = 0, workers: int = 1
+    root: str | Path,
+    out: str | Path | None = None,
+    quality: int = 0,
+    workers: int = 1,
+    overwrite: bool = False,
 ) -> list[str]:
     """Write the tracks of each sequence as .npz, and its frames as one uint8 array or, with a
     quality from 1 to 100, as JPEGs; into its own folder or under `out`. Returns the faults.
 
     The array loads fastest (18.9 MB for 24 frames of 512 x 512); JPEGs of quality 95 take a quarter
-    of that. Nothing is deleted or written again.
+    of that. A sequence is prepared again only if its originals or the quality have changed.
     """
     colour = [cv2.IMWRITE_JPEG_SAMPLING_FACTOR, cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444]
     flags = [cv2.IMWRITE_JPEG_QUALITY, quality, *colour]
+    names = list(list_sequences(root))
+    root = Path(root)
+    outputs = _prepared.open_outputs(root, Path(out or root), names, overwrite)
+    items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
+    outputs.check(items)
     bad = []
 
-    def write(name: str) -> None:
-        folder = Path(out or root) / name
-        target = folder / ("frames.jpg.npz" if quality else "frames.npy")
-        if target.exists() and (folder / f"{name}.npz").exists():
+    def write(item: Item) -> None:
+        if not item.files or outputs.progress(item) == "done":
             return
-        with noting(bad):
-            coords, hidden, known = load_tracks(Path(root) / name)
-            frames = load_frames(Path(root) / name, coords.shape[1])
-            tracks = {"coords": coords, "visibility": hidden, "known": known}
-            write_arrays(folder / f"{name}.npz", np.savez, **tracks)
-            if not quality:
-                return write_arrays(target, np.save, frames)
-            parts = [cv2.imencode(".jpg", frame[..., ::-1], flags)[1].ravel() for frame in frames]
-            ends = np.cumsum([len(part) for part in parts])
-            write_arrays(target, np.savez, jpeg=np.concatenate(parts), ends=ends)
+        with noting(bad), outputs.writing(item):
+            coords, hidden, known = load_tracks(root / item.name)
+            frames = load_frames(root / item.name, coords.shape[1])
+            for target in (outputs.folder / file for file in item.files):
+                if target.name not in _prepared.ARRAYS:
+                    write_arrays(target, np.savez, coords=coords, visibility=hidden, known=known)
+                elif quality:
+                    parts = [cv2.imencode(".jpg", it[..., ::-1], flags)[1].ravel() for it in frames]
+                    ends = np.cumsum([len(part) for part in parts])
+                    write_arrays(target, np.savez, jpeg=np.concatenate(parts), ends=ends)
+                else:
+                    write_arrays(target, np.save, frames)
 
-    names = list_sequences(root)
     with ThreadPoolExecutor(workers) as pool:  # decoding and writing leave the interpreter's lock
-        list(tqdm(pool.map(write, names), "prepare", len(names), unit="seq"))
+        list(tqdm(pool.map(write, items), "prepare", len(items), unit="seq"))
     return bad
 
 
 def convert(
-    source: str | Path, out: str | Path, frames: int = 24, stride: int = 12, val: int = 0
+    source: str | Path,
+    out: str | Path,
+    frames: int = 24,
+    stride: int = 12,
+    val: int = 0,
+    overwrite: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Write folders of frames with tracks, see `read_own`, as a Kubric root and a TAP-Vid file.
 
     Writes out/kubric/NAME_START/, `frames` frames every `stride` that begin with a visible point,
     and out/tapvid_davis.pkl with `known` as an extra entry; other videos there stay. With `val` the
-    file holds the last videos, or the last third of a single one, and these give no clips. Returns
-    the names of the clips and the faults; raises only where nothing can be read.
+    file holds the last videos, or the last third of a single one, and these give no clips. Once it
+    has such a video, it has none that is trained on. Returns the names of the clips and the faults;
+    raises only where nothing can be read, or a file is in the way.
     """
     source, out = Path(source), Path(out)
     folders = sorted(path.parent for path in source.glob("*/tracks.npz"))
@@ -129,7 +144,12 @@ def convert(
         raise FileNotFoundError(f"{source}: no tracks.npz in it or the folders under it")
     if val and len(folders) > 1 and val >= len(folders):
         raise ValueError(f"--val {val}: there are only {len(folders)} videos")
-    clips, faults, unread, findings = [], [], [], []
+    path = out / "tapvid_davis.pkl"
+    is_single = len(folders) == 1
+    converted = _clips.Converted(out, folders, frames, stride, overwrite)
+    others = _clips.other_videos(path, folders, converted, overwrite)
+    has_held_out = bool(val) or not all(others.values())
+    clips, faults, unread, findings = [], [], {}, []
 
     def videos() -> Iterator[tuple[str, dict]]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -137,13 +157,13 @@ def convert(
             try:
                 video, tracks, visible, known = whole = read_own(folder)
             except (OSError, ValueError) as error:  # the others go on
-                unread.append(str(error))
+                unread[folder] = str(error)
                 if len(unread) == len(folders):
                     raise
                 continue
             findings.append(verdict.guard(str(folder), agreement.check, video, tracks, visible))
             trained = len(video)  # so many frames, from the first one
-            if val and len(folders) == 1:
+            if val and is_single:
                 trained = len(video) * 2 // 3
             elif number >= len(folders) - val:
                 trained = 0
@@ -151,25 +171,31 @@ def convert(
                 remedy = f"convert with --frames {trained} and train with data.frames={trained}"
                 faults.append(f"{folder}: no training clip of {frames} frames: {remedy}")
             starts = range(0, trained - frames + 1, stride)
-            for start in tqdm(starts, folder.name, unit="clip", leave=False):
-                if visible[start].any():
-                    clips.append(f"{folder.name}_{start:04d}")
-                    clip = (part[start : start + frames] for part in whole)
-                    write_sequence(out / "kubric" / clips[-1], *clip)
-            first = trained if val else 0  # frame of the TAP-Vid file
+            with converted.writing(folder):
+                for start in tqdm(starts, folder.name, unit="clip", leave=False):
+                    if visible[start].any():
+                        clips.append(f"{folder.name}_{start:04d}")
+                        clip = (part[start : start + frames] for part in whole)
+                        write_sequence(out / "kubric" / clips[-1], *clip)
+            first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
                 video, tracks, visible, known = (part[first:] for part in whole)
                 places = (tracks / video.shape[2:0:-1]).astype(np.float32)
                 truth = {"points": places.swapaxes(0, 1), "occluded": ~visible.T, "known": known.T}
                 yield f"{folder.name}{'_end' if first else ''}", {"video": video} | truth
 
-    path = out / "tapvid_davis.pkl"
-    names = {folder.name + end for folder in folders for end in ("", "_end")}
+    dropped = {folder.name + end for folder in folders for end in ("", "_end")}
+    if has_held_out:
+        dropped.update(name for name, is_trained in others.items() if is_trained)
     parts = pickled(videos())
     first = next(parts, b"")  # an error now leaves nothing behind
     header = pickle.PROTO + b"\4" + pickle.EMPTY_DICT
-    write_whole(path, chain([header], kept(path, names), [first], parts, [pickle.STOP]))
-    return clips, unread + faults + verdict.after_converting(findings)
+    write_whole(path, chain([header], kept(path, dropped), [first], parts, [pickle.STOP]))
+    for folder in unread:
+        converted.remove(folder)
+    if others and has_held_out:
+        print(f"{path} has held-out videos only: those that are trained on are left out")
+    return clips, [*unread.values(), *faults, *verdict.after_converting(findings)]
 
 
 def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:
@@ -177,8 +203,7 @@ def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:
     if not path.exists():
         return
     with open(path, "rb") as file:
-        codes = ((code.name, place) for code, _, place in pickletools.genops(file))
-        starts = [place for name, place in codes if name in ("PROTO", "STOP")]
+        starts = _clips.pickle_starts(file)
         if len(starts) < 3:  # not by `pickled`, but as a whole
             videos = elements([path], sort=False)
             yield from pickled(video for video in videos if video[0] not in dropped)
@@ -287,15 +312,20 @@ def main() -> None:
     positive = config.number(int, 1)
     checking = commands.add_parser("check", help="list bad sequences, draw others")
     survey.add_options(checking, "data.exclude")
+    add_overwrite(checking)
     add = checking.add_argument
     add("root")
     add("--out", default="check.png", help="output image")
-    add = commands.add_parser("prepare", help="write copies that load faster").add_argument
+    command = commands.add_parser("prepare", help="write copies that load faster")
+    add_overwrite(command)
+    add = command.add_argument
     add("root")
     add("--out", help="output folder; default: beside the originals")
     add("--quality", type=config.number(int, 0, 100), default=0, help="of JPEGs; 0: lossless")
     add("--workers", type=positive, default=1, help="threads")
-    add = commands.add_parser("convert", help="convert your own frames and tracks").add_argument
+    command = commands.add_parser("convert", help="convert your own frames and tracks")
+    add_overwrite(command)
+    add = command.add_argument
     add("source")
     add("out")
     add("--frames", type=positive, default=24, help="frames in a training clip")
@@ -314,16 +344,18 @@ def main() -> None:
         index.keep(args.root)
         print(f"{len(list_sequences(args.root))} sequences")
     elif args.command == "convert":
-        clips, bad = convert(args.source, args.out, args.frames, args.stride, args.val)
+        given = (args.frames, args.stride, args.val, args.overwrite)
+        clips, bad = convert(args.source, args.out, *given)
         print(f"{len(clips)} clips in {args.out}/kubric, videos in {args.out}/tapvid_davis.pkl")
     elif args.command == "check":
         cfg = config.parse(rest, __doc__, DEFAULTS)
         resize = cfg.data.resize is not False  # null: as in a new training
         dataset = open_data(cfg, root=args.root, check=False, resize=resize)
-        bad = check(dataset, args.out, survey.scope_of(args))
+        with check_files.writing(args):
+            bad = check(dataset, args.out, survey.scope_of(args))
         print(f"{len(bad)} faults in {len(dataset)} sequences")
     else:
-        bad = prepare(args.root, args.out, args.quality, args.workers)
+        bad = prepare(args.root, args.out, args.quality, args.workers, args.overwrite)
         print(f"{len(bad)} of {len(list_sequences(args.root))} sequences cannot be used")
     for line in bad:
         print(line)

@@ -16,7 +16,8 @@ Whole numbers are millimetres, others metres, unless --depth_scale or camera.jso
 0, 65535 and NaN mean unknown. Intrinsics are in pixels of the colour image, whose centres are whole
 numbers; where coefficients of distortion follow fx fy cx cy, as OpenCV orders them, images are
 undistorted. A wrong scale is detected by the sizes of rooms and streets, and by the steps between
-the values of a Kinect. If OUT contains a data set already, the frames are added to it.
+the values of a Kinect. If OUT contains a data set already, the frames are added to it;
+converting a folder again replaces its frames.
 """
 
 import argparse
@@ -38,9 +39,10 @@ from tqdm import tqdm
 from common import config, dist
 from common.draw import contact_sheet
 from common.files import storage
-from common.files.disk import safe_join
+from common.files.disk import safe_join, write_whole
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
-from common.sets import survey, verdict
+from common.sets import check_files, survey, verdict
 from common.sets.held_out import split
 
 from .. import agreement
@@ -114,7 +116,7 @@ def check_instance(instance: dict, name: str) -> None:
 
 
 def convert(
-    source: Path, out: Path, val: int = 0, stride: int = 1, **options
+    source: Path, out: Path, val: int = 0, stride: int = 1, overwrite: bool = False, **options
 ) -> tuple[list[str], list[str]]:
     """Write the frames of a source as out/FOLDER/NAME, and the index files. Returns their names,
     and the problems of others. ValueError for an option that would have no effect.
@@ -126,9 +128,9 @@ def convert(
         if name not in known:
             raise ValueError(f"{source}: --{name} has no effect on data in this layout")
     if reader:
-        names = convert_scenes(reader, out, stride, problems)
+        names = convert_scenes(reader, out, stride, problems, overwrite)
     else:
-        names = convert_folders(source, out, stride, problems, **given)
+        names = convert_folders(source, out, stride, problems, overwrite, **given)
     for line in problems:
         print(f"left out: {line}")
     update_index(out, names, val)
@@ -136,27 +138,84 @@ def convert(
 
 
 def update_index(out: Path, names: list[str], val: int) -> None:
-    """List instances after those of earlier conversions, which only a new `val` moves."""
+    """List the instances of a conversion after those of other sequences, in place of what these
+    sequences had before. Without `val`, instances that the user has held out stay so.
+    """
     before = {}
     for index in (".index.txt", ".train.txt", ".val.txt"):
         path = out / index
         before[index] = storage.read_text(path).splitlines() if path.exists() else []
-    if val:
-        train, held_out = split(names, val)
-    else:
-        there = set(before[".val.txt"])
-        held_out = [name for name in names if name in there]
-        train = [name for name in names if name not in there]
+    train, held_out = split(names, val) if val else _split_as_before(out, names, before)
+    sequences = set(map(_sequence_of, names))
+    written = set(names)
+
+    def stays(name: str) -> bool:
+        if _sequence_of(name) not in sequences:
+            return (out / _sequence_of(name)).is_dir()
+        return name not in written and (out / name / "meta.json").exists()
+
     for index, chosen in ((".index.txt", names), (".train.txt", train), (".val.txt", held_out)):
-        moved = set(names) - set(chosen)
-        listed = [name for name in before[index] if name not in moved]
-        write_lines(out / index, dict.fromkeys([*listed, *chosen]))  # each once
-    if before[".index.txt"]:
-        print(f"added to the {len(before['.index.txt'])} instances that {out} listed already")
+        write_lines(out / index, [*filter(stays, before[index]), *chosen])
+    for sequence in sequences:
+        _splits(out).remove(Item(sequence))
+    for sequence in set(map(_sequence_of, held_out if val else [])):
+        with _splits(out).writing(Item(sequence, job="--val")):
+            pass
+    others = sum(map(stays, before[".index.txt"]))
+    if others:
+        print(f"added to the {others} other instances that {out} lists")
+
+
+def _split_as_before(
+    out: Path, names: list[str], before: dict[str, list[str]]
+) -> tuple[list[str], list[str]]:
+    """(training, validation), by the user's own lists. New frames go with their sequence."""
+    listed = set(map(_sequence_of, before[".val.txt"])) & set(map(_sequence_of, names))
+    by_option = {it for it in listed if _splits(out).progress(Item(it, job="--val")) == "done"}
+    if by_option:
+        print(f"WARNING: without --val, {min(by_option)} is no longer held out for validation")
+    trained = set(before[".train.txt"])
+    chosen = {name for name in names if _sequence_of(name) in listed - by_option} - trained
+    if chosen:
+        print(f"{len(chosen)} instances stay held out, as {out / '.val.txt'} lists their sequences")
+    return [name for name in names if name not in chosen], [it for it in names if it in chosen]
+
+
+def _splits(out: Path) -> Outputs:
+    """The record of the sequences that --val has held out, as opposed to the user."""
+    return Outputs(out, "convert --val")
+
+
+def _sequence_of(name: str) -> str:
+    return name.strip().rpartition("/")[0]
+
+
+def write_index(root: Path, overwrite: bool = False) -> list[str]:
+    """List the instances below a folder in its .index.txt, unless that is the user's selection."""
+    files, _ = storage.walk(root)
+    names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
+    if not names:
+        raise FileNotFoundError(f"{root}: no folder with a meta.json in it")
+    outputs = Outputs(root, "index", (), overwrite or _lists_all(root, names), "folder")
+    with outputs.writing(Item("index", [".index.txt"]), keep=True):
+        write_lines(root / ".index.txt", names)
+    return names
+
+
+def _lists_all(root: Path, names: list[str]) -> bool:
+    """Whether an index is no selection: it has each instance once, but for newer ones."""
+    path = root / ".index.txt"
+    if not path.exists():
+        return True
+    listed = storage.read_text(path).split("\n")
+    listed = [line.strip() for line in listed if line.strip()]
+    missing = set(names).difference(listed)
+    times = ((root / name / "meta.json").stat().st_mtime for name in missing)
+    return len(set(listed)) == len(listed) and min(times, default=math.inf) > path.stat().st_mtime
 
 
 def write_lines(path: Path, lines: Iterable[str]) -> None:
-    path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+    write_whole(path, ["".join(f"{line}\n" for line in lines).encode()])
 
 
 def add_convert_options(command: argparse.ArgumentParser) -> None:
@@ -176,6 +235,7 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
     add("--max_depth", type=float, default=math.inf, help="metres; more counts as unknown")
     words = "hold out this many frames in .val.txt, as whole folders from the end"
     add("--val", type=number, default=0, help=words)
+    add_overwrite(command)
 
 
 def main() -> None:
@@ -183,6 +243,7 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     command = commands.add_parser("check", help="list unusable instances and draw others")
     survey.add_options(command, "exclude")
+    add_overwrite(command)
     add = command.add_argument
     add("root")
     add("--index", default=".index.txt", help="index file of the data set")
@@ -199,19 +260,15 @@ def main() -> None:
     add("--scenes", type=Path, help="WAI, VGGT-Omega: file with the scenes to use, one a line")
     words = "masks of valid depth: names of WAI's modalities, or of a folder in VGGT-Omega's scenes"
     add("--masks", nargs="*", help=words)
-    add = commands.add_parser("index", help="find the instances and write .index.txt").add_argument
-    add("root")
+    command = commands.add_parser("index", help="find the instances and write .index.txt")
+    command.add_argument("root", type=Path)
+    add_overwrite(command)
     storage.add_command(commands.add_parser)
     args = vars(parser.parse_args(config.commands(sys.argv[1:])))
     chosen = args.pop("command")
     problems = []
     if chosen == "index":
-        files, _ = storage.walk(args["root"])
-        names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
-        if not names:
-            raise FileNotFoundError(f"{args['root']}: no folder with a meta.json in it")
-        write_lines(Path(args["root"], ".index.txt"), names)
-        print(f"{len(names)} instances")
+        print(f"{len(write_index(**args))} instances")
     elif chosen == "pack":
         storage.pack(args["root"], args["out"])
     elif chosen == "convert":
@@ -221,7 +278,8 @@ def main() -> None:
     else:
         scope = survey.scope_of(argparse.Namespace(**args))
         given = [args[key] for key in ("root", "index", "depth", "out", "depth_unit")]
-        problems = check(*given, scope)
+        with check_files.writing(argparse.Namespace(**args)):
+            problems = check(*given, scope)
     sys.exit(int(bool(problems)))
 
 

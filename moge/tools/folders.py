@@ -1,7 +1,7 @@
 """RGB-D frames in plain folders to the MoGe format, for `data.py convert`."""
 
-import json
 import math
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,8 @@ from common.files.depth import (
 )
 from common.files.faults import noting
 from common.files.frames import in_order
-from common.files.storage import list_folders, tell_once
+from common.files.outputs import Item, Outputs
+from common.files.storage import list_folders, read_json, tell_once
 from common.files.tables import Camera, normalised
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame
@@ -31,10 +32,16 @@ from common.sets.rgbd import is_metric
 from .. import agreement
 from ..draw import unproject
 from ..readers import write_instance
+from ._sequences import sequence_item
 
 
 def convert_folders(
-    source: Path, out: Path, stride: int, problems: list[str], **options: Any
+    source: Path,
+    out: Path,
+    stride: int,
+    problems: list[str],
+    overwrite: bool = False,
+    **options: Any,
 ) -> list[str]:
     """Write the frames of a folder, or of each folder in it, as out/FOLDER/NAME. Returns their
     names. problems: gets a line for each frame or folder left out. options: see `convert_folder`.
@@ -42,15 +49,28 @@ def convert_folders(
     names: list[str] = []
     faults: list[str] = []
     unit = "in metres: depth_unit 1"
+    found = {}
     for folder in [source, *in_order(source / name for name in list_folders(source))]:
         with noting(faults):
-            frames = find_frames(folder)[::stride]
-            if frames:
-                names += convert_folder(folder, frames, out, faults, **options)
-                if not is_metric(folder):
-                    unit = "is right up to scale: no depth_unit"
+            found[folder] = find_frames(folder)[::stride]
+    items = {folder: _item(folder, frames, out) for folder, frames in found.items() if frames}
+    inputs = (file for frames in found.values() for _, *files in frames for file in files)
+    outputs = Outputs(out, "convert", inputs, overwrite, "folder")
+    outputs.check(items.values())
+    unconverted = dict(items)
+    for folder, item in items.items():
+        with noting(faults):
+            writing = outputs.writing(item)
+            new = convert_folder(folder, found[folder], out, faults, writing=writing, **options)
+            names += new
+            if new:
+                del unconverted[folder]
+            if not is_metric(folder):
+                unit = "is right up to scale: no depth_unit"
     if faults and not names:
         raise ValueError(faults[0])
+    for item in unconverted.values():
+        outputs.remove(item)
     problems += faults
     if not names:
         raise ValueError(
@@ -59,6 +79,18 @@ def convert_folders(
         )
     print(f"depth {unit}")
     return names
+
+
+def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path) -> Item:
+    def is_own(instance: Path) -> bool:
+        return read_json(instance / "meta.json").get("source") == _source_of(folder)
+
+    names = [name for name, _, _ in frames]
+    return sequence_item(out, folder.resolve().name, names, folder, is_own)
+
+
+def _source_of(folder: Path) -> str:
+    return "/".join(folder.resolve().parts[-2:])
 
 
 def find_frames(folder: Path) -> list[tuple[str, Path, Path]]:
@@ -89,39 +121,42 @@ def convert_folder(
     border: int = 0,
     max_depth: float = math.inf,
     camera: str | None = None,
+    writing: AbstractContextManager | None = None,
 ) -> list[str]:
-    """Write a folder's frames, with the options of the command line. Returns their names."""
-    source = "/".join(folder.resolve().parts[-2:])
+    """Write a folder's frames, with the options of the command line. Returns their names.
+    writing: entered before the first file is written, when a frame has passed all checks.
+    """
+    source = _source_of(folder)
     target = out / folder.resolve().name
-    for path in list(target.glob("*/meta.json"))[:1]:
-        before = json.loads(path.read_text(encoding="utf-8")).get("source", source)
-        if before != source:
-            raise ValueError(f"{target} holds the frames of {before}: rename one of the folders")
     lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)
     depths = [depth for _, _, depth in frames]
     scale = units_of(folder, depths, lens, depth_scale, max_depth)
     names, nearest, farthest = [], [], []
-    for name, image, depth in tqdm(frames, folder.name, unit="frame"):
-        try:
-            lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
-            lens = lens._replace(size=camera_size or lens.size)
-            pixels, stored, K = read_frame(image, depth, lens)
-            check_centre(folder, K, pixels.shape, lens.size is not None)
-        except (OSError, ValueError) as error:
-            faults.append(str(error))
-            continue
-        metres = np.where(is_known(stored), stored / scale, np.nan).astype(np.float32)
-        inner = metres[border : len(metres) - border, border : metres.shape[1] - border]
-        metres = np.pad(inner, border, constant_values=np.nan)
-        metres[metres > max_depth] = np.nan
-        K = normalised(K, pixels.shape)
-        if distance:
-            metres = to_z(metres, K)
-        names.append(f"{target.name}/{name}")
-        jpeg = jpeg_of(None if lens.distortion.any() else image, pixels)
-        write_instance(out / names[-1], jpeg, metres, K, source=source, metric=is_metric(folder))
-        nearest.append(np.nanmin(metres, initial=np.inf))
-        farthest.append(np.nanmax(metres, initial=0))
+    with ExitStack() as stack:
+        for name, image, depth in tqdm(frames, folder.name, unit="frame"):
+            try:
+                lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
+                lens = lens._replace(size=camera_size or lens.size)
+                pixels, stored, K = read_frame(image, depth, lens)
+                check_centre(folder, K, pixels.shape, lens.size is not None)
+            except (OSError, ValueError) as error:
+                faults.append(str(error))
+                continue
+            metres = np.where(is_known(stored), stored / scale, np.nan).astype(np.float32)
+            inner = metres[border : len(metres) - border, border : metres.shape[1] - border]
+            metres = np.pad(inner, border, constant_values=np.nan)
+            metres[metres > max_depth] = np.nan
+            K = normalised(K, pixels.shape)
+            if distance:
+                metres = to_z(metres, K)
+            if writing and not names:
+                stack.enter_context(writing)
+            names.append(f"{target.name}/{name}")
+            jpeg = jpeg_of(None if lens.distortion.any() else image, pixels)
+            meta = {"source": source, "metric": is_metric(folder)}
+            write_instance(out / names[-1], jpeg, metres, K, **meta)
+            nearest.append(np.nanmin(metres, initial=np.inf))
+            farthest.append(np.nanmax(metres, initial=0))
     if names:
         print(f"{folder}: depth in {unit(scale)}: {min(nearest):.2f} to {max(farthest):.2f} m")
     return names

@@ -11,6 +11,8 @@ import numpy as np
 from tqdm import tqdm
 
 from common.files.faults import noting
+from common.files.outputs import Item, Outputs
+from common.files.storage import read_json
 from common.files.tables import normalised
 from common.sets.co3d import CO3D
 from common.sets.rgbd import Reader
@@ -19,6 +21,7 @@ from common.sets.scenes import WAI, VGGTOmega
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
+from ._sequences import sequence_item
 from .folders import convert_folder, jpeg_of
 
 
@@ -34,27 +37,21 @@ def open_scenes(source: Path, given: dict) -> tuple[Reader | None, Container[str
     return None, signature(convert_folder).parameters
 
 
-def convert_scenes(reader: Reader, out: Path, stride: int, problems: list[str]) -> list[str]:
+def convert_scenes(
+    reader: Reader, out: Path, stride: int, problems: list[str], overwrite: bool = False
+) -> list[str]:
     """Write every `stride`-th frame as out/SEQUENCE/NUMBER. Returns the names; lists `problems`."""
+    outputs = Outputs(out, "convert", (), overwrite, "folder")  # no layout has its file names
+    outputs.check(_item(reader, item, out, stride) for item in range(len(reader)))
     names = []
     unknown = False
     for item in range(len(reader)):
-        for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
-            name = f"{reader.name(item)}/{number:06d}"
-            with noting(problems, name):
-                frame = reader.read(item, number)
-                stored = reader.depth(np.asarray(frame.depth))
-                if not stored.any():
-                    raise ValueError("no depth")
-                depth = np.where(stored > 0, stored, np.nan).astype(np.float32)
-                depth[stored >= reader.sky_depth] = np.inf
-                if frame.sky is not None:
-                    depth[frame.sky] = np.inf
-                K = normalised(frame.intrinsics, depth.shape)
-                jpeg = jpeg_of(frame.file, frame.image)
-                write_instance(out / name, jpeg, depth, K, metric=in_metres(reader, item))
-                names.append(name)
-                unknown = unknown or bool(np.isnan(depth).any())
+        with outputs.writing(_item(reader, item, out, stride)):
+            for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
+                name = f"{reader.name(item)}/{number:06d}"
+                with noting(problems, name):
+                    unknown |= _write_frame(reader, item, number, out / name)
+                    names.append(name)
     if reader.left_out:
         print(reader.left_out)
     if not names:
@@ -66,6 +63,34 @@ def convert_scenes(reader: Reader, out: Path, stride: int, problems: list[str]) 
         keys += ", finite_depth_mask: only_known"  # it must not teach the mask
     print(f"for data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
     return names
+
+
+def _item(reader: Reader, item: int, out: Path, stride: int) -> Item:
+    def is_own(instance: Path) -> bool:
+        """By the keys that only `_write_frame` writes, and by the image."""
+        if list(read_json(instance / "meta.json")) != ["metric", "intrinsics"]:
+            return False
+        frame = reader.read(item, int(instance.name))
+        return (instance / "image.jpg").read_bytes() == jpeg_of(frame.file, frame.image)
+
+    frames = [f"{number:06d}" for number in reader.numbers(item)[::stride]]
+    return sequence_item(out, reader.name(item), frames, reader.sequences[item], is_own)
+
+
+def _write_frame(reader: Reader, item: int, number: int, folder: Path) -> bool:
+    """Write a frame as an instance. Returns whether some of its depth is unknown."""
+    frame = reader.read(item, number)
+    stored = reader.depth(np.asarray(frame.depth))
+    if not stored.any():
+        raise ValueError("no depth")
+    depth = np.where(stored > 0, stored, np.nan).astype(np.float32)
+    depth[stored >= reader.sky_depth] = np.inf
+    if frame.sky is not None:
+        depth[frame.sky] = np.inf
+    K = normalised(frame.intrinsics, depth.shape)
+    jpeg = jpeg_of(frame.file, frame.image)
+    write_instance(folder, jpeg, depth, K, metric=in_metres(reader, item))
+    return bool(np.isnan(depth).any())
 
 
 def in_metres(reader: Reader, item: int) -> bool:

@@ -13,7 +13,9 @@ python mvdiff/tools/data.py index ROOT                     rebuild the index of 
 import argparse
 import json
 import sys
+import tempfile
 from importlib.util import spec_from_file_location
+from itertools import chain
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -30,9 +32,10 @@ from common.files import index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import MAP_NAME
-from common.images import write_image
-from common.sets import survey
+from common.images import read_image, write_image
+from common.sets import check_files, survey
 from common.sets.folders import COLOUR, part_of
 
 from ..augment import compose
@@ -67,16 +70,38 @@ def check(
     return survey.report(findings, unusable, scope, dataset.names.__getitem__, as_json=True)
 
 
-def convert(source: Path, out: Path, resolution: int, clockwise: bool) -> list[str]:
+def convert(
+    source: Path, out: Path, resolution: int, clockwise: bool, overwrite: bool = False
+) -> list[str]:
     """Write photographs of turntables, a folder each, as views. Returns a line for each bad one."""
-    inner = [path for path in sorted(source.iterdir()) if path.is_dir()]
+    if not source.is_dir():
+        raise FileNotFoundError(f"{source}: no such folder")
+    inner = [source / name for name in storage.list_folders(source)]
     parts = (*FOLDERS, *COLOUR)  # of one object
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
+    outputs = Outputs(out, "convert", folders, overwrite, "folder")
+    items = {folder: _object_item(folder, out, clockwise) for folder in folders}
+    outputs.check(items.values())
     bad = []
-    for folder in tqdm(folders, "convert", unit="object"):
-        with noting(bad):
-            convert_object(folder, out / folder.name[:3] / folder.name, resolution, clockwise)
+    for folder, item in tqdm(items.items(), "convert", unit="object"):
+        with noting(bad), outputs.writing(item):
+            convert_object(folder, out / item.name, resolution, clockwise)
     return bad
+
+
+def _object_item(folder: Path, out: Path, clockwise: bool) -> Item:
+    """The views of an object. Unrecorded ones are recognised by converting it again."""
+    name = Path(folder.name[:3], folder.name).as_posix()
+    files = [f"{name}/rgb_000_{view}.png" for view in AZIMUTHS]
+
+    def unrecorded() -> list[str]:
+        front = read_image(out / name / "rgb_000_front.png")
+        with tempfile.TemporaryDirectory() as again:
+            convert_object(folder, Path(again), len(front), clockwise)
+            is_same = np.array_equal(read_image(Path(again, "rgb_000_front.png")), front)
+        return files if is_same else []
+
+    return Item(name, files, (), unrecorded, folder)
 
 
 def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool) -> None:
@@ -143,18 +168,30 @@ def cut_out(image: Image.Image, doubts: list[str] | None = None) -> Image.Image:
     return Image.fromarray(np.dstack([pixels, alpha]))
 
 
-def prepare(dataset: MultiViewDataset, out: str | Path) -> list[str]:
+def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False) -> list[str]:
     """Write objects as arrays, uint8 (2, V, R, R, 4), resized. Returns a line for each bad one."""
     source = dataset.source
     out = Path(out)
-    if out.resolve() == Path(source.root).resolve():
-        raise ValueError(f"--out {out} is the folder with the renderings: choose another")
-    write_whole(out / RECORD, [json.dumps(source.record()).encode()])
+    files = [RECORD, *(f"{name}.npy" for name in dataset.names)]
+
+    def unrecorded() -> list[str]:
+        """An earlier prepared set, if it has no object of other renderings."""
+        found = [RECORD, *(path.name for path in out.glob("*.npy"))]
+        return found if (out / RECORD).exists() and set(found) <= set(files) else []
+
+    # In a folder with RECORD, training reads all .npy files and no renderings
+    if not (out / RECORD).exists() and any(chain(*map(out.glob, ("*/rgb_*", "*/*/rgb_*")))):
+        raise ValueError(f"--out {out} is a folder with renderings: choose another")
+    outputs = Outputs(out, "prepare", Path(source.root).glob("*"), overwrite)
+    item = Item("objects", files, ["*.npy"], unrecorded, source.root)
+    outputs.check([item])
     bad = []
-    for name in tqdm(dataset.names, "prepare", unit="object"):
-        with noting(bad):
-            pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
-            write_arrays(out / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
+    with outputs.writing(item):
+        write_whole(out / RECORD, [json.dumps(source.record()).encode()])
+        for name in tqdm(dataset.names, "prepare", unit="object"):
+            with noting(bad):
+                pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
+                write_arrays(out / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
     return bad
 
 
@@ -211,16 +248,21 @@ def main() -> None:
     command = parser.add_subparsers(dest="command", required=True).add_parser
     checking = command("check", parents=[form], help="list bad objects, draw others")
     survey.add_options(checking, "data.invalid_list", is_all=True)
+    add_overwrite(checking)
     add = checking.add_argument
     add("root")
     add("--out", default="check.png", help="output image")
     add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
-    add = command("convert", help="convert turntable images").add_argument
+    converting = command("convert", help="convert turntable images")
+    add_overwrite(converting)
+    add = converting.add_argument
     add("source", type=Path, help="folder with a folder for each object")
     add("out", type=Path)
     add("--resolution", type=positive, default=256)
     add("--clockwise", action="store_true", help="the table turns clockwise, seen from above")
-    add = command("prepare", parents=[form], help="write a file for each object").add_argument
+    preparing = command("prepare", parents=[form], help="write a file for each object")
+    add_overwrite(preparing)
+    add = preparing.add_argument
     add("root")
     add("--out", required=True, help="output folder")
     add = command("cache", help="store the output of the frozen encoders").add_argument
@@ -239,15 +281,16 @@ def main() -> None:
     elif args.command == "cache":
         bad = write_cache(args.root, args.options)
     elif args.command == "convert":
-        bad = convert(args.source, args.out, args.resolution, args.clockwise)
+        bad = convert(args.source, args.out, args.resolution, args.clockwise, args.overwrite)
     else:
         form = {"num_views": args.num_views, "resolution": args.resolution, "crop": args.crop}
         form |= {"pred_type": getattr(args, "pred_type", "joint"), "background": "white"}
         dataset = MultiViewDataset(args.root, list_objects(args.root), **form)
         if args.command == "check":
-            bad = check(dataset, args.out, scope=survey.scope_of(args))
+            with check_files.writing(args):
+                bad = check(dataset, args.out, scope=survey.scope_of(args))
         else:
-            bad = prepare(dataset, args.out)
+            bad = prepare(dataset, args.out, args.overwrite)
         print(f"{len(bad)} of {len(dataset)} objects cannot be used")
     if dist.is_main():
         for line in bad:

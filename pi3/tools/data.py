@@ -7,10 +7,11 @@ python pi3/tools/data.py index ROOT          rebuild the index of sequences and 
 """
 
 import argparse
+import glob
 import shutil
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib.util import spec_from_file_location
 from inspect import signature
@@ -31,10 +32,11 @@ from common.files import index, storage
 from common.files.depth import fit_depth, unit
 from common.files.faults import noting
 from common.files.frames import in_order
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
-from common.sets import survey, verdict
+from common.sets import check_files, survey, verdict
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
 
@@ -189,7 +191,14 @@ def reader_of(folder: Path) -> Callable[..., Capture] | None:
 
 
 def convert(
-    source: Path, out: Path, side: int, stride: int, images: Path | None, form: dict, val: int = 0
+    source: Path,
+    out: Path,
+    side: int,
+    stride: int,
+    images: Path | None,
+    form: dict,
+    val: int = 0,
+    overwrite: bool = False,
 ) -> list[str]:
     """Write each capture as a sequence out/NAME; the last `val` ones, or the last quarter of a
     single one, as out/val/NAME. Returns a line for each that cannot be used or lacks frames.
@@ -198,61 +207,86 @@ def convert(
     held_out = list(found)[-val:] if val and len(found) > 1 else []
     if len(held_out) == len(found):
         raise ValueError(f"--val {val}: there are only {len(found)} captures")
-    targets = {name: out / "val" / name if name in held_out else out / name for name in found}
-    for target in targets.values():
-        if target.exists():
-            raise ValueError(f"{target} already exists: remove it or choose another folder")
+    outputs = Outputs(out, "convert", [*found.values(), images], overwrite, "folder")
+    items = {name: _sequence_item(name, folder) for name, folder in found.items()}
+    outputs.check(items.values())
     options = form | ({"images": images} if images else {})
     problems, errors, findings = [], [], []
     for name, folder in found.items():
-        target = targets[name]
+        target = out / "val" / name if name in held_out else out / name
         try:
-            read = reader_of(folder)
-            known = signature(RGBDFolder if read == captures.plain_folder else read).parameters
-            for option in options.keys() - known:
-                unused = f"--{option} has no effect on such a capture: leave it out"
-                raise ValueError(f"{folder}: {unused}")
-            read_frame, frames = read(folder, **options)
-            covered, faults = [], []
+            read_frame, frames = _open_capture(folder, options)
+        except (OSError, ValueError) as error:  # the others go on
+            errors.append(error)
+            if len(found) > 1:
+                outputs.remove(items[name])
+            continue
+        covered, faults = [], []
+        with outputs.writing(items[name]):
             for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
                 with noting(faults):
                     covered.append(write_frame(target, frame, read_frame(what), side))
-            if len(covered) < 2:
-                reason = f"; the others: {faults[0]}" if faults else ""
-                usable = f"{len(covered)} frames with a pose, an image and depth"
-                raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
-        except (OSError, ValueError) as error:  # the others go on
-            shutil.rmtree(target, ignore_errors=True)
-            errors.append(error)
+            has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
+            if len(covered) >= 2:
+                is_split = bool(val) and len(found) == 1 and len(covered) >= 8
+                has_depth = any(share for share, _, _ in covered)
+                _finish_sequence(target, has_depth, has_unit, out / "val" if is_split else None)
+        if len(covered) < 2:
+            outputs.remove(items[name])
+            reason = f"; the others: {faults[0]}" if faults else ""
+            usable = f"{len(covered)} frames with a pose, an image and depth"
+            errors.append(ValueError(f"{name}: {usable}, 2 are needed{reason}"))
             continue
         if faults:
             problems.append(f"{folder}: {len(faults)} frames left out, the first: {faults[0]}")
-        share, nearest, farthest = np.transpose(covered)
-        if not share.any():  # the sequence has poses alone
-            shutil.rmtree(target / "depth")
-        if val and len(found) == 1 and len(covered) >= 8:
-            for part in storage.list_folders(target):
-                (out / "val" / name / part).mkdir(parents=True)
-                files = in_order((target / part).iterdir())
-                for file in files[-(len(files) // 4) :]:
-                    file.rename(out / "val" / name / part / file.name)
-            print(f"{out}/val: the last quarter of the frames, which may resemble the others")
-        reach = f"{nearest.min():.3g} to {farthest.max():.3g} m"
-        if read == colmap.colmap or not is_metric(folder):
-            (target / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
-            reach = "in a unit of its own"
         (finding,) = examine_each(RGBDFolder(target), [0])
         findings.append(finding._replace(name=str(target), picture=None))
-        other = "depth" if share.any() else "images"
-        fit = "" if np.isnan(finding.fit) else f"; poses and {other} fit, {finding.fit:.0%}"
-        frames = f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels"
-        if not share.any():
-            frames = f"{len(covered)} frames"
-            reach = "no depth: it trains the cameras alone"
-        print(f"{target}: {frames}, {reach}{fit}")
+        print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
     if len(errors) == len(found):
         raise errors[0]
     return [*map(str, errors), *problems, *verdict.after_converting(findings)]
+
+
+def _sequence_item(name: str, capture: Path) -> Item:
+    """A converted sequence, trained on or held out. Other frames there would be mixed in."""
+    files = ("color/*", "depth/*", "pose/*", "intrinsics/*", "intrinsics.txt", "scene.json")
+    patterns = [f"{part}{glob.escape(name)}/{file}" for part in ("", "val/") for file in files]
+    return Item(name, patterns=patterns, source=capture)
+
+
+def _open_capture(folder: Path, options: dict) -> Capture:
+    read = reader_of(folder)
+    known = signature(RGBDFolder if read == captures.plain_folder else read).parameters
+    for option in options.keys() - known:
+        raise ValueError(f"{folder}: --{option} has no effect on such a capture: leave it out")
+    return read(folder, **options)
+
+
+def _finish_sequence(target: Path, has_depth: bool, has_unit: bool, val: Path | None) -> None:
+    """Complete a sequence whose frames are written. val: the folder for its last quarter."""
+    if not has_depth:  # the sequence has poses alone
+        shutil.rmtree(target / "depth")
+    if val:
+        for part in {"color", "depth", "pose", "intrinsics"} & set(storage.list_folders(target)):
+            (val / target.name / part).mkdir(parents=True, exist_ok=True)
+            files = in_order((target / part).iterdir())
+            for file in files[-(len(files) // 4) :]:
+                file.rename(val / target.name / part / file.name)
+        print(f"{val}: the last quarter of the frames, which may resemble the others")
+    if not has_unit:
+        for folder in (target, val / target.name) if val else (target,):
+            (folder / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
+
+
+def _describe(covered: list[tuple[float, float, float]], has_unit: bool, fit: float) -> str:
+    """A line about a sequence. covered: what `write_frame` has returned for each frame."""
+    share, nearest, farthest = np.transpose(covered)
+    other = "depth" if share.any() else "images"
+    agreement = "" if np.isnan(fit) else f"; poses and {other} fit, {fit:.0%}"
+    if not share.any():
+        return f"{len(covered)} frames, no depth: it trains the cameras alone{agreement}"
+    reach = f"{nearest.min():.3g} to {farthest.max():.3g} m" if has_unit else "in a unit of its own"
+    return f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels, {reach}{agreement}"
 
 
 def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float, float, float]:
@@ -282,58 +316,11 @@ def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float
     return known.size / depth.size, known.min(initial=np.inf), known.max(initial=0)
 
 
-def main() -> None:
-    parser = config.parser(__doc__)
-    count = config.number(int, 1)
-    commands = parser.add_subparsers(dest="command", required=True)
-    command = commands.add_parser("check", help="list unusable frames and draw samples")
-    add = command.add_argument
-    add("root", type=Path, help="data set folder, in any supported format")
-    add("--out", default="check.png", help="output image")
-    add("--samples", type=count, default=3, help="samples drawn from each split")
-    add("--views", type=config.number(int, 2), default=4, help="views in a sample")
-    add("--stride", type=count, default=1, help="use every STRIDE-th frame")
-    add("--invalid_list", help=argparse.SUPPRESS)  # of earlier versions
-    add_folder_options(command)
-    survey.add_options(command, "data.SET.exclude", is_all=True)
-    command = commands.add_parser("convert", help="convert captures to folders for training")
-    add = command.add_argument
-    add("source", type=Path, help="a capture, or a folder of captures")
-    add("out", type=Path)
-    add("--side", type=count, default=SIDE, help="largest side of an image in pixels")
-    add("--stride", type=count, default=1, help="use every STRIDE-th frame")
-    add("--images", type=Path, help="COLMAP: folder of the images; default: images/")
-    words = "hold out the last N captures in OUT/val; of a single one its last quarter"
-    add("--val", type=config.number(int, 0), default=0, help=words)
-    add_folder_options(command)
-    storage.add_command(commands.add_parser)
-    commands.add_parser("index", help="rebuild ROOT/.index of the sequences").add_argument("root")
-    args = parser.parse_args(config.commands(sys.argv[1:]))
-
-    if args.command == "pack":
-        storage.pack(args.root, args.out)
-        return
-    if args.command == "index":
-        index.keep(args.root)
-        for name, reader in find_readers(args.root, {}).items():
-            print(f"{name}: {len(reader)} sequences")
-        return
-    form = folder_options(args)
-    if args.command == "convert":
-        given = (args.side, args.stride, args.images, form, args.val)
-        problems = convert(args.source, args.out, *given)
-        for line in problems:
-            print(line)
-        print(f"next: python pi3/tools/data.py check {system.quote(args.out)}")
-        if problems:
-            sys.exit(1)
-        return
-    if args.invalid_list:
-        print("--invalid_list has no effect any more: frames without a pose are found and left out")
+def _check_all(readers: Iterable[Reader], args: argparse.Namespace) -> list[str]:
+    """Check each split, print its problems, and draw samples. Returns the problems."""
     problems, pictures = [], []
-    readers = find_readers(args.root, form)
     scope = survey.scope_of(args)
-    for reader in readers.values():
+    for reader in readers:
         if reader.left_out:
             print(reader.left_out)
         problems += check(reader, args.stride)
@@ -348,6 +335,62 @@ def main() -> None:
         write_image(args.out, contact_sheet(pictures, columns=1, gap=12))
         shown = "samples, what other views see of each view, and the shares in per cent"
         print(f"{args.out}: pairs of views, moved into one another; {shown}")
+    return problems
+
+
+def main() -> None:
+    parser = config.parser(__doc__)
+    count = config.number(int, 1)
+    commands = parser.add_subparsers(dest="command", required=True)
+    command = commands.add_parser("check", help="list unusable frames and draw samples")
+    add = command.add_argument
+    add("root", type=Path, help="data set folder, in any supported format")
+    add("--out", default="check.png", help="output image")
+    add("--samples", type=count, default=3, help="samples drawn from each split")
+    add("--views", type=config.number(int, 2), default=4, help="views in a sample")
+    add("--stride", type=count, default=1, help="use every STRIDE-th frame")
+    add("--invalid_list", help=argparse.SUPPRESS)  # of earlier versions
+    add_folder_options(command)
+    survey.add_options(command, "data.SET.exclude", is_all=True)
+    add_overwrite(command)
+    command = commands.add_parser("convert", help="convert captures to folders for training")
+    add = command.add_argument
+    add("source", type=Path, help="a capture, or a folder of captures")
+    add("out", type=Path)
+    add("--side", type=count, default=SIDE, help="largest side of an image in pixels")
+    add("--stride", type=count, default=1, help="use every STRIDE-th frame")
+    add("--images", type=Path, help="COLMAP: folder of the images; default: images/")
+    words = "hold out the last N captures in OUT/val; of a single one its last quarter"
+    add("--val", type=config.number(int, 0), default=0, help=words)
+    add_folder_options(command)
+    add_overwrite(command)
+    storage.add_command(commands.add_parser)
+    commands.add_parser("index", help="rebuild ROOT/.index of the sequences").add_argument("root")
+    args = parser.parse_args(config.commands(sys.argv[1:]))
+
+    if args.command == "pack":
+        storage.pack(args.root, args.out)
+        return
+    if args.command == "index":
+        index.keep(args.root)
+        for name, reader in find_readers(args.root, {}).items():
+            print(f"{name}: {len(reader)} sequences")
+        return
+    form = folder_options(args)
+    if args.command == "convert":
+        given = (args.side, args.stride, args.images, form, args.val, args.overwrite)
+        problems = convert(args.source, args.out, *given)
+        for line in problems:
+            print(line)
+        print(f"next: python pi3/tools/data.py check {system.quote(args.out)}")
+        if problems:
+            sys.exit(1)
+        return
+    if args.invalid_list:
+        print("--invalid_list has no effect any more: frames without a pose are found and left out")
+    readers = find_readers(args.root, form)
+    with check_files.writing(args):
+        problems = _check_all(readers.values(), args)
     found = ", ".join(f"{name}: {len(reader)} sequences" for name, reader in readers.items())
     print(f"{found}; {len(problems)} problems")
     if problems:

@@ -20,9 +20,10 @@ from numpy.random import Generator
 from tqdm import tqdm
 
 from common import config, dist
+from common.files.outputs import Outputs, add_overwrite
 from common.sets.collage import detailed_place, read_photos
 
-from .data import check_new, noise, write_pair
+from .data import noise, pairs_item, write_pair
 
 FINER = 2  # drawn at this many times the size, for smooth edges
 
@@ -183,14 +184,17 @@ def main() -> None:
     parser.add_argument("--height", type=config.number(int, 32), default=128, help="of a view")
     parser.add_argument("--width", type=config.number(int, 32), default=224, help="of a view")
     parser.add_argument("--seed", type=int, default=0)
+    add_overwrite(parser)
     args = parser.parse_args()
-    check_new(args.out)
+    outputs = Outputs(args.out, "collage.py", args.photos, args.overwrite, "folder")
+    outputs.check([pairs_item()])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    for number in tqdm(range(args.pairs), unit="pair"):
-        rng = np.random.default_rng([args.seed, number])
-        photos = folders[rng.integers(len(folders))]  # each folder in as many pairs
-        write_pair(args.out, f"{number:05d}", *collage(rng, photos, size))
+    with outputs.writing(pairs_item()):
+        for number in tqdm(range(args.pairs), unit="pair"):
+            rng = np.random.default_rng([args.seed, number])
+            photos = folders[rng.integers(len(folders))]  # each folder in as many pairs
+            write_pair(args.out, f"{number:05d}", *collage(rng, photos, size))
 
 
 if __name__ == "__main__":

@@ -33,9 +33,10 @@ from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.disk import write_bytes
 from common.files.faults import noting
+from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
-from common.sets import survey
+from common.sets import check_files, survey
 from common.sets.held_out import split
 
 from ..draw import draw_disparity, move_right
@@ -81,45 +82,58 @@ def write_pair(out: Path, name: str, views: list[np.ndarray], truths: list[np.nd
         write_png16(out / side / "disparity" / f"{name}.png", encode_fsd(truth))
 
 
+def pairs_item(source: str | Path | None = None) -> Item:
+    """A data set in the users' layout, for `Outputs`. Any other pair there would be mixed in."""
+    files = ("left/rgb/*", "right/rgb/*", "left/disparity/*", "right/disparity/*", "names.txt")
+    patterns = [part + file for part in ("", "train/", "val/") for file in files]
+    return Item("pairs", patterns=patterns, source=source)
+
+
 def check_new(out: Path) -> None:
-    """FileExistsError where a folder holds pairs, which may be those that are being read."""
-    if (out / "left").exists() or (out / "names.txt").exists():
-        raise FileExistsError(f"{out} already contains a data set: choose another folder")
+    """For programs of released versions: FileExistsError where a folder holds pairs."""
+    Outputs(out, "this program", option="folder").check([pairs_item()])
 
 
-def convert(pairs: Sequence[Pair], out: str, val: int = 0) -> list[str]:
+def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
     """Write pairs in the users' layout, `val` of them into OUT/val. Returns the faults."""
-    check_new(Path(out))
+    parts = {Path(out): pairs}
     if val:
-        for part in ("train", "val"):
-            check_new(Path(out) / part)
         # A name may be that of a folder or of a file in it: the path of the disparities tells
         cut = len(split([pair.disparity for pair in pairs], val)[0])
-        return convert(pairs[:cut], f"{out}/train") + convert(pairs[cut:], f"{out}/val")
+        parts = {Path(out, "train"): pairs[:cut], Path(out, "val"): pairs[cut:]}
+    inputs = (file for pair in pairs for file in (pair.left, pair.right, pair.disparity))
+    outputs = Outputs(out, "convert", inputs, overwrite, "folder")
+    item = pairs_item(Path(pairs[0].left).parent if len(pairs) else None)
+    outputs.check([item])
+    with outputs.writing(item):
+        return [line for folder, part in parts.items() for line in _write_pairs(part, folder)]
+
+
+def _write_pairs(pairs: Sequence[Pair], out: Path) -> list[str]:
     bad, names = [], []
     for number, pair in enumerate(tqdm(pairs, desc="convert", unit="pair")):
         with noting(bad):
             sides = ("left", "right") if pair.right_disparity else ("left",)
             truths = [read_truth(pair, side) for side in sides]
-            write_pair(Path(out), f"{number:06d}", read_views(pair), truths)
+            write_pair(out, f"{number:06d}", read_views(pair), truths)
             names.append(f"{number:06d} {pair.name}\n")
-    write_bytes(Path(out) / "names.txt", "".join(names).encode())
+    write_bytes(out / "names.txt", "".join(names).encode())
     return bad
 
 
 def recode(source: Path, target: Path, codec: str) -> None:
     """Write a file of disparities as .png (fsd), .pfm or .npy."""
-    if target.exists() and target.samefile(source):
-        raise FileExistsError(f"{target} is the input file: choose another name")
-    disparity = read_disparity(source, codec)
-    if target.suffix == ".png":
-        write_png16(target, encode_fsd(disparity))
-    elif target.suffix == ".pfm":
-        target.write_bytes(encode_pfm(np.where(disparity > 0, disparity, np.inf)))
-    elif target.suffix == ".npy":
-        np.save(target, disparity)
-    else:
+    check_file(target, [source])
+    if target.suffix not in (".png", ".pfm", ".npy"):
         raise ValueError(f"{target}: must end in .png, .pfm or .npy")
+    disparity = read_disparity(source, codec)
+    with replacing(target) as new:
+        if target.suffix == ".png":
+            write_png16(new, encode_fsd(disparity))
+        elif target.suffix == ".pfm":
+            new.write_bytes(encode_pfm(np.where(disparity > 0, disparity, np.inf)))
+        else:
+            np.save(new, disparity)
 
 
 def textured_pair(
@@ -168,7 +182,10 @@ def main() -> None:
     checking = command("check", parents=[form], help="list bad pairs, draw others")
     checking.add_argument("--out", default="check.png", help="output image")
     survey.add_options(checking, "exclude")
-    add = command("convert", parents=[form], help="convert to the format above").add_argument
+    add_overwrite(checking)
+    converting = command("convert", parents=[form], help="convert to the format above")
+    add_overwrite(converting)
+    add = converting.add_argument
     add("out")
     words = "hold out N pairs, as whole scenes from the end: OUT/val, the others in OUT/train"
     add("--val", type=natural, default=0, help=words)
@@ -177,7 +194,9 @@ def main() -> None:
     add("source", type=Path)
     add("target", type=Path, help="output file: .png, .pfm or .npy")
     add("--codec", help="how the source is coded; default: fsd for .png, else value")
-    add = command("textures", help="write random textures with exact disparities").add_argument
+    texturing = command("textures", help="write random textures with exact disparities")
+    add_overwrite(texturing)
+    add = texturing.add_argument
     add("out", type=Path)
     add("--pairs", type=config.number(int, 1), default=400)
     add("--seed", type=int, default=0)
@@ -187,10 +206,11 @@ def main() -> None:
         storage.pack(args.root, args.out)
         return
     if args.command == "textures":
-        check_new(args.out)
-        for number in range(args.pairs):
-            left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
-            write_pair(args.out, f"{number:04d}", [left, right], [disparity])
+        outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
+        with outputs.writing(pairs_item()):
+            for number in range(args.pairs):
+                left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
+                write_pair(args.out, f"{number:04d}", [left, right], [disparity])
         print(f"{args.pairs} pairs in {args.out}")
         return
     if args.command == "recode":
@@ -206,9 +226,10 @@ def main() -> None:
         print(f"{len(pairs)} pairs")
         return
     if args.command == "check":
-        bad = check(pairs, args.out, survey.scope_of(args))
+        with check_files.writing(args):
+            bad = check(pairs, args.out, survey.scope_of(args))
     else:
-        bad = convert(pairs, args.out, args.val)
+        bad = convert(pairs, args.out, args.val, args.overwrite)
     bad += pairs.incomplete()
     for line in bad:
         print(line)

@@ -1,0 +1,125 @@
+"""Which files of its output folder `data.py convert` replaces: the clips of each video."""
+
+import io
+import pickle
+import pickletools
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from common.files import storage
+from common.files.outputs import InTheWay, Item, Outputs
+from common.images import read_image
+
+from ..readers import elements, load_pickle, read_npz
+from . import _prepared
+
+
+class Converted:
+    """The clips in OUT/kubric, and what `prepare` has made of them. Checks all videos at once."""
+
+    def __init__(self, out: Path, videos: list[Path], frames: int, stride: int, overwrite: bool):
+        self.root = out / "kubric"
+        self.frames = frames
+        self.stride = stride
+        self.outputs = Outputs(out, "convert", videos, overwrite, "folder")
+        self.copies = Outputs(self.root, "prepare", videos, overwrite, "folder")
+        self.earlier: dict[str, list[str]] = {}  # the clips there, by their video's name
+        for clip in storage.list_folders(self.root):
+            if found := re.fullmatch(r"(.*)_\d{4,}", clip):
+                self.earlier.setdefault(found[1], []).append(clip)
+        self.outputs.check(map(self._item, videos))
+        self.copies.check(item for video in videos for item in self._copies(video))
+
+    @contextmanager
+    def writing(self, video: Path) -> Iterator[None]:
+        """Replace the clips of a video by those that the block writes."""
+        self._remove_copies(video)
+        with self.outputs.writing(self._item(video)):
+            yield
+
+    def remove(self, video: Path) -> None:
+        self._remove_copies(video)
+        self.outputs.remove(self._item(video))
+
+    def _remove_copies(self, video: Path) -> None:
+        for item in self._copies(video):
+            self.copies.remove(item)
+
+    def _item(self, video: Path) -> Item:
+        """All clips that a video can give. Those that are there under its name count too, as they
+        might have frames that are now held out.
+        """
+        length = 0
+        with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
+            length = len(read_npz(video / "tracks.npz")["frames"])
+        starts = range(0, length - self.frames + 1, self.stride)
+        clips = [f"{video.name}_{start:04d}" for start in starts]
+        names = [f"{number:03d}.png" for number in range(self.frames)]
+        files = [file for clip in clips for file in _files_of(clip, names)]
+        there = self._files_there(video)
+        return Item(video.name, files + there, (), partial(self._unrecorded, video, there), video)
+
+    def _files_there(self, video: Path) -> list[str]:
+        clips = self.earlier.get(video.name, [])
+        frames = {clip: storage.list_files(self.root / clip / "frames") for clip in clips}
+        return [file for clip in clips for file in _files_of(clip, frames[clip])]
+
+    def _unrecorded(self, video: Path, files: list[str]) -> list[str]:
+        """The clips under a video's name, if the first one begins with its frame of that number."""
+        clip = self.earlier[video.name][0]
+        name = read_npz(video / "tracks.npz")["frames"][int(clip.rpartition("_")[2])]
+        first = read_image(self.root / clip / "frames" / "000.png")
+        return files if np.array_equal(first, read_image(video / "frames" / str(name))) else []
+
+    def _copies(self, video: Path) -> Iterator[Item]:
+        for clip in self.earlier.get(video.name, []):
+            files = [f"{clip}/{name}" for name in (f"{clip}.npz", *_prepared.ARRAYS)]
+            folder = self.root / clip
+            yield Item(clip, files, (), partial(_prepared.unrecorded, folder, folder))
+
+
+def _files_of(clip: str, frames: list[str]) -> list[str]:
+    return [f"kubric/{clip}/{clip}.npy", *(f"kubric/{clip}/frames/{name}" for name in frames)]
+
+
+def other_videos(
+    path: Path, videos: list[Path], converted: Converted, overwrite: bool
+) -> dict[str, bool]:
+    """{name: whether it is trained on} of the videos in a TAP-Vid file that are not among `videos`.
+    InTheWay if `convert` did not write the file; with `overwrite` its other videos stay.
+    """
+    if not path.exists():
+        return {}
+    names, is_own = _read_names(path)
+    if not is_own and not overwrite:
+        remedy = "choose another folder, or add to it with --overwrite"
+        raise InTheWay(f"{path} was not written by convert: {remedy}")
+    replaced = {video.name + end for video in videos for end in ("", "_end")}
+    return {name: name in converted.earlier for name in names if name not in replaced}
+
+
+def _read_names(path: Path) -> tuple[list[str], bool]:
+    """The videos of a TAP-Vid file, and whether it is by `convert`: that writes one pickle for each
+    name and video, and in earlier versions wrote a single one, with the extra entry `known`.
+    """
+    with open(path, "rb") as file, storage.blame(path, "not a readable pickle"):
+        starts = pickle_starts(file)
+        names = []
+        for start, end in zip(starts[1:-1:2], starts[2::2], strict=False):
+            file.seek(start)
+            names.append(load_pickle(path, io.BytesIO(file.read(end - start) + pickle.STOP)))
+    if names:
+        return names, True
+    videos = dict(elements([path], sort=False))
+    return list(videos), all("known" in video for video in videos.values())
+
+
+def pickle_starts(file: io.BufferedReader) -> list[int]:
+    """Where each pickle in a file begins, and where the last one ends."""
+    codes = pickletools.genops(file)
+    return [at for code, _, at in codes if code.name in ("PROTO", "STOP") and at is not None]

@@ -1,0 +1,28 @@
+"""Which files of its output folder `data.py convert` replaces: the instances of each sequence."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from common.files import storage
+from common.files.outputs import Item
+
+_FILES = ("image.jpg", "depth.png", "meta.json")
+
+
+def sequence_item(
+    out: Path, sequence: str, frames: list[str], source: Path, is_own: Callable[[Path], bool]
+) -> Item:
+    """The instances out/SEQUENCE/FRAME. is_own: whether an instance without a record was converted
+    from this source.
+    """
+
+    def unrecorded() -> list[str]:
+        there = [out / sequence / name for name in storage.list_folders(out / sequence)]
+        instances = [folder for folder in there if (folder / "meta.json").is_file()]
+        return _files_of(sequence, [folder.name for folder in instances if is_own(folder)])
+
+    return Item(sequence, _files_of(sequence, frames), (), unrecorded, source)
+
+
+def _files_of(sequence: str, frames: list[str]) -> list[str]:
+    return [f"{sequence}/{frame}/{file}" for frame in frames for file in _FILES]
