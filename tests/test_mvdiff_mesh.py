@@ -221,12 +221,16 @@ def test_other_cameras(rendered, views, tmp_path, capsys):
 
 @pytest.mark.parametrize("suffix, red", [("ply", RED), ("OBJ", RED), ("glb", (147, 3, 3))])
 def test_files_keep_shape_and_colours(suffix, red, views, tmp_path):
-    """glTF's vertex colours are linear."""
+    """glTF's vertex colours are linear, and its default material is metallic."""
     mesh = reconstruct(views, hull_only=True)
     mesh.visual.vertex_colors = RED
     write_mesh(tmp_path / "new" / f"mesh.{suffix}", mesh)
     found = trimesh.load_mesh(tmp_path / "new" / f"mesh.{suffix}")
     assert found.is_volume and np.allclose(found.triangles, mesh.triangles, atol=1e-6)
+    if suffix == "glb":
+        material = found.visual.material
+        assert (material.metallicFactor, material.roughnessFactor) == (0, 1)
+        found = trimesh.load_mesh(tmp_path / "new" / "mesh.glb", skip_materials=True)
     assert (found.visual.vertex_colors[:, :3] == red).all()
 
 

@@ -30,7 +30,7 @@ def write_mesh(path: Path, mesh: "Trimesh") -> None:
     kind = path.suffix.lower().removeprefix(".")
     content = io.BytesIO()
     if kind == "glb":
-        _for_gltf(mesh).export(content, kind, include_normals=True)
+        _for_gltf(mesh).export(content, kind, include_normals=True, tree_postprocessor=_matte)
     else:
         mesh.export(content, kind)
     write_whole(path, [content.getvalue()])
@@ -44,6 +44,12 @@ def _for_gltf(mesh: "Trimesh") -> "Trimesh":
     linear = np.where(srgb <= 0.04045, srgb / 12.92, ((srgb + 0.055) / 1.055) ** 2.4)
     colors = np.round(255 * linear).astype(np.uint8)
     return Trimesh(mesh.vertices, mesh.faces, vertex_colors=colors, process=False)
+
+
+def _matte(gltf: dict) -> None:
+    """Give the mesh a matte material: glTF's default is metallic, and dark in most viewers."""
+    gltf["materials"] = [{"pbrMetallicRoughness": {"metallicFactor": 0.0, "roughnessFactor": 1.0}}]
+    gltf["meshes"][0]["primitives"][0]["material"] = 0
 
 
 def vertex_colors(mesh: "Trimesh") -> np.ndarray:
