@@ -22,6 +22,7 @@ import pytest
 import torch
 from runs import ROOT, call
 from torch import nn
+from videos import make_video
 
 from common import config, export as exporting
 from common.images import read_video, write_image
@@ -324,10 +325,7 @@ def test_lbm(way, tmp_path, monkeypatch):
     shape = LBM | {"spatial_penalty": 20.0}
     network = module("lbm.model").LBM(**shape).eval()
     save(network, shape, "model.pt")
-    writer = cv2.VideoWriter("clip.mp4", cv2.VideoWriter_fourcc(*"mp4v"), 25, (80, 48))
-    for t in range(9):
-        writer.write(np.roll(picture(48, 80), 2 * t, 1))
-    writer.release()
+    make_video("clip.mp4", [np.roll(picture(48, 80), 2 * t, 1) for t in range(9)])
     (tmp_path / "points.csv").write_text("0, 10, 20\n3, 50.5, 30\n3, 70, 8\n")
     small = "--points points.csv"
     run_commands("lbm", export="--vis_threshold 0.4 --memory_size 4", infer=small)

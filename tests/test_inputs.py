@@ -228,16 +228,3 @@ def test_photographs_of_a_telephone(tmp_path):
         io.read_image(path)
     with pytest.raises(ValueError, match=r"IMG_1\.HEIC: no video, .*: save as JPEG"):
         next(io.read_video(path))
-
-
-def test_a_video_that_is_cut_short_says_so(tmp_path, capsys):
-    path = tmp_path / "a.avi"
-    writer = cv2.VideoWriter(str(path), cv2.VideoWriter_fourcc(*"MJPG"), 25, (64, 48))
-    for number in range(40):
-        writer.write(texture(number))
-    writer.release()
-    assert len(list(io.read_video(path))) == 40 and capsys.readouterr().out == ""
-    path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
-    count = len(list(io.read_video(path)))
-    assert 10 < count < 30
-    assert f"a.avi: {count} of 40 frames could be read" in capsys.readouterr().out

@@ -2,10 +2,10 @@
 
 import csv
 
-import cv2
 import numpy as np
 import pytest
 from runs import ROOT, run, script
+from videos import make_video
 
 from common.files.tables import read_table
 from common.files.video import VideoReader
@@ -69,11 +69,8 @@ def test_csv_has_no_rows_before_a_query_and_overwrites_no_input(words, tmp_path)
 
 @pytest.mark.parametrize("miss", [0, 1])
 def test_a_video_is_read_backwards_in_parts_even_if_seeking_misses(miss, tmp_path, monkeypatch):
-    path = tmp_path / "a.mp4"
-    writer = cv2.VideoWriter(str(path), cv2.VideoWriter_fourcc(*"mp4v"), 25, (128, 96))
-    for number in range(30):
-        writer.write(np.roll(FRAMES[0], 2 * number, 1))
-    writer.release()
+    images = [np.roll(FRAMES[0], 2 * number, 1) for number in range(30)]
+    path = make_video(tmp_path / "a.mp4", images, gop_size=12)
     seek, starts = VideoReader.seek, []
 
     def missing(video, time):

@@ -16,6 +16,7 @@ import pytest
 import torch
 from runs import ROOT, checkpoint, command, metrics, run, script, start
 from torchvision.models import resnet18
+from videos import make_video
 
 import lbm.weights
 from common import config
@@ -318,12 +319,9 @@ def test_weights_go_from_a_gpu_training_to_the_released_form(tmp_path):
 
 
 def test_points_lie_in_whole_frames_of_the_video(tmp_path):
-    code = cv2.VideoWriter_fourcc(*"MJPG")
-    writer = cv2.VideoWriter(str(tmp_path / "six.avi"), code, 9, (20, 10))
+    make_video(tmp_path / "six.avi", np.zeros((6, 10, 20, 3), np.uint8), 9, codec="mjpeg")
     for t in range(6):
         cv2.imwrite(str(tmp_path / f"{t}.png"), np.zeros((10, 20, 3), np.uint8))
-        writer.write(np.zeros((10, 20, 3), np.uint8))
-    writer.release()
     path = tmp_path / "points.csv"
     path.write_text("5, 0, 0\n0, 20, 10")
     for video in (infer.Video(tmp_path), infer.Video(tmp_path / "six.avi")):

@@ -11,6 +11,7 @@ import pytest
 import torch
 import trimesh
 from runs import ROOT, run, script
+from videos import make_video
 
 from common.images import read_image, read_video, write_image
 from moge import mesh, video
@@ -89,19 +90,10 @@ def test_glb_and_the_options_without_effect(tmp_path, monkeypatch):
     assert "--glb needs trimesh: pip install" in script(*words, "--glb", code=2)
 
 
-def write_video(path, frames, fps=12.5) -> None:
-    writer = cv2.VideoWriter(
-        str(path), cv2.VideoWriter_fourcc(*"mp4v"), fps, frames[0].shape[1::-1]
-    )
-    for frame in frames:
-        writer.write(frame[..., ::-1].copy())
-    writer.release()
-
-
 def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
     frames = [np.rot90(read_image(path)[:250, :320]) for path in sorted(ROOT.glob("demo/walk/*"))]
     clip = tmp_path / "a.mp4"
-    write_video(clip, [cv2.resize(frame, (100, 128)) for frame in frames[:4]])
+    make_video(clip, [cv2.resize(frame, (100, 128)) for frame in frames[:4]], 12.5)
     write_image(tmp_path / "a.png", frames[0])
     out = tmp_path / "out"
     output = script("moge/infer.py", clip, tmp_path / "a.png", *SMALL, "--glb", "--out", out)
@@ -117,7 +109,7 @@ def test_depth_of_a_portrait_video_beside_an_image_of_its_name(tmp_path):
 
     # A shorter video into the same folder, on a GPU
     (out / "a_mp4").rename(out / "a")
-    write_video(clip, frames[:2])
+    make_video(clip, frames[:2])
     run("moge/infer.py", clip, *SMALL, "--fov_x", 50, "--out", out, gpu="t4")
     assert sorted(path.stem for path in (out / "a/depth").iterdir()) == ["000000", "000001"]
     assert json.loads((out / "a/fov.json").read_text())["fov_x"] == 50
@@ -135,7 +127,7 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
     peaks = []
     for count in (10, 200):
         levels = np.linspace(0, 250, count)
-        write_video(tmp_path / "a.mp4", [np.full((48, 64, 3), x, np.uint8) for x in levels])
+        make_video(tmp_path / "a.mp4", [np.full((48, 64, 3), x, np.uint8) for x in levels])
         tracemalloc.start()
         video.write_video(tmp_path, tmp_path / "a.mp4", infer, lambda x: x, None, False)
         peaks.append(tracemalloc.get_traced_memory()[1])

@@ -9,6 +9,7 @@ import pytest
 import torch
 from PIL import Image
 from runs import ROOT, run, script
+from videos import make_video
 
 from common.images import read_image, read_video, write_image
 from pi3 import infer
@@ -145,14 +146,29 @@ def test_images_are_upright_and_whole_and_points_have_their_colours(tmp_path):
     assert model.num_points3D() == 2000
 
 
+def test_cut_outs_keep_their_alpha_and_names_become_ascii(tmp_path):
+    alpha = np.zeros(read_image(SHELF[0]).shape[:2], np.uint8)
+    alpha[40:200, 60:260] = 255
+    alpha[40:50, 60:260] = 100
+    files = [tmp_path / f"{stem}.png" for stem in ("Küche", "kuche", "厨房")]
+    for file, source in zip(files, SHELF, strict=False):
+        Image.fromarray(np.dstack([read_image(source), alpha])).save(file)
+    output = export(files, tmp_path / "out")
+    assert "2 renamed, as splatting tools need ASCII names: Küche to Kuche_2.png" in output
+    model = model_in(tmp_path / "out")
+    names = [model.images[number].name for number in (1, 2, 3)]
+    assert names == ["Kuche_2.png", "kuche.png", "u53a8u623f.png"]
+    for name, source in zip(names, SHELF, strict=False):
+        stored = np.asarray(Image.open(tmp_path / "out/colmap/images" / name))
+        assert np.array_equal(stored[..., 3], alpha) and (stored[alpha == 0, :3] == 255).all()
+        assert np.array_equal(stored[alpha > 0, :3], read_image(source)[alpha > 0])
+
+
 def test_a_video_into_a_used_folder(tmp_path):
     out = tmp_path / "out"
     export(SHELF[:3], out)
     video = tmp_path / "walk.mp4"
-    writer = cv2.VideoWriter(str(video), cv2.VideoWriter_fourcc(*"mp4v"), 25, (120, 160))
-    for file in SHELF[:11]:
-        writer.write(cv2.resize(cv2.imread(str(file)), (120, 160)))
-    writer.release()
+    make_video(video, [cv2.resize(read_image(file), (120, 160)) for file in SHELF[:11]])
     assert "every 10th frame" in export([video], out)
     images = out / "colmap/images"
     assert sorted(path.name for path in images.iterdir()) == ["000000.png", "000010.png"]

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from runs import ROOT, manual_commands, run_small, script
+from videos import make_video
 
 from common.config import read
 
@@ -32,12 +33,12 @@ def place(tmp_path_factory):
     shutil.copy(clips / "tapvid_davis.pkl", here / "tapvid_davis")
     frames = here / "my_clips" / "one" / "frames"
     frames.mkdir(parents=True)
-    writer = cv2.VideoWriter(str(here / "clip.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (96, 64))
+    images = []
     for t in range(24):
         picture = cv2.imread(str(clips / "movi_f" / "0000" / "frames" / f"{t % 6:03d}.png"))
         cv2.imwrite(str(frames / f"{t:03d}.png"), picture)
-        writer.write(picture)
-    writer.release()
+        images.append(picture[..., ::-1])
+    make_video(here / "clip.mp4", images)
     truth = np.load(clips / "movi_f" / "0000" / "0000.npy", allow_pickle=True).item()
     times = np.arange(24) % 6
     np.savez(

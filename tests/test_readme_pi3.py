@@ -13,6 +13,7 @@ from safetensors.torch import save_file
 from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
 from test_pi3_own import walk, write_colmap
 from test_pi3_train import NET, WIDTHS, call
+from videos import make_video
 
 from common import config
 from pi3 import eval as evaluation
@@ -63,11 +64,8 @@ def place(tmp_path_factory):
     write_folder(here / "my_sequences" / "one")
     photos = here / "photos"
     shutil.copytree(scenes / "scene000/scene000/Easy/P000/image_left", photos)
-    writer = cv2.VideoWriter(str(here / "walk.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (96, 64))
-    for i in range(25):
-        frame = cv2.imread(str(photos / f"{i % 3:06d}_left.png"))
-        writer.write(cv2.resize(frame, (96, 64)))
-    writer.release()
+    frames = [cv2.imread(str(photos / f"{i % 3:06d}_left.png")) for i in range(25)]
+    make_video(here / "walk.mp4", [cv2.resize(frame, (96, 64))[..., ::-1] for frame in frames])
     torch.save({"state_dict": SegFormer().state_dict()}, here / "segformer.pth")
     weights = Pi3(**WIDTHS, train_conf=True).state_dict()
     torch.save({"model": weights, "config": WIDTHS}, here / "model.pt")

@@ -9,6 +9,7 @@ from importlib import import_module
 import cv2
 import pytest
 from runs import ROOT
+from videos import make_video
 
 from common.images import read_image
 
@@ -28,12 +29,8 @@ def pictures(tmp_path, monkeypatch):
     """A folder with the files that the snippets name, as the present one."""
     for name, source in FILES.items():
         shutil.copy(ROOT / "demo" / source, tmp_path / name)
-    film = cv2.VideoWriter(
-        str(tmp_path / "video.mp4"), cv2.VideoWriter_fourcc(*"mp4v"), 25, (256, 192)
-    )
-    for path in sorted((ROOT / "demo" / "clip").iterdir())[:2]:
-        film.write(cv2.resize(read_image(path), (256, 192))[..., ::-1])
-    film.release()
+    clip = sorted((ROOT / "demo" / "clip").iterdir())[:2]
+    make_video(tmp_path / "video.mp4", [cv2.resize(read_image(path), (256, 192)) for path in clip])
     monkeypatch.chdir(tmp_path)
 
 

@@ -235,7 +235,7 @@ def _open(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         streams = [stream for stream in container.streams.video if not stream.disposition & cover]
         is_text = container.format.name == "tty"  # FFmpeg would render it
         if is_text or not streams or streams[0].codec_context is None:
-            raise ValueError(f"{path}: has no video stream that FFmpeg can decode")
+            raise ValueError(f"{path}: no video stream: it is not a video, or it is damaged")
         streams[0].thread_type = "AUTO"
         yield container, streams[0]
 

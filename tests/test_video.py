@@ -1,0 +1,296 @@
+"""The reader and the writer of videos."""
+
+import re
+import resource
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from fractions import Fraction
+from pathlib import Path
+
+import cv2
+import av
+import numpy as np
+import pytest
+from PIL import Image
+from videos import difference, make_video, moving
+
+from common.files.video import Mp4Writer, VideoReader, is_cut_short, is_video, read_video
+
+IMAGES = moving(12)
+TIMES = [0, 0.033, 0.067, 0.1, 0.233, 0.367, 0.5, 0.633]  # from 30 to 7.5 frames per second
+FRONT = {"movflags": "+faststart"}
+BT709 = {"colorspace": 1, "color_primaries": 1, "color_trc": 1}
+
+
+def with_opencv(path) -> list[np.ndarray]:
+    video = cv2.VideoCapture(str(path))
+    images = []
+    while video.grab():
+        images.append(video.retrieve()[1][..., ::-1])
+    return images
+
+
+def times_of(path) -> list[float]:
+    return [frame.time for frame in VideoReader(path).frames()]
+
+
+# ------------------------------------------------------------------------------ reading
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("a.mp4", {}),
+        ("a.mp4", BT709),
+        ("a.mp4", {"color_range": 2}),
+        ("a.mp4", {"pix_fmt": "yuv420p10le"}),
+        ("a.mp4", {"matrix": (0, 1, -1, 0)}),
+        ("a.mp4", {"codec": "mpeg4"}),
+        ("a.mkv", {}),
+        ("a.ts", {}),
+        ("a.avi", {}),
+        ("a.avi", {"codec": "mjpeg"}),
+        ("a.h264", {}),
+        ("a.mxf", {"codec": "mpeg2video"}),
+        ("a.webm", {"codec": "libvpx-vp9"}),
+    ],
+)
+def test_ordinary_files_give_the_frames_of_opencv(name, settings, tmp_path, capsys):
+    """Stored labels refer to the frames that earlier versions read with OpenCV."""
+    path = make_video(tmp_path / name, IMAGES, **settings)
+    assert np.array_equal(list(read_video(path)), with_opencv(path))
+    video = VideoReader(path)
+    assert (video.count(), video.fps) == (12, 25)
+    assert video.length == (12 if name == "a.mp4" else None)
+    assert times_of(path) == pytest.approx(np.arange(12) / 25)
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.slow  # FFmpeg takes seconds to compute the colour table
+@pytest.mark.parametrize("transfer", [16, 18], ids=["pq", "hlg"])
+def test_hdr_is_tone_mapped_as_by_opencv(transfer, tmp_path):
+    tags = {"colorspace": 9, "color_primaries": 9, "color_trc": transfer}
+    path = make_video(tmp_path / "a.mp4", IMAGES[:2], pix_fmt="yuv420p10le", **tags)
+    found = list(read_video(path))
+    assert difference(found, with_opencv(path)) < 1 and difference(found, IMAGES[:2]) > 10
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "settings"),
+    [
+        ("a.mts", (48, 64), {"options": {"flags": "+ildct+ilme", "crf": "10"}}),
+        ("a.dv", (576, 720), {"codec": "dvvideo"}),
+        ("a.mp4", (64, 64), {"codec": "libsvtav1", "options": {"crf": "10", "preset": "12"}}),
+    ],
+    ids=["interlaced", "dv", "av1"],
+)
+def test_formats_that_some_versions_of_opencv_misread(name, size, settings, tmp_path):
+    images = moving(3, *size)
+    path = make_video(tmp_path / name, images, **settings)
+    assert difference(list(read_video(path)), images) < 6
+    assert VideoReader(path).fps == 25
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+@pytest.mark.parametrize("x_sign", [1, -1])
+@pytest.mark.parametrize("y_sign", [1, -1])
+def test_the_display_matrix_rotates_and_mirrors(is_transposed, x_sign, y_sign, tmp_path):
+    matrix = (0, y_sign, x_sign, 0) if is_transposed else (x_sign, 0, 0, y_sign)
+    path = make_video(tmp_path / "a.mp4", IMAGES[:1], matrix=matrix)
+    y, x = np.mgrid[:48, :64]
+    a, b, c, d = matrix
+    column, row = a * x + c * y, b * x + d * y
+    expected = np.zeros((np.ptp(row) + 1, np.ptp(column) + 1, 3))
+    expected[row - row.min(), column - column.min()] = IMAGES[0]
+    assert difference(next(read_video(path)), expected) < 6
+    assert VideoReader(path).size == expected.shape[:2]
+
+
+@pytest.mark.parametrize(
+    ("aspect", "matrix", "stored", "shown"),
+    [
+        (Fraction(3, 2), (1, 0, 0, 1), (48, 64), (48, 96)),
+        (Fraction(8, 9), (1, 0, 0, 1), (48, 64), (54, 64)),
+        (Fraction(3, 2), (0, 1, -1, 0), (64, 48), (96, 48)),
+    ],
+)
+def test_pixels_that_are_not_square(aspect, matrix, stored, shown, tmp_path, capsys):
+    path = make_video(tmp_path / "a.mp4", IMAGES[:1], sample_aspect_ratio=aspect, matrix=matrix)
+    image = next(read_video(path))
+    assert image.shape[:2] == stored and "not square: coordinates" in capsys.readouterr().out
+    video = VideoReader(path, square_pixels=True)
+    assert "not square: frames are stretched" in capsys.readouterr().out
+    assert video.size == video.display_size == shown
+    upright = np.rot90(IMAGES[0], -1) if matrix[1] else IMAGES[0]
+    assert difference(next(video.frames()).image, cv2.resize(upright, shown[::-1])) < 6
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.mkv", "a.ts"])
+def test_times_and_seeking_with_a_variable_rate(name, tmp_path):
+    path = make_video(tmp_path / name, IMAGES[:8], 30, times=TIMES, gop_size=3)
+    video = VideoReader(path)
+    frames = list(video.frames())
+    assert [frame.time for frame in frames] == pytest.approx(TIMES, abs=1e-3)
+    for frame in frames:
+        assert np.array_equal(next(video.seek(frame.time)), frame.image), frame.number
+    chosen = list(video.frames(range(1, 100, 3)))
+    assert [frame[:2] for frame in chosen] == [frame[:2] for frame in frames[1::3]]
+    assert np.array_equal(chosen[1].image, frames[4].image)
+
+
+def test_joined_recordings_keep_one_clock_and_one_size(tmp_path):
+    first = make_video(tmp_path / "a.ts", IMAGES)
+    larger = [cv2.resize(image, (128, 96)) for image in IMAGES]
+    second = make_video(tmp_path / "b.ts", larger, pix_fmt="yuv444p")
+    (tmp_path / "c.ts").write_bytes(first.read_bytes() + second.read_bytes())
+    assert times_of(tmp_path / "c.ts") == pytest.approx(np.arange(24) / 25)
+    assert difference(list(read_video(tmp_path / "c.ts")), IMAGES + IMAGES) < 6
+
+
+def test_the_length_of_a_trimmed_video_needs_no_decoding(tmp_path, capsys):
+    """An edit list hides the frames before time 0."""
+    path = make_video(tmp_path / "a.mp4", IMAGES, times=np.arange(-4, 8) / 25)
+    assert VideoReader(path).length == 8
+    assert np.array_equal(list(read_video(path)), with_opencv(path)) and len(times_of(path)) == 8
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.mkv", "a.avi"])
+def test_a_file_that_is_cut_short_gives_its_frames_and_a_warning(name, tmp_path, capsys):
+    muxer = FRONT if name == "a.mp4" else None
+    path = make_video(tmp_path / name, moving(40), codec="mjpeg", muxer=muxer)
+    whole = list(read_video(path))
+    assert not is_cut_short(path) and not capsys.readouterr().out
+    path.write_bytes(path.read_bytes()[: path.stat().st_size * 2 // 3])
+    found = list(read_video(path))
+    assert 10 < len(found) < 30 and np.array_equal(found[:10], whole[:10]) and is_cut_short(path)
+    assert f"{name}: {len(found)} of 40 frames could be read" in capsys.readouterr().out
+
+
+def test_frames_after_a_damaged_one_keep_their_times(tmp_path, capsys):
+    path = make_video(tmp_path / "a.mp4", IMAGES, codec="mjpeg")
+    with av.open(path) as container:
+        packet = list(container.demux())[5]
+    content = bytearray(path.read_bytes())
+    content[packet.pos : packet.pos + packet.size] = bytes(packet.size)
+    path.write_bytes(content)
+    assert times_of(path) == pytest.approx(np.delete(np.arange(12), 5) / 25)
+    assert "11 of 12 frames could be read: it is damaged" in capsys.readouterr().out
+
+
+def test_files_that_are_no_videos_are_named(tmp_path):
+    whole = make_video(tmp_path / "a.mp4", IMAGES).read_bytes()
+    (tmp_path / "cut.mp4").write_bytes(whole[:-900])
+    (tmp_path / "empty.mp4").touch()
+    (tmp_path / "notes.txt").write_text("a line of text\n" * 500)
+    for name, reason in (
+        ("cut.mp4", "damaged"),
+        ("empty.mp4", "damaged or cut short"),
+        ("notes.txt", "no video stream"),
+        ("missing.mp4", "No such file"),
+    ):
+        with pytest.raises(ValueError, match=f"{name}: .*{reason}"):
+            next(read_video(tmp_path / name))
+
+
+def test_an_unknown_suffix_is_told_apart_by_content(tmp_path):
+    make_video(tmp_path / "a.mp4", IMAGES).rename(tmp_path / "a.lrv")
+    Image.fromarray(IMAGES[0]).save(tmp_path / "a.tga")
+    cv2.imwrite(str(tmp_path / "a.hdr"), np.float32(IMAGES[0]))
+    (tmp_path / "a.txt").write_text("a line of text\n" * 500)
+    names = ["a.lrv", "a.MXF", "a.h264", "a.tga", "a.hdr", "a.txt", "a.gif", "a.png"]
+    assert [name for name in names if is_video(tmp_path / name)] == names[:3]
+
+
+def test_pyav_is_imported_late_and_its_absence_has_a_remedy(tmp_path, monkeypatch):
+    code = "import sys, common.files.video; assert {'cv2', 'av'} & set(sys.modules) == {'cv2'}"
+    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1], check=True)
+    monkeypatch.setitem(sys.modules, "av", None)
+    with pytest.raises(ValueError, match="videos need PyAV: pip install"):
+        VideoReader(tmp_path / "a.mp4")
+
+
+# ------------------------------------------------------------------------------ writing
+
+
+def write(path, images, fps=25.0, times=None):
+    with Mp4Writer(path, images[0].shape[:2], fps) as writer:
+        for image, time in zip(images, times or [None] * len(images), strict=True):
+            writer.write(image, time)
+    return path
+
+
+@pytest.mark.parametrize("fps", [30000 / 1001, 12.5, 0.2, 90_000])
+def test_a_written_video_is_h264_with_its_index_at_the_front(fps, tmp_path):
+    path = write(tmp_path / "a.mp4", IMAGES, fps)
+    with av.open(path) as container:
+        stream = container.streams.video[0]
+        assert (stream.codec_context.name, stream.pix_fmt) == ("h264", "yuv420p")
+    content = path.read_bytes()
+    assert content.index(b"moov") < content.index(b"mdat")
+    assert VideoReader(path).fps == pytest.approx(fps)
+    assert difference(with_opencv(path), IMAGES) < 6
+
+
+def test_colours_and_times_are_written_as_given(tmp_path):
+    colours = [(255, 0, 0), (0, 255, 0), (0, 0, 255), (0, 0, 0), (255, 255, 255), (200, 90, 20)]
+    images = [np.full((720, 1280, 3), colour, np.uint8) for colour in colours]
+    path = write(tmp_path / "a.mp4", images, 30, TIMES[:6])
+    assert np.abs(np.subtract([image[9, 9] for image in read_video(path)], colours)).max() <= 3
+    assert times_of(path) == pytest.approx(TIMES[:6])
+
+
+@pytest.mark.parametrize(
+    ("size", "written"),
+    [((47, 63), (48, 64)), ((1, 1), (2, 2)), ((48, 8200), (48, 8200)), ((32, 32768), (16, 16384))],
+)
+def test_sizes(size, written, tmp_path, capsys):
+    image = moving(1, *size)[0]
+    found = next(read_video(write(tmp_path / "a.mp4", [image])))
+    assert found.shape[:2] == written
+    if size[1] > 16384:
+        assert "scaled down to 16384 x 16" in capsys.readouterr().out
+    else:
+        assert difference(found[: size[0], : size[1]], image) < 6
+
+
+@pytest.mark.parametrize("name", ["12:30.mp4", "concat:a.mp4", "100%d ü 照.mp4", "-a.mp4"])
+def test_a_name_is_only_ever_a_file(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write(name, IMAGES)
+    assert [path.name for path in tmp_path.iterdir()] == [name]
+    assert len(list(read_video(name))) == 12
+
+
+@pytest.mark.parametrize("count", [3, 300], ids=["when closing", "when writing"])
+@pytest.mark.parametrize("missing", [1, 1000, 6000])
+def test_a_full_disk_is_an_error_and_leaves_no_file(count, missing, tmp_path):
+    images = list(np.random.default_rng(0).integers(0, 256, (count, 48, 64, 3), np.uint8))
+    path = write(tmp_path / "a.mp4", images)
+    room = (path.stat().st_size - missing) // (3 if missing == 6000 else 1)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (room, limits[1]))
+    try:
+        with pytest.raises(OSError, match=re.escape(f"{path}: cannot write this video: File too")):
+            write(path, images)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert not path.exists()
+
+
+def test_an_interrupted_video_plays_up_to_there(tmp_path):
+    with pytest.raises(KeyboardInterrupt), Mp4Writer(tmp_path / "a.mp4", (48, 64), 25) as writer:
+        writer.write(IMAGES[0])
+        raise KeyboardInterrupt
+    assert len(with_opencv(tmp_path / "a.mp4")) == 1
+
+
+def test_reading_and_writing_in_worker_threads(tmp_path):
+    frames = VideoReader(make_video(tmp_path / "a.mp4", IMAGES)).frames()
+    with Mp4Writer(tmp_path / "b.mp4", (48, 64), 25) as writer:
+        with ThreadPoolExecutor(1) as reading, ThreadPoolExecutor(1) as writing:
+            pending = [reading.submit(next, frames) for _ in IMAGES]
+            written = [writing.submit(writer.write, job.result().image) for job in pending]
+        assert not any(job.exception() for job in written)
+    assert difference(list(read_video(tmp_path / "b.mp4")), IMAGES) < 8
