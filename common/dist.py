@@ -69,26 +69,29 @@ def is_first_on_machine() -> bool:
 
 
 def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
-    """Rank 0, or one process of each machine, does some work; the others wait for it without a
-    time-out, and fail with it. All ranks must call this alike.
+    """Rank 0, or one process of each machine, does some work without a time limit; the others wait
+    for it, and fail with it. All ranks must call this alike.
     """
     if world_size() == 1:
-        work()
+        with watch.unlimited():
+            work()
         return
     store = watch.ranks["store"]
     key = f"first/{next(CALLS)}/{socket.gethostname() if on_each_machine else 'all'}"
     if is_first_on_machine() if on_each_machine else is_main():
         fault = ""
         try:
-            work()
+            with watch.unlimited():
+                work()
         except Exception as error:
             fault = reason_of(error)
             raise
         finally:
             store.set(key, fault)
         return
-    while not store.check([key]):
-        time.sleep(0.05)
+    with watch.waiting():
+        while not store.check([key]):
+            time.sleep(0.05)
     fault = store.get(key).decode()
     if fault:
         lost = f"rank {rank()} cannot go on without rank 0"
@@ -123,9 +126,9 @@ def start(
     timeout: float = 7200, deterministic: bool = False, chosen: str | None = None
 ) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
-    seconds for a collective, and between two marks of `watch.at`; 0: any number. Evaluations keep
-    the default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a
-    fixed order.
+    seconds in which no rank makes progress, see watch.py; 0: any number. Evaluations keep the
+    default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a fixed
+    order.
     chosen: the device that the user has named, such as cpu, cuda:1 or mps.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
@@ -144,6 +147,7 @@ def start(
         check_gpu(device)
     if deterministic:
         torch.use_deterministic_algorithms(True, warn_only=True)  # names what has no such form
+    watch.start(timeout)
     if "RANK" in os.environ and not torch.distributed.is_initialized():
         join(timeout)
     if deterministic and device.type == "cuda" and is_main():
@@ -152,7 +156,6 @@ def start(
             " passes of fused attention and of some interpolations still sum in any order",
             flush=True,
         )
-    watch.start(timeout)
     return device
 
 
@@ -170,8 +173,9 @@ def leave(wait: float = math.inf) -> None:
     if store and is_main() and "TORCHELASTIC_RUN_ID" not in os.environ:
         others = [f"left/{number}" for number in range(1, world_size())]
         end = time.monotonic() + wait
-        while not store.check(others) and time.monotonic() < end:
-            time.sleep(0.02)
+        with watch.waiting():
+            while not store.check(others) and time.monotonic() < end:
+                time.sleep(0.02)
     watch.stop()
     if store and not is_main():
         with suppress(RuntimeError):  # it has gone with rank 0
@@ -185,7 +189,9 @@ def parallel(model: nn.Module, device: torch.device, bf16_gradients: bool = Fals
     # 1x1 convolutions have two layouts, and DDP warns of it
     warnings.filterwarnings("ignore", message="Grad strides do not match")
     devices = [device] if device.type == "cuda" else None
-    net = DistributedDataParallel(model, devices, gradient_as_bucket_view=True)
+    gather(None)  # wait here for ranks that still load weights: NCCL's start has its own time-out
+    with watch.waiting():
+        net = DistributedDataParallel(model, devices, gradient_as_bucket_view=True)
     if bf16_gradients:
         net.register_comm_hook(None, bf16_compress_hook)
     return net
@@ -227,7 +233,8 @@ def reduce(tensor: Tensor, operation=torch.distributed.ReduceOp.SUM) -> Tensor:
     """All-reduce in place. A failure says where this rank is."""
     if world_size() > 1:
         try:
-            torch.distributed.all_reduce(tensor, operation)
+            with watch.waiting():
+                torch.distributed.all_reduce(tensor, operation)
         except RuntimeError as error:
             raise Failure(f"{watch.where()}: another rank has failed or hangs: {error}") from error
     return tensor
@@ -244,7 +251,8 @@ def gather(value) -> list:
     """The plain Python value of every rank, in rank order."""
     values = [value] * world_size()
     if world_size() > 1:
-        torch.distributed.all_gather_object(values, value)
+        with watch.waiting():
+            torch.distributed.all_gather_object(values, value)
     return values
 
 

@@ -62,10 +62,11 @@ def join(timeout: float) -> None:
             f" ({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
             flush=True,
         )
-    wait += timedelta(seconds=15)  # after the watch, which can say where the others are
+    wait += timedelta(days=1)  # watch.py ends a wait, as it knows whether other ranks still work
     options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
-    torch.distributed.init_process_group(backend, **options)
-    watch.ranks.update(store=store, number=number, world=world)
+    with watch.waiting():
+        torch.distributed.init_process_group(backend, **options)
+    watch.share(store, number, world, timeout)
 
 
 def own_store(

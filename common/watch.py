@@ -1,7 +1,8 @@
 """Ends a run that stands still, and says where every rank was: one of them is the cause.
 
-The training marks its progress with `at`. Each process publishes its last mark in the process
-group's store.
+The training marks its progress with `at`. Work before the first mark has no time limit. Each
+process publishes its progress in the process group's store, and a run stands still only when no
+rank has made any for `timeout` seconds. So a rank waits for as long as another one works.
 """
 
 import atexit
@@ -12,15 +13,51 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 _COMPILING = 3600  # seconds that torch.compile may take for one graph, beyond the time-out
+_CONNECTING = 15  # seconds more in `waiting`: the first collectives open connections
+_REPORT_EVERY = 60  # seconds between two lines about the rank that this one waits for
 mark = {"step": -1, "phase": "start", "time": None}  # the last one; time None: not watched
 ranks = {"store": None, "number": 0, "world": 1}
+_progress = {"time": 0.0}  # when any rank was last seen to make some
+_in_store = threading.Lock()
 
 
 def at(step: int, phase: str) -> None:
     """Mark progress."""
     mark.update(step=step, phase=phase, time=time.monotonic())
+
+
+def note(phase: str) -> None:
+    """Describe work that has no time limit, for the ranks that wait for it."""
+    if mark["time"] is None:
+        mark.update(phase=phase)
+
+
+@contextmanager
+def unlimited() -> Iterator[None]:
+    """A block of work that has no time limit, even after a mark."""
+    before = dict(mark)
+    mark.update(time=None)
+    try:
+        yield
+    finally:
+        mark.update(before, time=before["time"] and time.monotonic())
+
+
+@contextmanager
+def waiting() -> Iterator[None]:
+    """A block that waits for other ranks. It is no progress, even before the first mark."""
+    if mark["time"] is not None:
+        yield
+        return
+    mark.update(time=time.monotonic() + _CONNECTING)
+    try:
+        yield
+    finally:
+        mark.update(time=None)
 
 
 def allow_compiling() -> None:
@@ -49,9 +86,17 @@ def start(timeout: float) -> None:
     atexit.register(stop)  # a thread inside the store would abort the end of the interpreter
 
 
+def share(store, number: int, world: int, timeout: float) -> None:
+    """From now on, exchange progress with the other ranks through the process group's store."""
+    ranks.update(store=store, number=number, world=world)
+    threading.Thread(target=_exchange, args=(timeout,), daemon=True).start()
+
+
 def stop() -> None:
     mark.update(time=None)
     ranks.update(store=None)
+    if _in_store.acquire(timeout=1):  # let the last request finish
+        _in_store.release()
 
 
 def where() -> str:
@@ -61,7 +106,7 @@ def where() -> str:
 
 
 def watch(timeout: float) -> None:
-    """The thread: publish this process's place, and end it when it stands still."""
+    """The thread: end this process when no rank makes progress."""
     launcher = os.getppid()
     while True:
         time.sleep(min(5.0, timeout / 10))
@@ -70,15 +115,46 @@ def watch(timeout: float) -> None:
             ranks.update(store=None)  # it was in the launcher
             print("torchrun is gone: this run saves a checkpoint and ends", flush=True)
             os.kill(os.getpid(), signal.SIGTERM)
-        idle = 0.0
-        if mark["time"] is not None:
-            idle = time.monotonic() - mark["time"]
-        if idle > timeout:
-            end(idle)
-        store = ranks["store"]
-        if store is not None:
-            place = f"{time.time()} {where()}, no progress for {max(idle, 0):.0f} s"
-            store.set(f"place/{ranks['number']}", place)
+        if min(_idle(), time.monotonic() - _progress["time"]) > timeout:
+            end(_idle())
+
+
+def _idle() -> float:
+    """Seconds since this process's last mark; 0 for work without a limit."""
+    marked = mark["time"]
+    return 0.0 if marked is None else max(0.0, time.monotonic() - marked)
+
+
+def _exchange(timeout: float) -> None:
+    """The second thread: ranks that make progress raise a counter, which all of them read. The
+    store may hang or be gone with rank 0, and then `watch` must still end this process.
+    """
+    pause = min(5.0, timeout / 10)
+    count = 0
+    looked = reported = time.monotonic()
+    with suppress(RuntimeError):
+        while True:
+            time.sleep(pause)
+            with _in_store:
+                store = ranks.get("store")
+                if store is None:
+                    return
+                now = time.monotonic()
+                is_working = _idle() < now - looked
+                looked = now
+                place = f"{time.time()} {where()}, no progress for {_idle():.0f} s"
+                store.set(f"place/{ranks['number']}", place)
+                if is_working:
+                    store.set("working", where())
+                    reported = now
+                before, count = count, store.add("progress", int(is_working))
+                if count == before:
+                    continue
+                _progress.update(time=now)
+                if now - reported > _REPORT_EVERY and os.environ.get("LOCAL_RANK", "0") == "0":
+                    reported = now
+                    other = store.get("working").decode()
+                    print(f"rank {ranks['number']} waits for {other}", flush=True)
 
 
 def end(idle: float) -> None:

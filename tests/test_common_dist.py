@@ -297,6 +297,60 @@ def test_two_ranks_reduce_and_agree_to_stop(root, tmp_path):
     assert (tmp_path / "stopped_0").read_text() == (tmp_path / "stopped_1").read_text() == "18"
 
 
+def test_a_rank_waits_for_as_long_as_another_one_works(root, tmp_path):
+    """Each time for longer than the time-out, and without the seconds that connecting may take."""
+    script = """
+        dist.start(1.5)
+        watch._CONNECTING = 0
+        watch._REPORT_EVERY = 0.5
+        is_slow = dist.rank() == 1
+
+        def list_set():
+            watch.note("listing data/scannet")
+            time.sleep(2.2 * is_slow)
+
+        import socket
+        socket.gethostname = lambda: f"machine{dist.rank()}"
+        os.environ["LOCAL_RANK"] = "0"
+        dist.first(list_set, on_each_machine=True)
+        assert dist.gather(dist.rank()) == [0, 1]
+
+        for item in range(11 if is_slow else 1):  # unequal shares
+            watch.at(item, "cache")
+            time.sleep(0.2)
+        assert flag(is_slow)
+
+        if is_slow:
+            watch._begin_compiling()
+            time.sleep(2.2)
+            watch._end_compiling()
+        torch.distributed.all_reduce(torch.ones(1))
+        dist.finish()
+    """
+    lines = [line for line in torchrun(root, tmp_path, script).splitlines() if "waits" in line]
+    assert all(line.startswith("rank 0 waits for rank 1 (host machine1,") for line in lines)
+    phases = {line.split("'")[1] for line in lines}
+    assert phases == {"listing data/scannet", "cache", "cache, compiling"}
+
+
+@pytest.mark.parametrize("stopped", [1, pytest.param(0, marks=pytest.mark.slow)])  # 0 has the store
+def test_a_wait_before_the_first_mark_ends_when_the_other_rank_stops(stopped, root, tmp_path):
+    script = f"""
+        dist.start(1)
+        watch._CONNECTING = 0
+        if dist.rank() == {stopped}:
+            os.kill(os.getpid(), signal.SIGSTOP)
+        dist.gather(None)
+    """
+    ranks = start_two(root, tmp_path, script)
+    try:
+        output = ranks[1 - stopped].end(code=1, timeout=60)
+    finally:
+        for process in ranks:
+            process.kill()
+    assert f"TimeoutError: rank {1 - stopped} " in output and "in phase 'start'" in output
+
+
 def test_a_hanging_rank_ends_the_run_with_rank_step_and_phase(root, tmp_path):
     """Rank 1 sleeps in its data at step 3 while rank 0 waits for it in a collective: both places
     are named, and soon.
