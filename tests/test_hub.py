@@ -13,14 +13,17 @@ from huggingface_hub import constants, errors
 from safetensors.torch import save_file
 
 from common.config import Config
+from common.files.disk import write_bytes
 from common.weights import fit_weights
 from common.zoo import hub, pretrained
+from common.zoo.encoders import read_description
 from common.zoo.find import find_weights
 from common.zoo.pretrained import published_names
 from lbm.model import LBM
 from lbm.weights import load_resnet18
 from moge.model import MoGeV1
 from moge.nets.dinov2 import PLAIN, REGISTERS, DINOv2
+from moge.nets.pretrained import find_file
 from moge.weights import adopt_encoder, read_encoder
 from pi3.metrics import depth_errors, relative_pose_errors
 from pi3.refine import refine
@@ -169,6 +172,32 @@ def test_a_download_that_breaks_off_is_one_line_and_falls_back(broken_hub, tmp_p
     with pytest.raises(FileNotFoundError, match=r"and name the file \(.*\), by --some_option"):
         hub.fetch(hub.Network("encoder", "owner/name", "1 GB", "MIT"), "some_option")
     assert capsys.readouterr().out == "encoder: owner/name, 1 GB; MIT\n"
+
+
+def test_the_cache_is_used_behind_a_proxy_that_refuses(tmp_path, monkeypatch, capsys):
+    """huggingface_hub passes a ProxyError on without looking into its cache."""
+
+    class ProxyError(Exception):
+        pass
+
+    def download(*arguments, local_files_only=False, **options):
+        if not local_files_only:
+            raise ProxyError("403 Forbidden")
+        return real(*arguments, local_files_only=True, **options)
+
+    real = huggingface_hub.hf_hub_download
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+    model = tmp_path / "models--owner--cached"
+    weights = model / "snapshots" / (40 * "a") / "model.pt"
+    write_bytes(model / "refs" / "main", 40 * b"a")
+    write_bytes(weights)
+    for find in (find_weights, find_file):
+        assert find("owner/cached") == weights
+        assert "owner/cached: using the cached" in capsys.readouterr().out
+        with pytest.raises(FileNotFoundError, match=r"owner/other: .*ProxyError"):
+            find("owner/other")
+    assert read_description("owner/cached") == {}  # its config.json is not in the cache
 
 
 # ------------------------------------------------------------------------------ encoders

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .. import dist
+from ..files.disk import tell_once
 
 NAME = re.compile(r"(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[\w.-]+))?(/(?P<file>.+))?")
 NO_OWNERS = ("ckpts", "data", "outputs", "weights", "workspace")  # folders of our configs
@@ -66,12 +67,14 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
     page = f"https://huggingface.co/{repo}"
     missing = f"{name}: there is no such file or folder, and"
 
-    def is_cached(file: str) -> bool:
-        return isinstance(try_to_load_from_cache(repo, file, revision=found["revision"]), str)
+    def cached(file: str) -> Path | None:
+        path = try_to_load_from_cache(repo, file, revision=found["revision"])
+        return Path(path) if isinstance(path, str) else None
 
     # Cached files first: behind a firewall the hub is given 10 s for these, but minutes for others
-    names = [found["file"]] if found["file"] else sorted(files, key=is_cached, reverse=True)
+    names = [found["file"]] if found["file"] else sorted(files, key=lambda file: not cached(file))
     is_reached = True
+    obstacle = "or HF_HUB_OFFLINE forbids it"
     for file in names:
         try:
             options = {"revision": found["revision"], "local_files_only": not is_reached}
@@ -87,10 +90,17 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
             raise FileNotFoundError(f"{missing} no such model or revision at {page}") from None
         except Exception as error:  # a full disk, or whatever the HTTP library raises
             reason = " ".join(f"{type(error).__name__}: {error}".split())
+            if path := cached(file):
+                tell_once(f"{repo}: using the cached files, as Hugging Face fails ({reason})")
+                return path
+            if type(error).__name__ == "ProxyError":  # of requests or of httpx
+                is_reached = False
+                obstacle = f"as the proxy refuses ({reason})"
+                continue
             remedy = f"the same command tries again, or {by_hand} {page}, and name the file"
             raise OSError(f"{name}: the download broke off: {remedy} ({reason})") from None
     if not is_reached:
-        missing += " Hugging Face cannot be reached, or HF_HUB_OFFLINE forbids it"
+        missing += f" Hugging Face cannot be reached, {obstacle}"
         raise FileNotFoundError(f"{missing}: {by_hand} {page}, and name the file")
     raise FileNotFoundError(f"{name}: name one of the files at {page}, as {repo}/FILE")
 

@@ -56,6 +56,9 @@ def download(repository: str, files: Sequence[str]) -> Path:
             return Path(hf_hub_download(repository, file))
         except Exception as error:  # whatever the HTTP library raises
             reason = type(error).__name__
+            if is_cached(file):  # huggingface_hub does not look there when a proxy refuses
+                print(f"{repository}: using the cached {file}, as Hugging Face fails ({reason})")
+                return Path(hf_hub_download(repository, file, local_files_only=True))
             if not isinstance(error, errors.EntryNotFoundError):
                 break
     fault = f"not on disk, and {files[0]} cannot be downloaded from Hugging Face ({reason})"
