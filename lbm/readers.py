@@ -19,7 +19,9 @@ unpickler that knows arrays and plain types only.
 
 import fnmatch
 import io
+import json
 import pickle
+import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -37,7 +39,7 @@ from common.files.index import listed
 
 
 def list_sequences(root: str | Path) -> Sequence[str]:
-    """The names of the sequence folders under `root`, sorted. Looks into a few of them only."""
+    """The names of the sequence folders under `root`, sorted. Looks into them until one fits."""
     root = storage.open_root(root)
     if not storage.is_dir(root):
         raise FileNotFoundError(f"{root}: no such folder; expected one with Kubric sequences")
@@ -46,7 +48,7 @@ def list_sequences(root: str | Path) -> Sequence[str]:
         names = storage.list_folders(root)
         if not names:
             raise ValueError(f"{root}: no sequence folder in it, such as 0000 with 0000/0000.npy")
-        if not any(find_tracks(root / name) for name in names[:8]):
+        if not any(find_tracks(root / name) for name in names):
             raise ValueError(f"{root}: no Kubric set: {names[0]}/{names[0]}.npy is missing")
         return names, [root]
 
@@ -183,6 +185,20 @@ def elements(files: list[Path], sort: bool) -> Iterator[tuple[str, dict]]:
         content = None  # let go of it before the next file is read
 
 
+def list_videos(root: str | Path, dataset: str) -> list[list[str]]:
+    """The names of the videos in each pickle of a set. Pickles have no index, so all of them are
+    read for this, once: see `common.files.index`. All ranks call this alike.
+    """
+    paths = find_files(root, dataset)
+
+    def find():
+        names_in = lambda path: [name for name, _ in elements([path], sort=dataset == "davis")]
+        return [json.dumps(names_in(path)) for path in paths], paths
+
+    key = zlib.crc32(repr([path.name for path in paths]).encode())
+    return [json.loads(line) for line in listed(paths[0].parent, f"{dataset}_{key:08x}", find)]
+
+
 def resize_video(video: Sequence) -> np.ndarray:
     """Frames (H, W, 3) uint8 or encoded images -> (T, 256, 256, 3), as the benchmark resizes."""
     resized = np.empty((len(video), SIDE, SIDE, 3), np.uint8)
@@ -250,10 +266,37 @@ def tapvid(
     A sample has video (T, 256, 256, 3) uint8 RGB, tracks (T, N, 2) float32 pixels, visible and
     known (T, N) bool and queries (N, 3) float32 as (t, y, x), as in the files; N may be 0.
     """
+    videos = elements(find_files(root, dataset), sort=dataset == "davis")
+    yield from _samples(root, islice(videos, rank, limit, world), query_mode)
+
+
+def tapvid_share(
+    root: str | Path, dataset: str, query_mode: str, rank: int, world: int, limit: int | None
+) -> tuple[int, Iterator[tuple[str, dict[str, np.ndarray]]]]:
+    """As `tapvid`, but a rank gets consecutive videos, and reads only the pickles that hold them.
+    Returns the number of its first video, and its samples. All ranks call this alike.
+    """
+    if world == 1:
+        return 0, tapvid(root, dataset, query_mode, limit=limit)
+    ends = np.cumsum([len(names) for names in list_videos(root, dataset)]).tolist()
+    count = ends[-1] if limit is None else min(limit, ends[-1])
+    first, stop = count * rank // world, count * (rank + 1) // world
+
+    def videos() -> Iterator[tuple[str, dict]]:
+        for path, start, end in zip(find_files(root, dataset), [0, *ends], ends, strict=False):
+            if max(first, start) < min(stop, end):
+                inside = elements([path], sort=dataset == "davis")
+                yield from islice(inside, max(first - start, 0), stop - start)
+
+    return first, _samples(root, videos(), query_mode)
+
+
+def _samples(
+    root: str | Path, videos: Iterator[tuple[str, dict]], query_mode: str
+) -> Iterator[tuple[str, dict[str, np.ndarray]]]:
     if query_mode not in ("first", "strided"):
         raise ValueError(f"query_mode is '{query_mode}', it must be 'first' or 'strided'")
-    videos = elements(find_files(root, dataset), sort=dataset == "davis")
-    for name, element in islice(videos, rank, limit, world):
+    for name, element in videos:
         with storage.blame(root, f"video '{name}' has a wrong layout"):
             sample = make_sample(element, query_mode)
         yield name, sample

@@ -97,11 +97,14 @@ def find_objects(root: Path) -> tuple[list[str], list[Path]]:
         files = [name for name in storage.list_files(root) if name.endswith(".npy")]
         return [Path(name).stem for name in files], [root]
     parts = storage.list_folders(root)
-    if not any(storage.list_folders(root / part) for part in parts[:8]):
-        return parts, [root]  # the objects themselves
     names = []
     for part in parts:
-        names += storage.list_folders(root / part)
+        files, folders = storage.list_kinds(root / part)
+        if not names and any(file.startswith("rgb_000_") for file in files):
+            return parts, [root]  # the objects themselves
+        names += folders
+    if not names:  # `Renderings` says what they lack
+        names = parts
     return sorted(names), [root, *(root / part for part in parts)]
 
 

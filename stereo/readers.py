@@ -10,17 +10,18 @@ import re
 import zlib
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress, pairwise
 from pathlib import Path
 
 import cv2
 import numpy as np
 
 from common.files import storage
-from common.files.index import listed
+from common.files.index import InScenes, listed
 from common.files.tables import read_names
 from common.images import read_image
 from common.sets import verdict
@@ -52,6 +53,14 @@ class Pairs(Sequence):
         _, name, files = self.lines[self.rows[item]].split("\t")
         pair = below(self.root, Pair(name, *json.loads(files)))
         return pair._replace(x_offset=self.x_offset)
+
+    def stored(self) -> Iterator[Pair]:
+        """All pairs with paths below the root, as listed: several times faster than by number."""
+        counts = np.zeros(len(self.lines), bool)
+        counts[self.rows] = True
+        for line in compress(self.lines, counts):
+            _, name, files = line.split("\t")
+            yield Pair(name, *json.loads(files))
 
     def incomplete(self) -> list[str]:
         """What is missing, a line for each pair that is left out for it."""
@@ -107,7 +116,10 @@ def list_pairs(
             such = "left/rgb/0000.jpg, right/rgb/0000.jpg and left/disparity/0000.png"
             fault = f"no stereo pair in the form of '{format}', such as {such}"
             raise ValueError(f"{root}: {fault}; stereo/README.md lists the other forms")
-        return sorted(map(line_of, with_codes(root, pairs) + lacking)), folders
+        deepest = len(root.parts) + _depth_above_scenes(pairs + lacking)
+        above = [folder for folder in folders if len(folder.parts) <= deepest]
+        inner = InScenes(folder for folder in folders if len(folder.parts) > deepest)
+        return sorted(map(line_of, with_codes(root, pairs) + lacking)), [*above, inner]
 
     wanted = repr((codec, LAYOUTS, *without))  # a changed layout is looked for anew
     lines = listed(root, f"{format}_{zlib.crc32(wanted.encode()):08x}", find)
@@ -126,6 +138,14 @@ def list_pairs(
         why = "they are excluded, or lie in folders named TEST (split: all)"
         raise ValueError(f"{root}: none of {first_lacking} pairs is left: {why}")
     return Pairs(root, lines, rows, x_offset, lacking)
+
+
+def _depth_above_scenes(pairs: list[Pair]) -> int:
+    """How far below the root the folders lie that hold scenes: the last level at which the paths to
+    the left images part. Layouts have any number of folders above and inside their scenes.
+    """
+    folders = sorted(map(Path, {os.path.dirname(pair.left) for pair in pairs if pair.left}))
+    return max((len(Path(os.path.commonpath(two)).parts) for two in pairwise(folders)), default=0)
 
 
 def named_rows(lines: Sequence[str], names: str | list[str], option: str) -> set[int]:

@@ -1,32 +1,41 @@
 """What a data set holds, looked up once.
 
 A folder of a million samples takes minutes to look through, and their names fill a worker's memory.
-So what a reader finds is kept as a text file with a line for each sample.
+So what a reader finds is kept as a text file with a line for each sample. Its first line
+holds the modification times of folders, by which a later start sees whether the set has changed.
 """
 
 import hashlib
 import json
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
-from .. import dist, system
-from .disk import write_whole
+from .. import dist, system, watch
+from .disk import tell_once, write_whole
 from .lines import Lines, home
 from .packed import packed_at
 from .storage import open_root
 
-Listing = tuple[Iterable[str], Sequence[Path]]  # a line for each sample, the folders looked into
-WATCHED = 64  # folders whose times are compared before a list is used again
+WATCHED = 64  # of the paths `InScenes`
+
+
+class InScenes(list[Path]):
+    """Folders or files inside of scenes. There may be millions, so only WATCHED are compared."""
+
+
+# A line for each sample; and the paths to watch, among them every folder that holds scenes
+Listing = tuple[Iterable[str], Sequence[Path | InScenes]]
 
 
 def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
     """What find() says of a data set, from a file NAME.txt in the user's cache folder, or where
-    `keep` has put it. find() is called where there is no file yet, or a folder or its code has
-    changed. All ranks call this alike, and wait for one.
+    `keep` has put it. find() is called where there is no file yet, or a watched path or its code
+    has changed. All ranks call this alike, and wait for one.
     """
     folder, on_each_machine = place_of(root)
     path = folder / f"{name}.txt"
@@ -34,27 +43,67 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
     code = hashlib.sha256(source).hexdigest()[:16]
 
     def update():
-        if path.exists():
-            with open(path, encoding="utf-8") as file:
-                before = json.loads(file.readline())
-            if before == {"code": code, "times": times_of(root, before["times"])}:
-                return
+        if _is_current(root, path, code):
+            return
+        watch.note(f"listing {root}")
         message = f"{root}: listing the samples, once; the list is kept in {path}"
         timer = threading.Timer(3.0, print, [message])  # a small set needs no words
         timer.start()
         try:
-            lines, folders = find()
+            began = time.time_ns()
+            lines, watched = find()
             folder.mkdir(parents=True, exist_ok=True)  # before the times of the folders are taken
-            watched = folders[:: -(-len(folders) // WATCHED) or 1]
-            names = [system.with_slashes(os.path.relpath(folder, root)) for folder in watched]
-            times = times_of(root, names)
-            header = json.dumps({"code": code, "times": times})
+            header = json.dumps({"code": code} | _state_of(root, watched, began))
             write_whole(path, (f"{line}\n".encode() for line in chain([header], lines)))
         finally:
             timer.cancel()
 
     dist.first(update, on_each_machine)
     return Lines(path, first=1)
+
+
+def _is_current(root: Path, path: Path, code: str) -> bool:
+    """Whether a stored list can be used. Prints a line if that is known only for a part of it."""
+    if not path.exists():
+        return False
+    with open(path, encoding="utf-8") as file:
+        header = json.loads(file.readline())
+    # Earlier versions, which wrote no "unwatched", may have missed whole scenes
+    if header["code"] != code or "unwatched" not in header:
+        return False
+    if header["times"] != times_of(root, header["times"]):
+        return False
+    if header["unwatched"] and dist.is_main():
+        tell_once(
+            f"{root}: checked for changes: all folders that hold scenes, and {WATCHED} of"
+            f" {WATCHED + header['unwatched']} paths inside the scenes. After adding frames to a"
+            " scene, run tools/data.py index"
+        )
+    return True
+
+
+def _state_of(root: Path, watched: Sequence[Path | InScenes], began: int) -> dict:
+    """{"times": of the watched paths, "unwatched": the number of others}. began: when the listing
+    did, in ns.
+    """
+    if packed_at(root)[0]:  # it cannot change
+        return {"times": {}, "unwatched": 0}
+    name_of = lambda path: system.with_slashes(os.path.relpath(path, root))
+    times = times_of(root, (name_of(path) for path in watched if not isinstance(path, InScenes)))
+    names = (name_of(path) for paths in watched if isinstance(paths, InScenes) for path in paths)
+    inner = times_of(root, (name for name in names if name not in times))
+    chosen = list(inner)
+    if len(chosen) > WATCHED:  # the newest are the likeliest to grow; and as many from all over
+        half = WATCHED // 2
+        by_age = sorted(inner, key=lambda name: inner[name] or 0)
+        older = by_age[:-half]
+        chosen = by_age[-half:] + [older[i * len(older) // half] for i in range(half)]
+    times |= {name: inner[name] for name in chosen}
+    now = time.time_ns()
+    for name, changed in times.items():
+        if changed and began < changed <= now:  # the list may lack this: the next start lists again
+            times[name] = -1
+    return {"times": times, "unwatched": len(inner) - len(chosen)}
 
 
 def place_of(root: Path) -> tuple[Path, bool]:

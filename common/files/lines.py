@@ -4,13 +4,14 @@ import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 
 import numpy as np
 
 from .. import system
 from .mapped import load_bytes
+
+_PIECE = 2**20  # bytes that are read at a time
 
 
 class Lines(Sequence):
@@ -19,7 +20,10 @@ class Lines(Sequence):
     def __init__(self, path: str | Path, first: int = 0):
         self.path = Path(path).absolute()
         self.text = load_bytes(path)
-        self.starts = np.append(0, np.flatnonzero(self.text == ord("\n")) + 1)
+        starts = [np.zeros(1, np.int64)]
+        for at in range(0, len(self.text), _PIECE):
+            starts.append(np.flatnonzero(self.text[at : at + _PIECE] == ord("\n")) + (at + 1))
+        self.starts = np.concatenate(starts)
         self.first = first
 
     def __len__(self) -> int:
@@ -27,9 +31,11 @@ class Lines(Sequence):
 
     def __iter__(self) -> Iterator[str]:
         """Ten times as fast as by their numbers."""
-        with open(self.path, encoding="utf-8", newline="\n") as file:
-            for line in islice(file, self.first, None):
-                yield line[:-1]
+        at = self.first
+        while at < len(self.starts) - 1:
+            start = self.starts[at]
+            at = min(int(np.searchsorted(self.starts, start + _PIECE)), len(self.starts) - 1)
+            yield from self.text[start : self.starts[at] - 1].tobytes().decode().split("\n")
 
     def __getitem__(self, item):
         numbers = range(len(self))[item]
@@ -37,6 +43,17 @@ class Lines(Sequence):
             return [self[number] for number in numbers]
         start, end = self.starts[numbers + self.first :][:2]
         return self.text[start : end - 1].tobytes().decode()
+
+    def outer_fields(self, number: int) -> tuple[str, str]:
+        """What precedes the first tab of a line and what follows the last. Reads only its ends."""
+        start, end = self.starts[number + self.first :][:2]
+        line = self.text.data[start : end - 1]
+        size = 256
+        while True:
+            head, tail = bytes(line[:size]), bytes(line[-size:])
+            if size >= len(line) or (b"\t" in head and b"\t" in tail):
+                return head.partition(b"\t")[0].decode(), tail.rpartition(b"\t")[2].decode()
+            size *= 4
 
 
 def home() -> Path:

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 from tqdm import tqdm
 
+from .. import watch
 from .disk import blame, decode_text, read_file
 from .mapped import load_numpy
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
@@ -107,6 +108,7 @@ def walk(root: str | Path) -> tuple[list[str], list[Path]]:
             files += [posixpath.join(below, name) for name in names]
             waiting += [posixpath.join(below, name) for name in reversed(inner)]
             bar.update(len(names))
+            watch.note(f"listing {root}: {len(files)} files so far")
     return sorted(files), list(folders.values())
 
 

@@ -3,12 +3,14 @@
 import gzip
 import io
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from tqdm import tqdm
 
+from .. import watch
 from ..files import storage
 from ..files.depth import read_depth
 from ..files.disk import safe_join
@@ -17,6 +19,7 @@ from ..files.index import Listing
 from ..files.storage import list_files, list_folders
 from .rgbd import Frame, Reader, line_of
 
+_FRAMES = "frame_annotations.jgz"  # in the folder of a category: its cameras
 SET_LIST = "set_lists/set_lists_fewview_dev.json"  # in the folder of a category: its splits
 QUALITY = 0.5  # viewpoint quality above which the published lists take a sequence
 BROKEN = "broken CO3D annotations, download them again"
@@ -39,18 +42,23 @@ class CO3D(Reader):
 
     def find(self) -> Listing:
         files = self.published_lists()
+        watched = files
         if not files:
             found = [self.root / name for name in list_folders(self.root)]
-            needed = ["frame_annotations.jgz", *([SET_LIST] if self.split != "train" else [])]
+            watched = [each / name for each in found for name in (_FRAMES, SET_LIST)]
+            needed = [_FRAMES, *([SET_LIST] if self.split != "train" else [])]
             found = [each for each in found if all(storage.is_file(each / name) for name in needed)]
-            files = [folder / "frame_annotations.jgz" for folder in found]
+            files = [folder / _FRAMES for folder in found]
         if not files:
             names = f"CATEGORY_{self.split}.jgz or CATEGORY/frame_annotations.jgz"
             raise FileNotFoundError(f"{self.root}: no CO3Dv2 annotations {names} in it")
-        lines = []
-        for file in tqdm(files, f"{self.root}: cameras", unit="category", delay=1):
-            lines += co3d_lines(file, self.split, self.curated)
-        return lines, [self.root, *files, *(file.parent / SET_LIST for file in files)]
+        return self._lines(files), [self.root, *watched]
+
+    def _lines(self, files: list[Path]) -> Iterator[str]:
+        """A category at a time: the whole list has nearly 2 GB."""
+        for done, file in enumerate(tqdm(files, f"{self.root}: cameras", unit="category", delay=1)):
+            watch.note(f"listing {self.root}: {done} of {len(files)} categories")
+            yield from co3d_lines(file, self.split, self.curated)
 
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))

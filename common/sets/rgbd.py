@@ -9,9 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from tqdm import tqdm
 
+from .. import watch
 from ..files import storage
 from ..files.depth import in_metres
-from ..files.index import Listing, listed
+from ..files.index import InScenes, Listing, listed
 
 
 class Frame(NamedTuple):
@@ -45,9 +46,10 @@ class Reader:
         self.root = storage.open_root(root)
         self.found = listed(self.root, name, self.find)
         self.parsed: tuple[int, list] = (-1, [])  # the last sequence and its frames
-        folders = [self.root / line.split("\t")[0] for line in self.found]
+        fields = [self.found.outer_fields(row) for row in range(len(self.found))]
+        folders = [self.root / name for name, _ in fields]
         rows = [row for row, folder in enumerate(folders) if keep(folder)]
-        summaries = [json.loads(self.found[row].split("\t")[2]) for row in rows]
+        summaries = [json.loads(fields[row][1]) for row in rows]
         counts = [every - missing for missing, every, _ in summaries]
         self.rows = [row for row, n in zip(rows, counts, strict=True) if n >= self.fewest]
         self.sequences = [folders[row] for row in self.rows]
@@ -64,10 +66,16 @@ class Reader:
         """A line for each sequence; and what to watch: folders above, and these parts of each."""
         if not folders:
             raise FileNotFoundError(f"{self.root}: no {self.sought} in it")
-        bar = tqdm(folders, f"{self.root}: frames", unit="sequence", delay=1)
-        lines = [line_of(self.root, folder, *self.frames_in(folder)) for folder in bar]
-        above = dict.fromkeys(folder.parent for folder in folders if folder != self.root)
-        return lines, [self.root, *above, *(folder / part for folder in folders for part in parts)]
+        watched = [self.root, *(folder.parent for folder in folders if folder != self.root)]
+        lines = []
+        inner = InScenes()
+        for folder in tqdm(folders, f"{self.root}: frames", unit="sequence", delay=1):
+            watch.note(f"listing {self.root}: {len(lines)} of {len(folders)} sequences")
+            usable, faults = self.frames_in(folder)
+            lines.append(line_of(self.root, folder, usable, faults))
+            # An empty one is about to be unpacked or repaired
+            (inner if usable else watched).extend(folder / part for part in parts)
+        return lines, [*dict.fromkeys(watched), inner]
 
     def __len__(self) -> int:
         return len(self.sequences)

@@ -37,7 +37,8 @@ class ScanNet(Reader):
         places = [self.root, self.root / "scans", self.root / "scans_test"]
         folders = [place / name for place in places for name in list_folders(place)]
         scenes = [folder for folder in folders if SCENE.fullmatch(folder.name)]
-        return self.look_into(scenes, "color", "pose")
+        lines, watched = self.look_into(scenes, "color", "pose")
+        return lines, [*places, *watched]
 
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
         if not storage.is_dir(folder / "color"):

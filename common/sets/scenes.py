@@ -41,12 +41,15 @@ class Scenes(Reader):
     def find(self) -> Listing:
         """The folders with such a file: root itself, or those in it, or those in these."""
         folders = [self.root]
+        others = []  # which hold scenes, or may become one
         for _ in range(3):
             scenes = [folder for folder in folders if storage.is_file(folder / self.file)]
+            others += sorted(set(folders) - set(scenes))
             if scenes:
                 break
             folders = [folder / name for folder in folders for name in storage.list_folders(folder)]
-        return self.look_into(scenes, self.file)
+        lines, watched = self.look_into(scenes, self.file)
+        return lines, [*others, *watched]
 
 
 # ------------------------------------------------------------------------------ WAI

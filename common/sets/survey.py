@@ -5,11 +5,11 @@ ones in a file that training can exclude. The rule for stopping a run is in verd
 import argparse
 import json
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import cv2
 from tqdm import tqdm
@@ -23,7 +23,9 @@ from .verdict import Examine, Finding
 
 SCENES = 12  # in the sample
 
-_examine: Examine  # of a worker process
+T = TypeVar("T")
+
+_examine: Callable[[list[int]], list]  # of a worker process
 
 
 class Scope(NamedTuple):
@@ -45,7 +47,8 @@ def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False
     add("--all", action="store_true", default=is_all, help=words)
     words = f"write the names of bad scenes to FILE, for `{key}` in training; implies --all"
     add("--exclude", type=Path, metavar="FILE", help=words)
-    add("--workers", type=config.number(int, 1), help="processes for --all; default: all cores")
+    words = "processes that read and compare, on Linux; default: all cores"
+    add("--workers", type=config.number(int, 1), help=words)
 
 
 def scope_of(args: argparse.Namespace) -> Scope:
@@ -61,12 +64,29 @@ def examine(
     if not scope.all:
         return verdict.sample(count, some, SCENES, run)
     parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
+    return collect(_map(some, parts, scope), count)
+
+
+def read_all(count: int, read: Callable[[int], T], scope: Scope, unit: str) -> Iterator[T]:
+    """read(0), read(1), ... of all `count` scenes, in order, computed by the scope's workers."""
+    together = min(max(count // (4 * (scope.workers or cores())), 1), 64)
+    parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
+    with tqdm(total=count, desc="check", unit=unit) as bar:
+        for part in _map(lambda items: [read(item) for item in items], parts, scope):
+            yield from part
+            bar.update(len(part))
+
+
+def _map(
+    some: Callable[[list[int]], list[T]], parts: list[list[int]], scope: Scope
+) -> Iterator[list[T]]:
     workers = min(scope.workers or cores(), len(parts))
     if workers <= 1 or not CAN_FORK:
-        return collect(map(some, parts), count)
+        yield from map(some, parts)
+        return
     # Forked workers inherit the function and its data set, so neither has to be pickled
     with ProcessPoolExecutor(workers, get_context("fork"), start_worker, (some,)) as pool:
-        return collect(pool.map(work, parts), count)
+        yield from pool.map(work, parts)
 
 
 def cores() -> int:
@@ -76,13 +96,13 @@ def cores() -> int:
     return os.cpu_count() or 1
 
 
-def start_worker(some: Examine) -> None:
+def start_worker(some: Callable[[list[int]], list]) -> None:
     global _examine
     _examine = some
     cv2.setNumThreads(0)
 
 
-def work(items: list[int]) -> list[Finding]:
+def work(items: list[int]) -> list:
     return _examine(items)
 
 

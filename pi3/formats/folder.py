@@ -9,7 +9,7 @@ import numpy as np
 from common.files import storage
 from common.files.depth import check_scale, fit_depth, is_stretched, some_stored
 from common.files.frames import list_frames
-from common.files.index import Listing
+from common.files.index import InScenes, Listing
 from common.files.pairing import pair_with
 from common.files.photographs import has_aspect
 from common.files.storage import list_folders
@@ -95,8 +95,10 @@ class RGBDFolder(sampling.Reader):
         folders = [folder for folder in inner if is_sequence(folder)]
         if is_sequence(self.root):
             folders = [self.root]
-        parts = {"color", "depth", "pose"}.union(*map(list_folders, folders[:8]))
-        return self.look_into(folders, *sorted(parts))
+        lines, watched = self.look_into(folders, "color", "depth", "pose")
+        parts = InScenes(folder / name for folder in folders for name in list_folders(folder))
+        others = sorted(set(inner) - set(folders))  # which may become sequences
+        return lines, [*watched, parts, *others]
 
     def frames_in(self, folder: Path) -> tuple[list[tuple[str, str, str]], list[str]]:
         """(image, depth, name of the pose) of the frames with a finite pose, in the order of their
@@ -119,7 +121,7 @@ class RGBDFolder(sampling.Reader):
         return list(range(len(self.usable(item))))
 
     def has_depth(self, item: int) -> bool:
-        return all(depth for _, depth, _ in self.usable(item)[:1])
+        return all(depth for _, depth, _ in self.usable(item)[:1])  # all have it, or none
 
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
-from common.files.index import Listing
+from common.files.index import InScenes, Listing
 from common.files.tables import pinhole
 from common.sets.rgbd import Frame
 
@@ -37,6 +37,10 @@ class ListedFrames(sampling.Reader):
     def files_in(self, folder: Path) -> list[list[Path]]:
         raise NotImplementedError
 
+    def split_lists(self) -> list[Path]:
+        """Files or folders that name the sequences of the split, if the layout has any."""
+        return []
+
     def subfolders(self, *parts: str) -> list[Path]:
         """The folders in the root, or in this folder below it."""
         above = self.root.joinpath(*parts)
@@ -46,7 +50,8 @@ class ListedFrames(sampling.Reader):
         folders = self.folders()
         lines, watched = self.look_into(folders, ".")
         firsts = [files for folder in folders for files in self.files_in(folder)[:1]]
-        return lines, [*watched, *(file.parent for files in firsts for file in files)]
+        parts = InScenes(file.parent for files in firsts for file in files)
+        return lines, [*watched, *self.split_lists(), parts]
 
     def frames_in(self, folder: Path) -> tuple[list, list[str]]:
         """(number, names of its files) of the usable frames, and what the others lack."""

@@ -29,6 +29,9 @@ class RealEstate10K(ListedFrames):
     def folders(self) -> list[Path]:
         return [self.root / file.stem for file in list_frames(self.root / self.split, (".txt",))]
 
+    def split_lists(self) -> list[Path]:
+        return [self.root / self.split]
+
     def camera_file(self, folder: Path) -> Path:
         return self.root / self.split / f"{folder.name}.txt"
 

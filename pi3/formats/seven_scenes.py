@@ -44,13 +44,15 @@ class SevenScenes(ListedFrames):
         self.overflow = overflow
         super().__init__(root, split, fewest)
 
+    def split_lists(self) -> list[Path]:
+        return [scene / f"{self.split.title()}Split.txt" for scene in self.subfolders()]
+
     def folders(self) -> list[Path]:
         found = []
-        for scene in self.subfolders():
-            names = scene / f"{self.split.title()}Split.txt"
+        for names in self.split_lists():
             if storage.is_file(names):
                 numbers = re.findall(r"sequence(\d+)", storage.read_text(names))
-                found += [scene / f"seq-{int(number):02d}" for number in numbers]
+                found += [names.parent / f"seq-{int(number):02d}" for number in numbers]
         return found
 
     def files_in(self, folder: Path) -> list[list[Path]]:

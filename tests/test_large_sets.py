@@ -1,0 +1,258 @@
+"""Large data sets: nothing is overlooked, and the cost of a start does not grow with the set. Costs
+are counted in file calls and bytes, at two sizes.
+"""
+
+import gzip
+import json
+import os
+import pickle
+import sys
+import tracemalloc
+
+import numpy as np
+import pytest
+
+from common.files import index, lines
+from common.files.disk import write_bytes
+from common.sets import survey
+from lbm import readers as lbm_readers
+from moge.readers import read_index
+from mvdiff.readers import list_objects
+from pi3.readers import open_reader
+from stereo.readers import list_pairs
+
+POSE = b"1 0 0 0\n0 1 0 0\n0 0 1 0\n0 0 0 1\n"
+FRAME = {"transform_matrix": [], "depth": "0.exr", "fl_x": 9, "fl_y": 9, "cx": 4, "cy": 4}
+CAMERA = {"w": 8, "h": 8, "camera_model": "PINHOLE", "camera_convention": "opencv"}
+MAPS = {"depth": {"frame_key": "depth"}}
+WAI = json.dumps({"frames": [FRAME], "frame_modalities": MAPS, **CAMERA}).encode()
+SIDES = ("left/rgb/0.jpg", "right/rgb/0.jpg", "left/disparity/0.png")
+# {layout: the files of scene {0}, in group {1}; the function that lists a set}
+LAYOUTS = {
+    "lbm": (["{0}/{0}.npy"], lbm_readers.list_sequences),
+    "mvdiff": (["{1}/{1}{0}/rgb_000_front.png"], list_objects),
+    "stereo": ([f"{{1}}/{{0}}/dataset/data/{side}" for side in SIDES], list_pairs),
+    "sceneflow": (
+        [f"frames_finalpass/{{1}}/{{0}}/{side}/0.png" for side in ("left", "right")]
+        + ["disparity/{1}/{0}/left/0.pfm"],
+        list_pairs,
+    ),
+    "tartanair": (["{1}/{1}/Easy/P{0}/image_left/000000_left.png"], None),
+    "scannet": (["scans/scene{0}_00/color/0.jpg", "scans/scene{0}_00/pose/0.txt"], None),
+    "folder": (["{0}/color/0.jpg", "{0}/pose/0.txt"], None),
+    "wai": (["{1}/{0}/scene_meta.json"], None),
+    "re10k": (["train/{0}.txt", "{0}/images/0000.png", "{0}/images/0001.png"], None),
+}
+
+
+def add_scenes(root, layout, numbers, group="000"):
+    for number in numbers:
+        for name in LAYOUTS[layout][0]:
+            content = WAI if layout == "wai" else POSE
+            if layout == "re10k":
+                content = b"address\n" + 2 * (b"1 " * 18 + b"1\n")
+            write_bytes(root / name.format(f"{number:04d}", group), content)
+
+
+def scenes_of(root, layout):
+    return LAYOUTS[layout][1](root) if LAYOUTS[layout][1] else open_reader(layout, root)
+
+
+def age(root):
+    """Move all times an hour back, in their order: a change now shows on any file system."""
+    for path in [root, *root.rglob("*")]:
+        time = path.stat().st_mtime_ns - 3600 * 10**9
+        os.utime(path, ns=(time, time))
+
+
+def file_calls(function) -> int:
+    """How often a function asks the file system about a path."""
+    calls = []
+    kinds = (open, os.open, os.stat, os.lstat, os.access, os.mkdir, os.scandir, os.listdir)
+    sys.setprofile(lambda _, event, called: event == "c_call" and calls.append(called in kinds))
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return sum(calls)
+
+
+# ------------------------------------------------------------------------------ the index
+
+
+@pytest.fixture
+def few_watched(monkeypatch):
+    """Makes a set of ten scenes a large one."""
+    monkeypatch.setattr(index, "WATCHED", 4)
+
+
+@pytest.mark.usefixtures("few_watched")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_added_scenes_are_found_and_an_unchanged_set_costs_the_same_at_any_size(layout, tmp_path):
+    calls = []
+    for size in (10, 30):
+        root = tmp_path / str(size)
+        add_scenes(root, layout, range(size - 1))
+        add_scenes(root, layout, [size - 1], "001")
+        age(root)
+        assert len(scenes_of(root, layout)) == size
+        calls.append(file_calls(lambda root=root: scenes_of(root, layout)))
+    assert 0 < calls[0] == calls[1] < 40
+    for number, group in enumerate(("000", "001", "002"), size):
+        add_scenes(root, layout, [number], group)
+        age(root)
+        assert len(scenes_of(root, layout)) == number + 1
+
+
+def test_moge_reads_its_index_alone(tmp_path):
+    calls = []
+    for size in (10, 10_000):
+        (tmp_path / ".index.txt").write_text("".join(f"{n}\n" for n in range(size)))
+        calls.append(file_calls(lambda: read_index(tmp_path)))
+    assert 0 < calls[0] == calls[1] < 30
+
+
+@pytest.mark.usefixtures("few_watched")
+@pytest.mark.parametrize("layout", ["mvdiff", "stereo", "tartanair", "wai"])
+def test_each_of_many_folders_that_hold_scenes_is_watched(layout, tmp_path):
+    for group in range(12):
+        add_scenes(tmp_path, layout, range(2), f"{group:03d}")
+    age(tmp_path)
+    assert len(scenes_of(tmp_path, layout)) == 24
+    for count, group in enumerate(("001", "002", "007"), 25):
+        add_scenes(tmp_path, layout, [2], group)
+        assert len(scenes_of(tmp_path, layout)) == count
+
+
+def test_the_output_says_what_was_checked_and_likely_changes_are_seen(tmp_path, capsys):
+    add_scenes(tmp_path, "scannet", range(100))
+    unpacked_later = tmp_path / "scans/scene0100_00"
+    unpacked_later.mkdir()
+    age(tmp_path)
+    frames = lambda item: open_reader("scannet", tmp_path).numbers(item)
+    assert frames(100) == frames(100) == []
+    said = "all folders that hold scenes, and 64 of 200 paths inside the scenes"
+    assert said in capsys.readouterr().out
+    add_scenes(tmp_path, "scannet", [100])
+    assert frames(100) == [0]
+    age(tmp_path)
+    assert frames(100) == [0]
+    for name in ("color/1.jpg", "pose/1.txt"):  # of the newest scene
+        write_bytes(unpacked_later / name, POSE)
+    assert frames(100) == [0, 1]
+
+
+def test_a_scene_that_arrives_during_the_listing_is_found_at_the_next_start(tmp_path):
+    def find():
+        names = sorted(os.listdir(tmp_path))
+        if names == ["a"]:
+            (tmp_path / "b").mkdir()
+            os.utime(tmp_path, ns=(index.time.time_ns(),) * 2)  # file times lag by a tick
+        return names, [tmp_path]
+
+    (tmp_path / "a").mkdir()
+    assert list(index.listed(tmp_path, "samples", find)) == ["a"]
+    assert list(index.listed(tmp_path, "samples", find)) == ["a", "b"]
+
+
+def test_the_index_of_a_released_version_is_renewed(tmp_path):
+    """Its times were those of every k-th folder, so it may lack scenes though they all agree."""
+    add_scenes(tmp_path, "scannet", range(2))
+    index.keep(tmp_path)
+    open_reader("scannet", tmp_path)
+    path = tmp_path / ".index" / "scannet.txt"
+    header, first, _ = path.read_text().splitlines()
+    header = json.dumps({key: json.loads(header)[key] for key in ("code", "times")})
+    path.write_text(f"{header}\n{first}\n")
+    assert len(open_reader("scannet", tmp_path)) == 2
+
+
+def test_a_layout_is_recognised_behind_any_number_of_other_folders(tmp_path):
+    for layout in ("lbm", "mvdiff"):
+        for number in range(20):
+            (tmp_path / layout / f"{number:03d}").mkdir(parents=True)
+        add_scenes(tmp_path / layout, layout, [7000], "700")
+    assert "7000" in lbm_readers.list_sequences(tmp_path / "lbm")
+    assert list(list_objects(tmp_path / "mvdiff")) == ["7007000"]
+
+
+# ------------------------------------------------------------------------------ long lists
+
+
+@pytest.mark.parametrize("piece", [1, 7, 300, 2**20])
+def test_lines_are_the_same_in_pieces_of_any_size(piece, tmp_path, monkeypatch):
+    monkeypatch.setattr(lines, "_PIECE", piece)
+    long = "é" * 700
+    written = ["a\tb\tc", "", f"{long}\t{long}\t{long}x", "é\u2028\r", f"d\t{long}\te"]
+    write_bytes(tmp_path / "list.txt", "".join(f"{it}\n" for it in ["head", *written]).encode())
+    found = lines.Lines(tmp_path / "list.txt", first=1)
+    assert list(found) == found[:] == written
+    ends = [(line.split("\t")[0], line.split("\t")[-1]) for line in written]
+    assert [found.outer_fields(number) for number in range(5)] == ends
+
+
+def test_the_list_of_co3d_is_read_once_and_in_pieces(tmp_path, monkeypatch):
+    read = []
+
+    class Counted(np.ndarray):
+        def __getitem__(self, part):
+            piece = np.asarray(self)[part]
+            read.append(piece.size)
+            return piece
+
+    monkeypatch.setattr(lines, "load_bytes", lambda path: np.memmap(path, mode="r").view(Counted))
+    monkeypatch.setattr(lines, "_PIECE", 2**14)
+    view = {"R": [[np.pi] * 3] * 3, "T": [np.pi] * 3, "intrinsics_format": "ndc_isotropic"}
+    view |= {"focal_length": [2, 2], "principal_point": [0, 0]}
+    peaks = []
+    for size in (500, 2000):
+        root = tmp_path / str(size)
+        frames = []
+        for number in range(size):
+            image = {"path": f"cup/{number % 4}/images/{number}.jpg"}
+            frames.append({"sequence_name": number % 4, "image": image, "viewpoint": view})
+        write_bytes(root / "cup/frame_annotations.jgz", gzip.compress(json.dumps(frames).encode()))
+        open_reader("co3d", root)
+        read.clear()
+        tracemalloc.start()
+        reader = open_reader("co3d", root)
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+        assert sum(read) == reader.found.path.stat().st_size > 250 * size
+        assert len(reader) == 4 and len(reader.numbers(3)) == size // 4
+    assert peaks[1] - peaks[0] < 10 * 1500  # bytes for each further frame
+
+
+@pytest.mark.parametrize("limit", [None, 0, 5, 1000])
+@pytest.mark.parametrize("files", [4, 12])
+def test_a_rank_reads_only_the_pickles_of_its_videos(files, limit, tmp_path, monkeypatch):
+    video = {"video": np.zeros((1, 4, 4, 3), np.uint8), "points": np.zeros((1, 1, 2))}
+    video |= {"occluded": np.zeros((1, 1), bool)}
+    for number in range(files):
+        content = pickle.dumps([video] * (2 + number % 2))
+        write_bytes(tmp_path / f"{number:04d}_of_{files:04d}.pkl", content)
+    expected = [name for name, _ in lbm_readers.tapvid(tmp_path, "kinetics", limit=limit)]
+    lbm_readers.list_videos(tmp_path, "kinetics")
+    opened = []
+    load = lbm_readers.load_pickle
+    monkeypatch.setattr(lbm_readers, "load_pickle", lambda it: opened.append(it) or load(it))
+    names = []
+    for rank in range(8):
+        opened.clear()
+        first, samples = lbm_readers.tapvid_share(tmp_path, "kinetics", "first", rank, 8, limit)
+        own = [name for name, _ in samples]
+        assert first == len(names) and abs(len(own) - len(expected) / 8) < 1
+        assert [path.stem for path in opened] == sorted({name[:-5] for name in own})
+        names += own
+    assert names == expected
+
+
+# ------------------------------------------------------------------------------ checks
+
+
+@pytest.mark.parametrize("count", [0, 3, 1000])
+def test_workers_read_every_scene_in_order(count):
+    read = lambda item: (item, os.getpid())
+    found = list(survey.read_all(count, read, survey.Scope(workers=2), "scene"))
+    assert [item for item, _ in found] == list(range(count))
+    assert os.getpid() not in {process for _, process in found}
