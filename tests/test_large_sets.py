@@ -25,7 +25,7 @@ POSE = b"1 0 0 0\n0 1 0 0\n0 0 1 0\n0 0 0 1\n"
 FRAME = {"transform_matrix": [], "depth": "0.exr", "fl_x": 9, "fl_y": 9, "cx": 4, "cy": 4}
 CAMERA = {"w": 8, "h": 8, "camera_model": "PINHOLE", "camera_convention": "opencv"}
 MAPS = {"depth": {"frame_key": "depth"}}
-WAI = json.dumps({"frames": [FRAME], "frame_modalities": MAPS, **CAMERA}).encode()
+WAI = json.dumps({"frames": [FRAME] * 2, "frame_modalities": MAPS, **CAMERA}).encode()
 SIDES = ("left/rgb/0.jpg", "right/rgb/0.jpg", "left/disparity/0.png")
 # {layout: the files of scene {0}, in group {1}; the function that lists a set}
 LAYOUTS = {
