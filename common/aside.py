@@ -3,14 +3,21 @@ which is a run's folder like any other.
 """
 
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterable
 from itertools import count
 from pathlib import Path
 
+from . import config
+from .files.disk import write_whole
 from .record import config_at, earlier_configs
 
 _LOGS = ("config.yaml", "log.txt", "metrics.jsonl", "tb")
+# What a run writes to. It only adds files to tb/
+_WRITTEN = ("config.yaml", "config_until_*.yaml", "log.txt", "metrics.jsonl", "vis/step_*")
+_WRITTEN += ("vis/gt", "checkpoint/latest.pt", "checkpoint/" + 8 * "[0-9]" + "*.pt")
+_FIRST_LINE = re.compile(rb"^[\d-]+ [\d:]+ steps \d+ to \d+, each of", re.MULTILINE)
 
 
 def next_folder(workspace: Path) -> Path:
@@ -60,6 +67,52 @@ def move_scores(checkpoints: Path, say: Callable[[str], None]) -> None:
         earlier = next_folder(checkpoints.parent)
         move([*best, checkpoints.with_name("progress.json")], earlier)
         say(f"the best weights so far are kept in {earlier}; from now on the last ones are used")
+
+
+def keep_config(path: Path, step: int) -> None:
+    """Before a run continues with other options, keep those of its steps so far beside `path`."""
+    copy = path.with_name(f"config_until_{step}.yaml")
+    if step and path.exists() and not copy.exists():
+        write_whole(copy, [path.read_bytes()])
+
+
+def has_run(workspace: Path) -> bool:
+    """Whether a training has started in a folder before, by its log."""
+    log = workspace / "log.txt"
+    return log.is_file() and bool(_FIRST_LINE.search(log.read_bytes()))
+
+
+def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) -> None:
+    """Set aside the user's files that a run would write to. Before the first run these are all with
+    such a name; later, those whose content a run cannot have written.
+    """
+    if is_first:
+        paths = [path for pattern in _WRITTEN for path in sorted(workspace.glob(pattern))]
+    else:
+        checks = {workspace / "config.yaml": _is_config, workspace / "metrics.jsonl": _is_metrics}
+        paths = [path for path, is_ours in checks.items() if path.is_file() and not is_ours(path)]
+    paths = [path for path in paths if path.is_dir() or path.stat().st_size]
+    if paths:
+        earlier = next_folder(workspace)
+        move(paths, earlier)
+        names = ", ".join(path.relative_to(workspace).as_posix() for path in paths[:4])
+        names += " and more" if len(paths) > 4 else ""
+        say(f"not written by a run, and moved to {earlier}: {names}")
+
+
+def _is_config(path: Path) -> bool:
+    """Whether a file is laid out as by `config.save`: without comments, above all."""
+    try:
+        return path.read_text(encoding="utf-8") == config.as_yaml(config.read(path))
+    except (ValueError, TypeError):
+        return False
+
+
+def _is_metrics(path: Path) -> bool:
+    """By its first line, which is cut short if the disk was full."""
+    with open(path, encoding="utf-8", errors="replace") as file:
+        line = file.readline()
+    return '{"step": '.startswith(line[:9])
 
 
 def _step_of(path: Path) -> int:

@@ -25,12 +25,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from . import aside, dist, system
+from . import aside, dist, forks, system  # pyright: ignore - forks.py is in compat/
 from .files.disk import tell_once
 from .files.mapped import load_torch
 from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
-from .record import Command, Record, began_with
+from .record import Record
 from .saved import Saved
 from .state import TrainState
 from .weights import fit_weights, read_weights
@@ -39,13 +39,20 @@ from .zoo.find import find_checkpoint
 # Released versions had these here
 from .optim import REMEDY, numbered  # noqa: F401
 
-FORMAT = 3  # 2: without the run's record; 1: also without the names of the optimizer's parameters
+FORMAT = 4  # docs/contributing.md says what the earlier ones lack
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 
 
 class Checkpoints:
     """Saves and loads in a folder; keeps the last `keep_last` steps and every `keep_every`th."""
+
+    # For copies of a train.py without `Run`
+    find = forks.find
+    make_room = forks.make_room
+    set_best_aside = forks.set_best_aside
+    started_from = property(forks.started_from)
+    is_new_run = False
 
     def __init__(self, folder, keep_last: int | None = 3, keep_every: int | None = 0, say=print):
         self.folder = Path(folder)
@@ -56,13 +63,7 @@ class Checkpoints:
         self.jobs = []  # writes that `wait` has not seen end
         self.error = None  # of the last save
         self.committed = None  # the step that this object has saved or loaded last
-        self.run: Record | None = None  # what is saved about the run; set by `Run.decide`
-        # What `find` has found
-        self.started_from = "latest"  # the last starting point that a command has named
-        self.is_named = False  # this command names one
-        self.is_new_run = False  # none of the folder's checkpoints belongs to the run
-        self.goes_back = False  # it starts from an earlier one of them
-        self.keeps_until = None  # the last step of the folder that belongs to it, until `make_room`
+        self.run = Record()  # what is saved about the run; set by `Run`
 
     # ------------------------------------------------------------------------------ of a run
 
@@ -74,63 +75,23 @@ class Checkpoints:
         run = {
             "optimizer": optimizer_state(state.model, state.optimizer),
             "scaler": state.scaler.state_dict(),
-            "started_from": self.started_from,
+            "record": asdict(self.run),
             "skipped": state.guard.skipped,
             **state.log.state_dict(),
         }
-        if self.run:
-            run["record"] = asdict(self.run)
         weights = {"model": state.model.state_dict(), "config": state.config}
         parts = {"": weights, "optimizer": run}
         if state.ema is not None:
             parts["ema"] = weights | {"model": state.ema.state_dict()}
         dist.check_drift(state.model, step)
-        self.make_room()
         self.save_parts(step, parts, interim)
         if state.guard.stopping:
             self.say(f"stop signal: writing the checkpoint of step {step}")
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
 
-    def find(self, which, command: Command | None = None) -> Saved | None:
-        """What a run starts from; None if that is what its config says. Call it on every rank.
-
-        which: "latest" is the folder's last checkpoint, if there is one; "none" is nothing; else a
-        step, a run's folder, a checkpoint, or other weights. The command that began the folder's
-        run gets that run's last checkpoint, whatever it names. Without `command`, every one that
-        names the same counts as that command.
-        """
-        which = str(which or "none")
-        steps = dist.gather(self.record()["step"])
-        if len(set(steps)) > 1:
-            fault = f"the processes do not find the same checkpoints in {self.folder}"
-            raise ValueError(f"{fault}: put the workspace on a disk that all machines share")
-        saved = None
-        own_folder = self.folder.resolve()
-        named = find_checkpoint(which)
-        names_itself = named and named[0].resolve() == own_folder and named[1] == "latest"
-        if which == "latest" or names_itself:
-            saved = self.load("latest")
-        else:
-            with suppress(ValueError):  # all are damaged, which is no matter to this run
-                saved = self.load("latest")
-            record = saved.record if saved and saved.resumes else Record()
-            is_same = began_with(record, command) if command else record.checkpoint == which
-            if not is_same:
-                saved = self.load(which)
-                self.is_named = True
-        own = saved if saved and saved.resumes and saved.folder == own_folder else None
-        self.is_new_run = own is None
-        self.goes_back = own is not None and self.is_named and own.step < steps[0]
-        self.keeps_until = own.step if own else -1
-        self.committed = own.step if own else None
-        self.started_from = which
-        if own and not self.is_named:
-            self.started_from = own.training.get("started_from", "latest")
-        return saved
-
     def restore(self, saved: dict | None, state: TrainState) -> int:
-        """Load what `find` has found into `state`; returns its step, 0 for a new run."""
+        """Load what `load` has returned into `state`; returns its step, 0 for a new run."""
         if saved is None:
             return 0
         saved = Saved(saved)
@@ -142,7 +103,7 @@ class Checkpoints:
         if state.ema is not None:
             fit_weights(state.ema, saved.averaged, origin=f"step {saved.step}, averaged")
         if not saved.resumes:
-            self.say(f"weights from {self.started_from}, starting at step 0")
+            self.say(f"weights from {self.run.checkpoint}, starting at step 0")
             return 0
         run = {"scaler": None, "skipped": 0, "window": []} | saved.training  # others lack these
         load_optimizer(state.model, state.optimizer, run["optimizer"])
@@ -153,26 +114,24 @@ class Checkpoints:
         self.say(f"resumed at step {saved.step}; to start over, choose another workspace")
         return saved.step
 
-    def make_room(self) -> Path | None:
-        """Once, before a run first writes: set aside the weights and scores that follow the point
-        which `find` has found. Returns their folder, None if there were none.
+    def set_aside_after(self, step: int | None) -> Path | None:
+        """Move the weights and scores that follow a step to earlier_N; None: all of them. Returns
+        that folder, or None if there was nothing to move. Only the first rank calls it.
         """
-        step, self.keeps_until = self.keeps_until, None
-        if step is None or not dist.is_main():
-            return None
+        self.committed = step
         steps = sorted(self.folder.glob(8 * "[0-9]" + "*.pt"))
         best = sorted(self.folder.glob("best*.pt"))
         others = [self.folder / "start.pt", self.folder.with_name("progress.json")]
         latest = self.folder / "latest.pt"
-        later = [path for path in steps if int(path.name[:8]) > step]
-        if step < 0:
+        later = [path for path in steps if step is None or int(path.name[:8]) > step]
+        if step is None:
             later += [path for path in [*best, *others] if path.exists()]
         # Parts without their weights are what a killed save has left
         if all(path in steps and not path.stem.isdigit() for path in later):
             return None
 
         earlier = aside.next_folder(self.folder.parent)
-        if step < 0:
+        if step is None:
             later.append(latest)
         else:
             later += [path for path in best if _step_in(path) > step]
@@ -183,11 +142,6 @@ class Checkpoints:
         aside.move(later, earlier)
         self.say(f"the earlier run is kept in {earlier}")
         return earlier
-
-    def set_best_aside(self) -> None:
-        """Move the best weights and the scores to earlier_N, so that the last weights are used."""
-        if dist.is_main():
-            aside.move_scores(self.folder, self.say)
 
     # ------------------------------------------------------------------------------ of parts
 
@@ -250,7 +204,7 @@ class Checkpoints:
         surplus = past[: -self.keep_last] if self.keep_last and not interim else []
         dropped = [old for old in surplus if not self.keep_every or old % self.keep_every]
         dropped += replaced
-        dropped = [old for old in dropped if not self.run or old != self.run.went_back_to]
+        dropped = [old for old in dropped if old != self.run.went_back_to]
         kept = {old: files for old, files in steps.items() if old not in dropped}
         record = {"format": FORMAT, "step": step, "steps": kept, "interim": interim}
         write_file(self.folder / "latest.pt", record)
@@ -275,9 +229,20 @@ class Checkpoints:
         steps |= record.get("steps", {})
         return {"step": last, "steps": steps, "interim": record.get("interim", False)}
 
+    def last_step(self) -> int:
+        """That of the latest checkpoint; -1 if there is none. All ranks call it."""
+        steps = dist.gather(self.record()["step"])
+        if len(set(steps)) > 1:
+            fault = f"the processes do not find the same checkpoints in {self.folder}"
+            raise ValueError(f"{fault}: put the workspace on a disk that all machines share")
+        return steps[0]
+
     def load(self, which="latest") -> Saved | None:
-        """A checkpoint, or other weights. which: as in `find`. All ranks call it. A damaged latest
-        one is reported and the one before it used; ValueError for a damaged one that is named.
+        """A checkpoint, or other weights. All ranks call it. A damaged latest one is reported and
+        the one before it used; ValueError for a damaged one that is named.
+
+        which: "latest" is the folder's last checkpoint, if there is one; "none" is nothing; else a
+        step, a run's folder, a checkpoint, or other weights.
         """
         which = str(which or "none")
         if which == "none":
@@ -303,8 +268,9 @@ class Checkpoints:
             except ValueError as error:
                 self.say(f"WARNING: {error}; trying the checkpoint before it")
         if past:
-            damaged = f"every checkpoint in {self.folder} is damaged"
-            raise ValueError(f"{damaged}; --checkpoint none starts over")
+            damaged = f"every checkpoint in {self.folder} is damaged or incomplete"
+            remedy = f"set init={self.folder.parent} and another workspace to train on from its"
+            raise ValueError(f"{damaged}: {remedy} weights, or checkpoint=none to start over")
         return None
 
     def load_step(self, step: int, files: Iterable[str]) -> Saved:

@@ -19,10 +19,11 @@ from .files.disk import decode_text, read_file, write_whole
 
 class Config(dict):
     """A dict with keys as attributes, also in lists. Beside them it has `typed`, those that the
-    command line has set, and `defaults`, what `parse` began with.
+    command line has set, `files`, those that `parse` has read, and `defaults`, what it began with.
     """
 
     typed: frozenset[str] = frozenset()
+    files: tuple[Path, ...] = ()
     defaults: "Config"
 
     def __init__(self, values=()):
@@ -127,9 +128,12 @@ def read_yaml(text: str):
 
 def save(config: dict, path) -> None:
     """Write the config as YAML, atomically."""
+    write_whole(Path(path), [as_yaml(config).encode()])
+
+
+def as_yaml(config: dict) -> str:
     plain = json.loads(json.dumps(config))
-    text = yaml.dump(plain, Dumper=Dumper, sort_keys=False, allow_unicode=True)
-    write_whole(Path(path), [text.encode()])
+    return yaml.dump(plain, Dumper=Dumper, sort_keys=False, allow_unicode=True)
 
 
 def flatten(tree: dict, whole: tuple = (), prefix: str = "", lists: bool = False) -> dict:
@@ -231,6 +235,7 @@ def parse(
     init = dict(words).get("init", init)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
+    object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     ignored = []  # options that mean nothing here
     for path, tree in files.items():
         special = {name: tree.pop(name, None) or {} for name in ("small", "base")}

@@ -1,17 +1,30 @@
 """Whether a command begins a new run, resumes one, extends it, or is refused.
 
-`decide` only compares: it reads and writes nothing. docs/training.md has its answers as a table.
+`reasons_to_start_over` says where the command starts, and `decide` what it may do from there. Both
+take their changes from `_compare`, and open no file. docs/training.md has the answers as a table.
 """
 
-from dataclasses import dataclass
+import os
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
-from .record import Command, Record
+from .record import LENGTH, Command, Record
+from .weights import matches
 
 BY_NAME = "name:"  # before a digest that is only a name, as there is no file to read
 # Where a run starts: at no checkpoint, the workspace's newest, an earlier one, or another run's
 Source = Literal["none", "newest", "earlier", "elsewhere"]
 _SHOWN = 3  # changes that a line names
+_TOTAL = ("accumulation", "total_batch_size")  # two ways to ask for a total batch size
+# Options that say where files lie, other than the start weights
+_PATHS = ("*root", "*path", "*ckpt", "parts", "data.cache", "data.replay_from")
+_PATHS += ("data*.exclude", "data*.scenes", "data*.index", "data.object_list")
+
+
+class Change(NamedTuple):
+    key: str
+    then: Any
+    now: Any
 
 
 @dataclass(frozen=True)
@@ -23,6 +36,7 @@ class Start:
     step: int
     last_step: int  # that the command asks for
     out_of_patience: bool = False
+    reasons: tuple[Change, ...] = ()  # see `reasons_to_start_over`
 
 
 @dataclass(frozen=True)
@@ -32,89 +46,126 @@ class Decision:
     warnings: tuple[str, ...] = ()
     changes_options: bool = False  # the steps to come have other training options than those so far
     is_finished: bool = False  # there is no step to make: the command only reports
+    differences: tuple[Change, ...] = ()  # all of them, also those of another version's defaults
 
 
-class _Change(NamedTuple):
-    key: str
-    then: Any
-    now: Any
+class _Comparison(NamedTuple):
+    differences: list[Change]  # of all training options
+    options: list[Change]  # those that the user has made, except in the start weights
+    other: list[Change]  # start weights that are certainly others
+    doubtful: list[Change]  # those that may be: a file is gone, or was overwritten
+    unused: list[Change]  # those that are left out now, or were overwritten
+
+
+def reasons_to_start_over(then: Record, now: Record, command: Command, step: int) -> list[Change]:
+    """Why a command starts where `checkpoint` and `init` say, and not at the workspace's newest
+    checkpoint, which has this step and the record `then`. Empty if it continues from there.
+    """
+    if command.checkpoint == "latest" and step > 0:
+        return []
+    if command.checkpoint != "latest" and not _has_same_start(then, now, command):
+        return [Change("checkpoint", then.checkpoint, command.checkpoint)]
+    if then.command is None:  # versions up to 6f41629 did not record it
+        return []
+
+    began = replace(then, options=then.options | then.replaced)
+    found = _compare(began, now, command)
+    changes = found.options + found.other + found.doubtful + found.unused
+    # Weights and data have yet to complete the options of `now`: only the commands count
+    changes = [it for it in changes if then.command.get(it.key) != command.options.get(it.key)]
+    if step == 0:  # there is nothing to keep
+        return changes
+    return [change for change in changes if not _is_same_training(change)]
 
 
 def decide(then: Record, now: Record, command: Command, start: Start) -> Decision:
     """Compare the run that a checkpoint belongs to, `then`, with the one that is asked for."""
     workspace = start.workspace
+    # That a command names a start where the run named none needs no explanation
+    reasons = [it for it in start.reasons if (it.key, it.then) != ("checkpoint", "latest")]
+    why = f", as the run in {workspace} began with {_contrasted(reasons)}" if reasons else ""
     if start.source == "none":
-        if command.checkpoint == "latest":
-            return Decision("new", f"{workspace} has no checkpoint to resume from")
-        return Decision("new", f"checkpoint={command.checkpoint} starts at step 0")
+        if command.checkpoint != "latest":
+            return Decision("new", f"checkpoint={command.checkpoint} starts at step 0{why}")
+        if reasons:
+            return Decision("new", f"no step has been saved, so this command starts over{why}")
+        return Decision("new", f"{workspace} has no checkpoint to resume from")
 
-    changes = _changed_options(then, now, command)
+    found = _compare(then, now, command)
+    changes = found.options
     if then.samples and now.samples and then.samples != now.samples:
-        changes.append(_Change("training samples", then.samples, now.samples))
-    other, doubtful, unused = _changed_weights(then, now, command)
-    warnings = tuple(f"the run {_not_loaded(change)}" for change in [*other, *doubtful])
+        changes.append(Change("training samples", then.samples, now.samples))
+    warnings = tuple(f"the run {_not_loaded(change)}" for change in found.other + found.doubtful)
+    differences = tuple(found.differences)
     has_steps = start.step < start.last_step and not start.out_of_patience
     position = f"step {start.step} of {now.length or start.last_step}"
 
-    if other and start.source != "elsewhere":
-        fault = f"{workspace} holds a run that {_not_loaded(other[0])}"
+    if found.other and start.source != "elsewhere":
+        fault = f"{workspace} holds a run that {_not_loaded(found.other[0])}"
         remedy = "choose another workspace, or set checkpoint=none to start over"
         return Decision("refuse", f"{fault}: {remedy}")
 
     if start.source != "newest":
         if has_steps:
-            reason = f"checkpoint={command.checkpoint} continues from {position}"
-            return Decision("new", reason + _listed(changes), warnings, bool(changes))
+            reason = f"checkpoint={command.checkpoint} continues from {position}{_listed(changes)}"
+            return Decision("new", reason + why, warnings, bool(changes), differences=differences)
         fault = f"checkpoint={command.checkpoint} is at step {start.step}"
         remedy = "give it more steps, or name those weights in `init` to start at step 0"
         return Decision("refuse", f"{fault}, and this run ends at {start.last_step}: {remedy}")
 
     if has_steps and changes:
         reason = f"the run in {workspace} continues from {position}{_listed(changes)}"
-        return Decision("extend", reason, warnings, changes_options=True)
+        return Decision("extend", reason, warnings, changes_options=True, differences=differences)
     if has_steps:
         reason = f"the command matches the run in {workspace}, which is at {position}"
-        return Decision("resume", reason, warnings)
+        return Decision("resume", reason, warnings, differences=differences)
 
-    changes += unused
+    changes += found.unused
     if changes:
-        values = "; ".join(f"{it.key} {it.then}, not {it.now}" for it in changes[:_SHOWN])
         more = "raise `patience`" if start.out_of_patience else "give it more steps"
-        fault = f"{workspace} holds a finished run with {values}"
+        fault = f"{workspace} holds a finished run with {_contrasted(changes)}"
         return Decision("refuse", f"{fault}: choose another workspace, or {more} to continue it")
     limit = " by `patience`" if start.out_of_patience else ""
     reason = f"the run is finished{limit} at {position}, so this command only reports"
-    return Decision("resume", reason, warnings, is_finished=True)
+    return Decision("resume", reason, warnings, is_finished=True, differences=differences)
 
 
-def _not_loaded(change: _Change) -> str:
-    origin = f"without {change.key}" if change.then is None else f"with {change.key} {change.then}"
-    return f"started {origin}, and cannot switch to {change.now}"
+# ------------------------------------------------------------------------------ the comparison
 
 
-def _listed(changes: list[_Change]) -> str:
-    shown = [f"{key} {before} -> {after}" for key, before, after in changes[:_SHOWN]]
-    if len(changes) > _SHOWN:
-        shown.append(f"{len(changes) - _SHOWN} more")
-    return f", with {'; '.join(shown)}" if shown else ""
+def _compare(then: Record, now: Record, command: Command) -> _Comparison:
+    differences = _differences(then, now)
+    options = [it for it in differences if _is_by_user(it.key, then, now, command)]
+    options = [it for it in options if it.key not in now.weights]
+    return _Comparison(differences, options, *_changed_weights(then, now, command))
 
 
-def _changed_options(then: Record, now: Record, command: Command) -> list[_Change]:
-    """Other versions of the code have other options and defaults: there, only what the command
-    sets counts as a change.
-    """
-    old_names, names = _sections(then), _sections(now)
-    has_only_grown = bool(old_names) and old_names <= names  # no option has been renamed
-    changes = []
+def _differences(then: Record, now: Record) -> list[Change]:
+    if not then.options:  # a checkpoint of another program
+        return []
+    has_same_total = now.samples_a_step is not None and now.samples_a_step == then.samples_a_step
+    differences = []
     for key in now.options | then.options:
         before = then.options.get(key, "unset")
         after = now.options.get(key, "unset")
-        if before == after or key in now.weights:
+        if before == after or (key in _TOTAL and has_same_total):
             continue
-        is_shared = key in then.options and key in now.options
-        if old_names == names or (key in command.given and (is_shared or has_only_grown)):
-            changes.append(_Change(key, before, after))
-    return changes
+        if not (matches(key, _PATHS) and _is_same_path(before, after)):
+            differences.append(Change(key, before, after))
+    return differences
+
+
+def _is_by_user(key: str, then: Record, now: Record, command: Command) -> bool:
+    """Code with other options than the run's may also have other defaults. There, a difference
+    only counts if this command or one of the run's has set the option.
+    """
+    old_names, names = _sections(then), _sections(now)
+    if old_names == names:
+        return True
+    was_set = key in command.given or key in (then.command or {}) or key in then.replaced
+    is_shared = key in then.options and key in now.options
+    has_only_grown = old_names <= names  # no option has been renamed
+    return was_set and (is_shared or has_only_grown)
 
 
 def _sections(record: Record) -> set[str]:
@@ -123,27 +174,71 @@ def _sections(record: Record) -> set[str]:
 
 def _changed_weights(
     then: Record, now: Record, command: Command
-) -> tuple[list[_Change], list[_Change], list[_Change]]:
-    """The start weights that are certainly others, those that may be, and those that the command
-    does not get: it leaves them out, or their file has been replaced.
-    """
+) -> tuple[list[Change], list[Change], list[Change]]:
+    """`other`, `doubtful` and `unused` of a `_Comparison`."""
     other, doubtful, unused = [], [], []
-    is_newer = _sections(then) != _sections(now)
     for key, (after, digest) in now.weights.items():
-        if key not in then.weights or (is_newer and key not in command.given):
+        if key not in then.weights or not _is_by_user(key, then, now, command):
             continue
         before, old_digest = then.weights[key]
         digests = (old_digest, digest)
-        if before == after:
+        change = Change(key, before, after)
+        if before == after or _is_same_path(before, after):
             were_read = all(text and not text.startswith(BY_NAME) for text in digests)
             if were_read and old_digest != digest:
-                doubtful.append(_Change(key, before, "the weights that are there now"))
+                doubtful.append(Change(key, before, "the weights that are there now"))
                 unused.append(doubtful[-1])
         elif after is None:
-            if then.options.get(key) is not None:
-                unused.append(_Change(key, before, after))
+            is_in_use = then.options.get(key) is not None
+            if key in command.given and (is_in_use or key in then.replaced):  # as in init=null
+                other.append(change)
+            elif is_in_use:
+                unused.append(change)
         elif before is None or (all(digests) and old_digest != digest):
-            other.append(_Change(key, before, after))
+            other.append(change)
         elif not all(digests):  # a file is gone
-            doubtful.append(_Change(key, before, after))
+            doubtful.append(change)
     return other, doubtful, unused
+
+
+def _has_same_start(then: Record, now: Record, command: Command) -> bool:
+    """Whether `checkpoint` names what the run began with, or the same weights in another file."""
+    if _is_same_path(then.checkpoint, command.checkpoint):
+        return True
+    _, old_digest = then.weights.get("checkpoint", (None, ""))
+    _, digest = now.weights.get("checkpoint", (None, ""))
+    return bool(digest) and digest == old_digest
+
+
+def _is_same_training(change: Change) -> bool:
+    """Whether it only adds steps, splits a step in another way, or moves files."""
+    key, before, after = change
+    if key in LENGTH:
+        return (after or 0) >= (before or 0)
+    if matches(key, _PATHS):
+        return all(value not in (None, "unset", "generated") for value in (before, after))
+    return key == "batch_size"
+
+
+def _is_same_path(first: Any, second: Any) -> bool:
+    are_texts = isinstance(first, str) and isinstance(second, str)
+    return are_texts and os.path.realpath(first) == os.path.realpath(second)
+
+
+# ------------------------------------------------------------------------------ messages
+
+
+def _not_loaded(change: Change) -> str:
+    origin = f"without {change.key}" if change.then is None else f"with {change.key} {change.then}"
+    return f"started {origin}, and cannot switch to {'null' if change.now is None else change.now}"
+
+
+def _contrasted(changes: list[Change]) -> str:
+    return "; ".join(f"{key} {before}, not {after}" for key, before, after in changes[:_SHOWN])
+
+
+def _listed(changes: list[Change]) -> str:
+    shown = [f"{key} {before} -> {after}" for key, before, after in changes[:_SHOWN]]
+    if len(changes) > _SHOWN:
+        shown.append(f"{len(changes) - _SHOWN} more")
+    return f", with {'; '.join(shown)}" if shown else ""

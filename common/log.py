@@ -1,7 +1,6 @@
-"""What a run leaves behind (config.yaml, log.txt, metrics.jsonl, TensorBoard, pictures) and what it
-prints on the way.
+"""What a run prints, and its logs: log.txt, metrics.jsonl, TensorBoard and images.
 
-Nothing is written before `start`: a command that fails early leaves nothing.
+Nothing is written before `begin`: a command that fails early leaves nothing.
 """
 
 import functools
@@ -20,16 +19,15 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from . import config, dist, system
-from .decision import Decision, Start, decide
+from . import config, dist, forks, system  # pyright: ignore - forks.py is in compat/
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
-from .progress import is_out_of_patience
-from .record import Record, command_of, record_in_folder, training_options
 
 # Released versions had these here
+from .aside import keep_config  # noqa: F401
 from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
+from .forks import decide_by_config  # noqa: F401
 
 
 def on_main_rank(write):
@@ -47,6 +45,10 @@ def on_main_rank(write):
 class Logger:
     """Writes on the main rank, but for `warn`. `step` writes the means of what `add` has taken."""
 
+    # For copies of a train.py without `Run`
+    start = forks.start_log
+    open = forks.open_log
+
     def __init__(self, workspace, main: bool | None = None):
         self.folder = Path(workspace)
         self.main = dist.is_main() if main is None else main
@@ -54,8 +56,6 @@ class Logger:
         self.failed = False
         self.early_lines = []
         self.lock: Any = None  # an open file, see `lock`
-        self.decision: Decision | None = None  # this and the next are set by `Run.decide`
-        self.keeps_config = False  # whether config.yaml stays as it is
         self.board: Any = None  # TensorBoard
         self.bar = None
         self.waited = 0.0  # seconds for data since the last log line
@@ -64,15 +64,23 @@ class Logger:
 
     # ------------------------------------------------------------------------------ files
 
-    def start(
-        self, cfg: dict, model: torch.nn.Module, samples: int, step: int, last_step: int
+    def begin(
+        self,
+        cfg: dict,
+        model: torch.nn.Module,
+        samples: int,
+        step: int,
+        last_step: int,
+        only_reports: bool = False,
     ) -> None:
-        """Take the folder for a training of so many samples a step; note the config's changes."""
+        """Open the logs, after `take_folder` and once config.yaml is there. samples: the total
+        batch size. only_reports: `cfg` is not what the run was trained with, so HPARAMS omits it.
+        """
         self.samples = samples
         self.first_step = self.seen_step = step
         self.last_step = last_step
         if self.main:
-            self.open(cfg, model)
+            self._open(cfg, model, {} if only_reports else rates(cfg) | config.changes(cfg))
         self.began = self.seen_time = time.perf_counter()
         self.printed = 0.0  # seconds from the first step to the last line about one
 
@@ -96,12 +104,8 @@ class Logger:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
 
-    def open(self, cfg: dict, model: torch.nn.Module) -> None:
-        """Take the folder, and note what is about to happen."""
-        if self.decision is None:
-            steps = (self.first_step, self.last_step)
-            self.decision, self.keeps_config = decide_by_config(self.folder, cfg, *steps)
-        self.take_folder()
+    def _open(self, cfg: dict, model: torch.nn.Module, hparams: dict) -> None:
+        """Write the lines so far, and note what is about to happen."""
         try:
             self.started = True
             for line in self.early_lines:
@@ -109,17 +113,7 @@ class Logger:
         except OSError as error:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
-        path = self.folder / "config.yaml"
-        if self.keeps_config and path.exists():
-            self.text(f"the run is finished: {path} stays as it is")
-            self.open_board(path.read_text(encoding="utf-8"), {})
-        else:
-            for line in config.diff(config.read(path), cfg) if path.exists() else []:
-                self.text(f"config changed: {line}")
-            if self.decision.changes_options:
-                keep_config(path, self.first_step)
-            config.save(cfg, path)
-            self.open_board(path.read_text(encoding="utf-8"), rates(cfg) | config.changes(cfg))
+        self.open_board((self.folder / "config.yaml").read_text(encoding="utf-8"), hparams)
         if sys.stderr.isatty():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
@@ -295,27 +289,6 @@ class Logger:
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
 
 
-def decide_by_config(workspace: Path, cfg: Any, step: int, last_step: int) -> tuple[Decision, bool]:
-    """For a copy of an earlier train.py, which has no `Run`: the decision by the workspace's
-    config.yaml, and whether that file stays as it is. ValueError if the command is refused.
-    """
-    then = record_in_folder(workspace, step, {})
-    now = Record(options=training_options(cfg))
-    ended = is_out_of_patience(workspace / "progress.json", cfg.get("patience"), step)
-    start = Start(str(workspace), "newest" if step else "none", step, last_step, ended)
-    decision = decide(then, now, command_of(cfg), start)
-    if decision.action == "refuse":
-        raise ValueError(decision.reason)
-    return decision, decision.is_finished and then.options != now.options
-
-
-def keep_config(path: Path, step: int) -> None:
-    """Before a run continues with other options, keep those of its steps so far beside `path`."""
-    copy = path.with_name(f"config_until_{step}.yaml")
-    if step and path.exists() and not copy.exists():
-        write_whole(copy, [path.read_bytes()])
-
-
 def rates(cfg: dict) -> dict[str, float]:
     """{dotted key: value} of the learning rates in a config."""
     leaves = config.flatten(cfg, lists=True)
@@ -340,7 +313,7 @@ def lock(folder: Path):
     the file that is returned: the lock ends with it or the process; no worker inherits it.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    file = open(folder / "lock", "a+", encoding="utf-8")  # noqa: SIM115
+    file = open(folder / "lock", "a+", encoding="utf-8", errors="replace")  # noqa: SIM115
     try:
         system.lock_file(file)
     except (BlockingIOError, PermissionError):
@@ -349,6 +322,11 @@ def lock(folder: Path):
         raise ValueError(f"{holder}: stop it or choose another workspace") from None
     except OSError as error:
         print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)  # by its file system
+    file.seek(0)
+    if file.read(5) not in ("", "host "):
+        file.close()
+        fault = f"{folder / 'lock'} was not written by a run"
+        raise ValueError(f"{fault}: rename it, or choose another workspace")
     file.seek(0)
     file.truncate()
     print(f"host {socket.gethostname()} pid {os.getpid()}", end="", file=file, flush=True)

@@ -1,14 +1,34 @@
 """A digest of the weights that a run starts from, by which they are known under another name."""
 
 import hashlib
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import torch
 
+from . import dist
 from .decision import BY_NAME
 from .weights import read_tensors
 from .zoo import hub
 from .zoo.find import find_weights
+
+
+def with_digests(
+    options: dict[str, Any], locate: Callable[[str], str | Path], checkpoints: Path
+) -> dict[str, list]:
+    """`Record.weights` of these options. All ranks call it, and get the first one's answer."""
+
+    def digest(value: Any) -> str:
+        try:
+            return "" if value is None else weights_digest(locate(str(value)), checkpoints)
+        except FileNotFoundError:
+            return ""
+
+    found = None
+    if dist.is_main():
+        found = {key: [value, digest(value)] for key, value in options.items()}
+    return dist.gather(found)[0]
 
 
 def weights_digest(name: str | Path, checkpoints: Path) -> str:

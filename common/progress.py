@@ -75,7 +75,7 @@ class Progress:
     baseline: dict = field(default_factory=dict)
     best: float | None = None
     run: str = ""  # `Record.name`
-    scored_on: str = ""  # `Record.scored_on`
+    scored_on: str = ""  # a digest of the names of the validation samples
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
     waited: int = 0  # validations since the last one that brought better weights
     last_scored: int = -1  # the last step that has counted for that

@@ -10,11 +10,13 @@ from typing import Any
 from . import config, dist
 from .weights import matches
 
+# Released versions had this here
+from .commands import began_with  # noqa: F401 - in compat/
+
 # Options of all five trainers that do not change the trained weights
 _FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 _FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
-_LENGTH = ("steps", "epochs")
-_BATCH = ("batch_size", "accumulation", "total_batch_size")
+LENGTH = ("steps", "epochs")
 
 
 @dataclass(frozen=True)
@@ -44,18 +46,19 @@ class Record:
     name: str = ""  # a digest of its first command and weights
     checkpoint: str = "latest"  # the last starting point that a command has named
     command: dict[str, Any] | None = None  # that command's `Command.options`
+    replaced: dict[str, Any] = field(default_factory=dict)  # its values of options changed since
     weights: dict[str, list] = field(default_factory=dict)  # {option: [its value, a digest]}
     went_back_to: int | None = None  # a step whose checkpoint `keep_last` leaves alone
+    changed_at: int | None = None  # the last step at which a command has begun or extended it
 
     # What it trains
     options: dict[str, Any] = field(default_factory=dict)  # see `training_options`
     length: int | None = None  # steps of the schedule
     steps_per_epoch: int | None = None  # where epochs are passes over the data
     samples: int | None = None  # size of the training set
-    samples_a_step: int | None = None  # as asked for
-    stride: int | None = None  # samples a step as made, which not every number of GPUs can match
+    samples_a_step: int | None = None  # the total batch size, as asked for
+    stride: int | None = None  # and as reached, which depends on the number of GPUs
     shift: int = 0  # step n reads the samples from (n + shift) * stride on
-    scored_on: str = ""  # a digest of the names of the validation samples
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:
@@ -69,7 +72,7 @@ def command_of(cfg: config.Config, free: Sequence[str] = ()) -> Command:
     defaults = config.flatten(getattr(cfg, "defaults", {}), lists=True)
     changed = {key for key, value in options.items() if value != defaults.get(key, config.MISSING)}
     typed = {key for key in options if _is_typed(cfg, key)}
-    chosen = {key: value for key, value in options.items() if key in changed or key in _LENGTH}
+    chosen = {key: value for key, value in options.items() if key in changed or key in LENGTH}
     samples = cfg.get("batch_size", 1) * cfg.get("accumulation", 1) * dist.world_size()
     checkpoint = str(cfg.get("checkpoint") or "none")
     samples = cfg.get("total_batch_size") or samples
@@ -81,28 +84,13 @@ def _is_typed(cfg: config.Config, key: str) -> bool:
     return name in getattr(config.find(cfg, section) if section else cfg, "typed", ())
 
 
-def began_with(record: Record, command: Command) -> bool:
-    """Whether a command that names a starting point is the one that began this run. It may ask for
-    more steps than it did then, and split the same samples a step in another way.
-    """
-    if command.checkpoint != record.checkpoint:
-        return False
-    if record.command is None:
-        return True
-    then, now = record.command, command.options
-    if any((now.get(key) or 0) < (then.get(key) or 0) for key in _LENGTH):
-        return False
-    ignored = {*_LENGTH, *(_BATCH if command.samples_a_step == record.samples_a_step else ())}
-    return all(then.get(key) == now.get(key) for key in (then.keys() | now.keys()) - ignored)
-
-
 def record_in_folder(workspace: Path, step: int, training: dict) -> Record:
     """The record of a checkpoint that has none, from what its run's folder holds. training: the
     checkpoint's optimizer part.
     """
     path = config_at(workspace, step)
     stored = config.read(path) if path.exists() else {}
-    record = Record(checkpoint=training.get("started_from", "latest"))
+    record = Record()
     record.options = training_options(stored)
     ranks = len(training.get("window", ()))  # it has an entry for each
     if ranks and "batch_size" in stored and "accumulation" in stored:

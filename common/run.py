@@ -4,25 +4,26 @@
     last_step = run.decide(length, samples)      new, resume, extend or refuse
     step = run.restore(state)                    loads that checkpoint
     run.start(state, last_step)                  the first call that writes to the workspace
+
+This file reads and writes; the rules are in decision.py.
 """
 
 import hashlib
 import json
 import math
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
-from typing import Any
 
-from . import aside, data, dist, watch
+from . import aside, config, data, dist, watch
 from .checkpoint import Checkpoints
-from .config import Config
-from .decision import Source, Start, decide
+from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
 from .log import Logger
-from .origin import weights_digest
+from .origin import with_digests
 from .progress import is_out_of_patience
 from .record import OptionKinds, Record, command_of, training_options
+from .saved import Saved
 from .state import TrainState
+from .zoo.find import find_checkpoint
 
 
 class Run:
@@ -30,53 +31,138 @@ class Run:
     for a run that begins as its config says. `cfg.accumulation` is set here.
     """
 
-    def __init__(self, cfg: Config, kinds: OptionKinds) -> None:
+    decision: Decision  # set by `decide`
+
+    def __init__(self, cfg: config.Config, kinds: OptionKinds) -> None:
         self.cfg = cfg
         self.kinds = kinds
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
         folder = self.log.folder / "checkpoint"
         self.checkpoints = Checkpoints(folder, cfg.keep_last, cfg.keep_every, self.log.text)
-        self.saved = self.checkpoints.find(cfg.checkpoint, self.command)
-        self.is_new = self.checkpoints.is_new_run
         self.earlier: Path | None = None  # where `start` has moved an earlier run
-        self._then = self.saved.record if self.saved and self.saved.resumes else Record()
-        self._step = 0  # to start from
-        self._steps_per_epoch: int | None = None
-        self._accumulation = cfg.accumulation  # as in the command
+        self.is_first = False  # `start` has found that no run has used the workspace
         self._notes: list[str] = []  # lines about the steps to come, which follow the decision
+        self._reasons: list[Change] = []  # not to continue from the newest checkpoint
+        self._keeps_config = False  # of a finished run, which `cfg` does not describe
+        self._listing = self._read_listing()
+
+        self.saved, source, self._continues = self._find_start()
+        self._source: Source = source
+        self.is_new = self._source in ("none", "elsewhere")
+        self._then = self._record_of(self.saved)
+        self._step = self.saved.step if self.saved and self.saved.resumes else 0
+        self._now = self._ask(self.saved)
+        self.checkpoints.run = self._now
+        self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
 
-    def _fit_batch(self) -> int:
-        """Set `accumulation`. Returns the samples a step that the run should have: as before,
-        unless the command changes `accumulation` or gives `total_batch_size`.
+    # ------------------------------------------------------------------------------ where it starts
+
+    def _find_start(self) -> tuple[Saved | None, Source, bool]:
+        """What to start from and where that lies; whether the command just continues the run."""
+        checkpoints = self.checkpoints
+        own_folder = checkpoints.folder.resolve()
+        named = find_checkpoint(self.command.checkpoint)
+        if named and named[0].resolve() == own_folder and named[1] == "latest":
+            self.command = replace(self.command, checkpoint="latest")
+        which = self.command.checkpoint
+        last_step = checkpoints.last_step()
+        try:
+            newest = checkpoints.load("latest")
+        except ValueError:  # all are damaged
+            if which == "latest":
+                raise
+            newest = None
+
+        if newest and newest.resumes:
+            then, now = self._record_of(newest), self._ask(newest)
+            if which != "latest" or newest.step == 0:  # otherwise they are not compared yet
+                self._read_weights(then, now, with_checkpoint=_began_with_file(then))
+            self._reasons = reasons_to_start_over(then, now, self.command, newest.step)
+            if not self._reasons:
+                return newest, "newest", True
+            newest = None
+
+        saved = newest if which == "latest" else checkpoints.load(which)
+        if not (saved and saved.resumes):
+            return saved, "none", False
+        if saved.folder != own_folder:
+            return saved, "elsewhere", False
+        return saved, "earlier" if saved.step < last_step else "newest", False
+
+    def _record_of(self, saved: Saved | None) -> Record:
+        if not (saved and saved.resumes):
+            return Record()
+        options = training_options(saved.record.options, self.kinds.free)
+        then = replace(saved.record, options=options)
+        if saved.step == 0:  # no step has been made with these
+            then.samples_a_step = then.steps_per_epoch = None
+        return then
+
+    def _ask(self, saved: Saved | None) -> Record:
+        """The run that the command asks for, if it starts from `saved`. It keeps that run's total
+        batch size, unless the command changes `accumulation` or gives `total_batch_size`.
         """
-        cfg, wanted = self.cfg, self._then.samples_a_step
+        then, command = self._record_of(saved), self.command
+        now = Record(checkpoint=command.checkpoint, command=command.options)
+        now.options = training_options(self.cfg, self.kinds.free)
+        now.samples_a_step = command.samples_a_step
+        has_total = now.options.get("total_batch_size") or then.options.get("total_batch_size")
+        if saved and then.samples_a_step and not has_total:
+            if self._repeats_accumulation(saved):
+                now.options["accumulation"] = then.options["accumulation"]
+            if now.options["accumulation"] == then.options.get("accumulation"):
+                now.samples_a_step = then.samples_a_step
+        return now
+
+    def _repeats_accumulation(self, saved: Saved) -> bool:
+        """Whether `accumulation` comes from the run's own config.yaml, which has it as fitted."""
+        if saved.folder is None or "accumulation" in self.cfg.typed:
+            return False
+        is_own = saved.folder.with_name("config.yaml") in self.cfg.files
+        return is_own and self.cfg.accumulation == saved.accumulation
+
+    def _fit_batch(self) -> int:
+        """Set `accumulation` for the total batch size that the run should have, and return that."""
+        cfg = self.cfg
         data.fit_accumulation(cfg)
-        before = self._then.options
-        has_total = cfg.get("total_batch_size") or before.get("total_batch_size")
-        if not wanted or has_total or cfg.accumulation != before.get("accumulation"):
-            return data.samples_a_step(cfg)
-        cfg.accumulation = max(1, round(wanted / (cfg.batch_size * dist.world_size())))
+        given = cfg.accumulation
+        total = self._now.samples_a_step or 1
+        cfg.accumulation = max(1, round(total / (cfg.batch_size * dist.world_size())))
         reached = data.samples_a_step(cfg)
-        if reached != wanted:
+        if reached != total:
             self._notes.append(
-                f"WARNING: no accumulation keeps the run's {wanted} samples a step with batch_size"
-                f" {cfg.batch_size} on {dist.world_size()} processes: it continues with {reached},"
-                " on the same schedule"
+                f"WARNING: no accumulation keeps the run's total batch size of {total} with"
+                f" batch_size {cfg.batch_size} on {dist.world_size()} processes: it continues with"
+                f" {reached}, on the same schedule"
             )
-        elif cfg.accumulation != self._accumulation:
+        elif cfg.accumulation != given:
             self._notes.append(
-                f"accumulation is {cfg.accumulation}, which keeps the run's {wanted} samples a"
-                " step; total_batch_size sets another number"
+                f"accumulation is {cfg.accumulation}, which keeps the run's total batch size of"
+                f" {total}; total_batch_size sets another"
             )
-        return wanted
+        return total
+
+    def _read_weights(self, then: Record, now: Record, with_checkpoint: bool) -> None:
+        """Fill in `weights` of both records."""
+        keys = ["init", *self.kinds.weights]
+        options = training_options(self.cfg)
+        asked = {key: options[key] for key in keys if key in options}
+        if with_checkpoint and self.command.checkpoint != "latest":
+            asked["checkpoint"] = self.command.checkpoint
+        now.weights = with_digests(asked, self.kinds.locate, self.checkpoints.folder)
+        if not then.weights:  # versions up to 6f41629 recorded none
+            stored = {key: then.options[key] for key in keys if key in then.options}
+            then.weights = with_digests(stored, self.kinds.locate, self.checkpoints.folder)
+
+    # ------------------------------------------------------------------------------ what it does
 
     def steps_per_epoch(self, today: int) -> int:
         """The steps of an epoch: as when the run began, so that its schedule stays the same.
         today: those of a pass over the data, at `samples_a_step`.
         """
-        steps = self._steps_per_epoch = self._then.steps_per_epoch or today
+        steps = self._now.steps_per_epoch = self._then.steps_per_epoch or today
         if steps != today:
             self._notes.append(f"an epoch stays {steps} steps; a pass over the data takes {today}")
         return steps
@@ -85,93 +171,63 @@ class Run:
         """Say what the command does with the workspace, and return the step at which it ends.
         ValueError if it is refused. length: steps of the schedule. samples: of the training set.
         """
-        cfg = self.cfg
-        self._step = self.saved.step if self.saved and self.saved.resumes else 0
-        last_step = min(length, cfg.max_steps or length)
-        now = Record(length=length, steps_per_epoch=self._steps_per_epoch, samples=samples)
-        now.options = training_options(cfg, self.kinds.free)
-        now.options["accumulation"] = self._accumulation
-        then = replace(self._then, options=training_options(self._then.options, self.kinds.free))
+        cfg, saved, then, now = self.cfg, self.saved, self._then, self._now
+        is_file = saved is not None and not (saved.resumes and saved.folder)
+        if saved and saved.resumes and is_file:  # train.py has read an official training file
+            self._step, self._source = saved.step, "elsewhere"
+        as_asked = {"accumulation": now.options["accumulation"]}
+        now.options = training_options(cfg, self.kinds.free) | as_asked  # as completed by train.py
+        now.length, now.samples = length, samples
+        self._read_weights(then, now, is_file or (self._continues and _began_with_file(then)))
 
-        # The first rank looks at the files, so that all decide alike
-        found = self._read_files(then) if dist.is_main() else None
-        then.weights, now.weights, out_of_patience = dist.gather(found)[0]
-        source = self._source()
-        out_of_patience = out_of_patience and source == "newest"
-        start = Start(str(cfg.workspace), source, self._step, last_step, out_of_patience)
-        decision = decide(then, now, self.command, start)
+        last_step = min(length, cfg.max_steps or length)
+        scores = self.log.folder / "progress.json"
+        ended = self._source == "newest" and is_out_of_patience(scores, cfg.patience, self._step)
+        ended = dist.gather(ended)[0]
+        reasons = tuple(self._reasons)
+        start = Start(str(cfg.workspace), self._source, self._step, last_step, ended, reasons)
+        decision = self.decision = decide(then, now, self.command, start)
         if decision.action == "refuse":
             raise ValueError(decision.reason)
 
         self.log.text(f"{decision.action}: {decision.reason}")
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
-        for line in [] if decision.is_finished else self._notes:
-            self.log.text(line)
-        self.log.decision = decision
-        self.log.keeps_config = decision.is_finished and then.options != now.options
-        self.checkpoints.run = self._completed(then, now, source)
+        if not decision.is_finished:
+            for key, before, after in decision.differences:
+                self.log.text(f"config changed: {key}: {before} -> {after}")
+            for line in self._notes:
+                self.log.text(line)
+        elif saved:
+            is_same = then.options == now.options and cfg.accumulation == saved.accumulation
+            self._keeps_config = not is_same
+        self._complete_record(then, now)
         return self._step if decision.is_finished else last_step
 
-    def _source(self) -> Source:
-        if not (self.saved and self.saved.resumes):
-            return "none"
-        if self.is_new:
-            return "elsewhere"
-        return "earlier" if self.checkpoints.goes_back else "newest"
-
-    def _read_files(self, then: Record) -> tuple[dict, dict, bool]:
-        """`Record.weights` of the run and of the command; whether `patience` has ended the run."""
-
-        @cache
-        def digest(value: Any) -> str:
-            if value is None:
-                return ""
-            try:
-                return weights_digest(self.kinds.locate(str(value)), self.checkpoints.folder)
-            except FileNotFoundError:
-                return ""
-
-        keys = ["init", *self.kinds.weights]
-        options = training_options(self.cfg)
-        now = {key: options[key] for key in keys if key in options}
-        names_weights = self.saved is not None and not self.saved.resumes
-        if names_weights or self.command.checkpoint == then.weights.get("checkpoint", [""])[0]:
-            now["checkpoint"] = self.command.checkpoint
-        stored = {key: then.options[key] for key in keys if key in then.options}
-        asked = {key: [value, digest(value)] for key, value in now.items()}
-        began = then.weights or {key: [value, digest(value)] for key, value in stored.items()}
-        scores = self.log.folder / "progress.json"
-        ended = is_out_of_patience(scores, self.cfg.patience, self._step)
-        return began, asked, ended
-
-    def _completed(self, then: Record, now: Record, source: Source) -> Record:
-        """The record of the checkpoints to come."""
-        command = self.command
-        now.samples_a_step = self.samples_a_step
+    def _complete_record(self, then: Record, now: Record) -> None:
+        """Give the record of the checkpoints to come what it inherits."""
         now.stride = data.samples_a_step(self.cfg)
         if then.stride:  # go on behind the samples that were read
             read = (self._step + then.shift) * then.stride
             now.shift = math.ceil(read / now.stride) - self._step
-        if source == "elsewhere":  # the same command must find its own `init` here
+        now.changed_at = then.changed_at if self.decision.action == "resume" else self._step
+
+        if self.is_new:
+            # The same command must find its own `init` here, also if another run is continued
             given = {key: pair for key, pair in now.weights.items() if pair[0] is not None}
             now.weights = now.weights | then.weights | given
-        if source in ("newest", "earlier"):
-            now.weights = then.weights or now.weights
-            now.name, now.scored_on = then.name, then.scored_on
-            now.went_back_to = then.went_back_to
-
-        now.checkpoint = command.checkpoint
-        now.command = command.options
-        if not self.checkpoints.is_named and source == "newest":
-            now.checkpoint = then.checkpoint
-            now.command = then.command or command.options
-        elif source in ("newest", "earlier"):
-            now.went_back_to = self._step
-        if self.is_new:
             origin = json.dumps([then.name, self._step, now.command, now.weights], sort_keys=True)
             now.name = hashlib.sha256(origin.encode()).hexdigest()[:16]
-        return now
+            return
+        now.name = then.name
+        now.weights = then.weights or now.weights
+        if not self._continues:
+            now.went_back_to = self._step
+            return
+        now.went_back_to = then.went_back_to
+        now.checkpoint = then.checkpoint
+        now.command = then.command or now.command
+        now.replaced = {key: before for key, before, _ in self.decision.differences} | then.replaced
 
     def restore(self, state: TrainState) -> int:
         """Load `saved` into the state, and return its step."""
@@ -182,25 +238,52 @@ class Run:
         """The first and the last step for `data.plan`, which counts a step's samples as they are
         now. They differ from the run's own steps only if that number has changed.
         """
-        shift = self.checkpoints.run.shift if self.checkpoints.run else 0
-        return self._step + shift, last_step + shift
+        return self._step + self._now.shift, last_step + self._now.shift
+
+    # ------------------------------------------------------------------------------ the workspace
 
     def start(self, state: TrainState, last_step: int) -> None:
         """Take the workspace, and set aside what does not belong to this run."""
-        dist.first(self._clear)
+        dist.first(self._take_workspace)
         samples = data.samples_a_step(self.cfg)
-        self.log.start(self.cfg, state.model, samples, self._step, last_step)
+        self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
         if self.cfg.get("compile") not in (None, False, "off"):
             watch.allow_compiling()
         # What it started from may have been moved, so the same command must find a checkpoint
         if dist.gather(self.earlier)[0] and self.is_new:
             self.checkpoints.save(self._step, state, interim=True)
 
-    def _clear(self) -> None:
+    def _take_workspace(self) -> None:
+        workspace = self.log.folder
         self.log.take_folder()
-        self.earlier = self.checkpoints.make_room()
-        has_logs = (self.log.folder / "metrics.jsonl").exists()
+        if self._read_listing() != self._listing:
+            fault = f"another run has saved a checkpoint in {workspace} while this one was starting"
+            raise ValueError(f"{fault}: run the command again")
+        self.is_first = self.is_new and not aside.has_run(workspace)
+        last_kept = None if self.is_new else self._step
+        self.earlier = self.checkpoints.set_aside_after(last_kept)
+        has_logs = (workspace / "metrics.jsonl").exists()
         if self.is_new and self._step and has_logs:  # they would pass for this run's first steps
-            self.earlier = self.earlier or aside.next_folder(self.log.folder)
+            self.earlier = self.earlier or aside.next_folder(workspace)
         if self.earlier:
-            aside.move_logs(self.earlier, None if self.is_new else self._step)
+            aside.move_logs(self.earlier, last_kept)
+        aside.move_foreign(workspace, self.is_first, self.log.text)
+
+        path = workspace / "config.yaml"
+        if self._keeps_config and path.exists():
+            self.log.text(f"the run is finished: {path} stays as it is")
+            return
+        if self.decision.changes_options:
+            aside.keep_config(path, self._step)
+        config.save(self.cfg, path)
+
+    def _read_listing(self) -> bytes | None:
+        """The content of latest.pt, which every save changes."""
+        path = self.checkpoints.folder / "latest.pt"
+        return path.read_bytes() if path.is_file() else None
+
+
+def _began_with_file(record: Record) -> bool:
+    """Whether the last starting point that a command has named is a file of weights."""
+    name, _ = record.weights.get("checkpoint", (None, ""))
+    return name == record.checkpoint

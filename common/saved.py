@@ -1,4 +1,4 @@
-"""A checkpoint in memory, as `Checkpoints.find` and `Checkpoints.load` return it."""
+"""A checkpoint in memory, as `Checkpoints.load` returns it."""
 
 from functools import cached_property
 from pathlib import Path
@@ -61,9 +61,20 @@ class Saved(dict):
 
     @cached_property
     def record(self) -> Record:
-        """That of its run. For checkpoints of earlier versions it is made from the run's folder."""
-        if "record" in self.training:
-            return Record(**self.training["record"])
-        if self.folder is None:
-            return Record(checkpoint=self.training.get("started_from", "latest"))
-        return record_in_folder(self.folder.parent, self.step, self.training)
+        """That of its run; made from the run's folder if an earlier train.py has saved it."""
+        stored = self.training.get("record", {})
+        if stored.get("options"):
+            return Record(**{key: value for key, value in stored.items() if key != "scored_on"})
+        record = Record()
+        if self.folder:
+            record = record_in_folder(self.folder.parent, self.step, self.training)
+        record.checkpoint = stored.get("checkpoint") or self.training.get("started_from", "latest")
+        return record
+
+    @property
+    def accumulation(self) -> int | None:
+        """The one that its step was made with, after fitting it to the number of processes."""
+        ranks = len(self.training.get("window", ()))  # it has an entry for each
+        if not (ranks and self.record.stride):
+            return None
+        return self.record.stride // (self.record.options["batch_size"] * ranks)

@@ -77,7 +77,7 @@ class Validation:
         free += ["keep"] if val.keep == "auto" else []  # as the run began
         options = {key: value for key, value in val.items() if key not in free}
         self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
-        self.progress.run = self.checkpoints.run.name if self.checkpoints.run else ""
+        self.progress.run = self.checkpoints.run.name
         self._is_confirmed = True  # the stored scores are known to be of today's samples
 
     @property
@@ -96,7 +96,7 @@ class Validation:
     def start(self, step: int, last_step: int) -> None:
         """Take up earlier scores; score the first weights, or a step that missed its turn."""
         self.last_step = last_step
-        self.checkpoints.make_room()
+        self.checkpoints.wait()
         progress = self.progress
         begins = step == 0 and begins_trained(self.cfg)
         stored = ""
@@ -119,16 +119,10 @@ class Validation:
         missed = self.is_due(step) or step == last_step
         if begins or (step and missed and step not in progress.scores):
             self.run(step)
-        decision = self.log.decision
-        if decision and decision.action in ("new", "extend") and self.ended:
+        if self.ended and step == self.checkpoints.run.changed_at:
             progress.waited = progress.patience - 1  # a changed training gets its chance
-        self._note_samples()
         if stored:
             self.save()
-
-    def _note_samples(self) -> None:
-        if self.checkpoints.run:
-            self.checkpoints.run.scored_on = self.progress.scored_on
 
     def _score_baseline(self) -> None:
         if self.baseline:
@@ -224,7 +218,6 @@ class Validation:
             names = ["best.pt"] if is_best else []
             names += ["start.pt"] if step == 0 else []
             write_weights(self.checkpoints, self.model, about, *names)
-        self._note_samples()
         self.save()
 
     def save(self, verdict: str = "") -> None:
@@ -355,7 +348,6 @@ def broadcast_buffers(model: nn.Module) -> None:
 def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *names: str) -> None:
     """Write a model's weights and `about` them, under these names. All ranks call it."""
     checkpoints.wait()
-    checkpoints.make_room()
     value = snapshot({"model": model.state_dict()} | about)
     if not dist.is_main():
         return

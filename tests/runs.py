@@ -201,7 +201,8 @@ def difference(a, b, path: str = "") -> list[str]:
 
 
 # What a checkpoint says of the command that its run was started or taken back with
-STARTED_FROM = (".started_from", ".record.checkpoint", ".record.command", ".record.went_back_to")
+STARTED_FROM = (".record.checkpoint", ".record.command", ".record.went_back_to")
+STARTED_FROM += (".record.changed_at",)
 
 
 def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:

@@ -102,9 +102,11 @@ def test_own_modules_are_imported_at_the_top():
 def test_forwarding_files_are_only_for_old_programs():
     assert {"common.files.hub", "common.finetune.lora", "pi3.sampling"} <= forwarders()
     assert not forwarders() & set(modules())
+    # Where a released name must stay in a module or a class of today
+    allowed = {"common.__init__": {"common.former"}, "common.record": {"common.commands"}}
+    allowed |= {"common.checkpoint": {"common.forks"}, "common.log": {"common.forks"}}
     for module, tree in modules().items():
-        used = own_imports(module, tree) & forwarders()
-        assert used == ({"common.former"} if module == "common.__init__" else set()), module
+        assert own_imports(module, tree) & forwarders() == allowed.get(module, set()), module
 
 
 def test_no_module_answers_to_every_name():

@@ -47,7 +47,6 @@ def test_a_checkpoint_records_its_run(train):
     assert record["name"] == table()["run"] != ""
     assert record["weights"] == {"init": ["a.pt", weights_digest("copy_of_a.pt", Path("run"))]}
     assert (record["length"], record["samples_a_step"], record["samples"]) == (4, 2, 4)
-    assert record["scored_on"] == table()["scored_on"] != ""
     assert record["options"]["lr"] == 0.3 and "workers" not in record["options"]
 
 
@@ -59,6 +58,7 @@ def test_the_first_line_says_what_happens(train):
     assert first(lr=0.1).startswith("resume: the run is finished at step 8 of 8")
     assert config.read("run/config_until_4.yaml").lr == 0.3
     assert first(checkpoint="none") == "new: checkpoint=none starts at step 0"
+    assert first(checkpoint="none", lr=0.2).endswith("as the run in run began with lr 0.3, not 0.2")
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,7 @@ def test_the_first_line_says_what_happens(train):
         ({"lr": 0.1}, "finished run with lr 0.3, not 0.1: choose another workspace"),
         ({"init": "b.pt", "epochs": 3}, "started with init a.pt, and cannot switch to b.pt"),
         ({"init": None}, "finished run with init a.pt, not None"),
+        ({"init": "null", "epochs": 3}, "started with init a.pt, and cannot switch to null"),
         ({"data__root": "more.json"}, "training samples 4, not 5"),
         ({"checkpoint": "other", "max_steps": 2}, "name those weights in `init`"),
         ({"checkpoint": 2}, "name one of the steps that are kept (4, 6, 8)"),
@@ -82,9 +83,11 @@ def test_a_refused_command_writes_nothing(train, options, reason):
 
 def test_start_weights_are_known_by_their_content(train):
     train(init="a.pt", max_steps=2)
-    assert "cannot switch" not in train(init="copy_of_a.pt", max_steps=3).output
+    renamed = train(init="copy_of_a.pt", max_steps=3)
+    assert list(renamed.weights) == [3] and "WARNING: the run" not in renamed.output
     Path("a.pt").unlink()
-    assert "cannot switch" not in train(init="a.pt", max_steps=4).output
+    gone = train(init="a.pt", max_steps=4)
+    assert list(gone.weights) == [4] and "WARNING: the run" not in gone.output
     assert "cannot switch to nowhere.pt" in train(init="nowhere.pt", max_steps=5).output
     assert "cannot switch to owner/name" in train(init="owner/name").refusal  # and no download
     shutil.copy("b.pt", "a.pt")

@@ -94,7 +94,7 @@ def main(cfg, outcome: Outcome, kill_after: int | None) -> None:
         optimizer = torch.optim.SGD(model.parameters(), cfg.lr, momentum=0.5)
         state = new_state(cfg, model, optimizer, log)
         step = run.restore(state)
-        outcome.action = log.decision.action
+        outcome.action = run.decision.action
         outcome.first_step, outcome.first_weight = step, model.weight.item()
         outcome.stride = data.samples_a_step(cfg)
 
@@ -102,6 +102,8 @@ def main(cfg, outcome: Outcome, kill_after: int | None) -> None:
         run.start(state, last_step)
         validation = open_validation(cfg, state, checkpoints)
         validation.start(step, last_step)
+        if kill_after == 0:
+            raise Killed
         while step < last_step and not validation.ended:
             first, *_ = [next(plan)[0] for _ in range(cfg.accumulation)]
             batch = [targets[(first + i) % len(targets)] for i in range(outcome.stride)]
@@ -148,11 +150,13 @@ def open_validation(cfg, state, checkpoints):
 
 
 def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = None) -> Outcome:
-    """Run a command as the first of so many ranks, whose work is all done here."""
+    """Run a command as the first of so many ranks, whose work is all done here. Options that are
+    None are left out. kill_after: steps; 0 is a start that fails before its first one.
+    """
     defaults = home / "default.yaml"
     if not defaults.exists():
         defaults.write_text(DEFAULTS)
-    words = [f"{key}={'null' if value is None else value}" for key, value in options.items()]
+    words = [f"{key}={value}" for key, value in options.items() if value is not None]
     outcome = Outcome()
     alone = {
         "world_size": lambda: gpus,

@@ -3,7 +3,8 @@
 import json
 from pathlib import Path
 
-from .log import decide_by_config, keep_config
+from .aside import keep_config
+from .forks import decide_by_config
 from .record import _FREE as FREE
 from .record import training_options
 from . import config
