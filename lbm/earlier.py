@@ -29,9 +29,11 @@ def resizes(cfg: Any) -> bool:
     """`data.resize` if the config leaves it open: false for runs of the first version only."""
     if cfg.data.resize is not None:
         return cfg.data.resize
-    found = find_checkpoint(cfg.checkpoint or "none")
-    path = (found[0].parent if found else Path(cfg.workspace)) / "config.yaml"
-    if cfg.checkpoint in (None, "none") or not path.exists():
+    found = find_checkpoint(cfg.checkpoint or "none") or find_checkpoint(cfg.workspace)
+    if cfg.checkpoint in (None, "none") or not found:
+        return True
+    path = found[0].with_name("config.yaml")  # no checkpoint has been loaded yet
+    if not path.exists():
         return True
     return config.read(path).get("data", {"resize": False}).get("resize", True)
 
@@ -42,12 +44,11 @@ def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -
     """
     if not (saved and saved.folder and saved.resumes):
         return
-    path = saved.folder.with_name("config.yaml")
-    if cfg.init or cfg.resnet18 or cfg.allow_random_backbone or not path.exists():
+    stored = saved.record.options
+    if cfg.init or cfg.resnet18 or cfg.allow_random_backbone or not stored:
         return
     has_shape = (cfg.model.backbone_dim or cfg.model.embed_dim) == RESNET_WIDTH
     from_nothing = saved.record.checkpoint in ("latest", "none")
-    stored = config.read(path)
     had_weights = stored.get("init") or stored.get("resnet18") or not from_nothing
     if has_shape and not had_weights and stored.get("allow_random_backbone", True):
         cfg.allow_random_backbone = True

@@ -26,6 +26,7 @@ from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
+from common.saved import Saved
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
@@ -56,6 +57,8 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
+    if cfg.validation and _names_other_weights(cfg, run.saved):
+        run.saved = None  # `init` is scored
     earlier.keep_random_backbone(cfg, run.saved, log)
 
     # Data
@@ -153,6 +156,13 @@ def _freeze(model: LBM, cfg) -> list[nn.Module]:
         keeping = [model.backbone]
         model.backbone.requires_grad_(False)
     return keeping
+
+
+def _names_other_weights(cfg, saved: Saved | None) -> bool:
+    """Whether `init` is not just that of the command which trained the workspace's run."""
+    if not (cfg.init and saved and cfg.checkpoint == "latest"):
+        return False
+    return cfg.init != saved.record.options.get("init")
 
 
 def _score_only(model: LBM, cfg, step: int, log: Logger) -> None:

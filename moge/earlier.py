@@ -1,5 +1,7 @@
 """What runs of earlier versions need to resume with the same command."""
 
+import fnmatch
+
 from common import config
 from common.log import Logger
 from common.saved import Saved
@@ -14,11 +16,11 @@ def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """
     if not (saved and saved.folder and saved.resumes):
         return
-    path = saved.folder.with_name("config.yaml")
-    if not path.exists() or "datasets" in cfg.data.typed:
+    if "datasets" in cfg.data.typed:
         return
-    before = config.read(path).get("data", {}).get("datasets") or []
-    unlimited = [entry.get("name") for entry in before if _ZOOM not in entry]
+    stored = saved.record.options
+    entries = [key.removesuffix(".name") for key in fnmatch.filter(stored, "data.datasets.*.name")]
+    unlimited = [stored[f"{entry}.name"] for entry in entries if f"{entry}.{_ZOOM}" not in stored]
     for i, entry in enumerate(cfg.data.datasets or []):
         name = entry.get("name")
         is_shipped = name in _CHANGED and entry.get(_ZOOM) == [0.5, 1.0]

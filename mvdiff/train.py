@@ -117,7 +117,7 @@ def main() -> None:
     batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
     run.start(state, last_step)
     if dist.is_main():
-        _keep_pipeline(log.folder / "pipeline", run.earlier)
+        _keep_pipeline(log.folder / "pipeline", run)
         start_pipeline(log.folder / "pipeline", roots, frozen, unet_config)
     validation = open_validation(held_out, cfg, state, frozen, checkpoints)
 
@@ -181,11 +181,17 @@ def _schedule_length(run: Run, objects: int) -> int:
     return steps
 
 
-def _keep_pipeline(pipeline: Path, earlier: Path | None) -> None:
-    """Give a run that was set aside its pipeline/; its UNet leaves the workspace."""
-    if earlier and pipeline.is_dir():
-        aside.move((pipeline / "unet").glob("*.safetensors"), earlier)
-        shutil.copytree(pipeline, earlier / "pipeline", dirs_exist_ok=True)
+def _keep_pipeline(pipeline: Path, run: Run) -> None:
+    """Give a run that was set aside its pipeline/; its UNet leaves the workspace. One that no run
+    has written is copied, as this run may start from it.
+    """
+    if run.earlier and pipeline.is_dir():
+        aside.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
+        shutil.copytree(pipeline, run.earlier / "pipeline", dirs_exist_ok=True)
+    elif run.is_first and pipeline.is_dir():
+        earlier = aside.next_folder(pipeline.parent)
+        aside.copy([pipeline], earlier)
+        run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
 
 
 def _write_unet(workspace: Path, unet_config: dict, unet: UNet) -> None:

@@ -16,8 +16,7 @@ def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     if cfg.init != "official" or "init" in cfg.typed:
         return
     if saved and saved.folder:
-        path = saved.folder.with_name("config.yaml")
-        if path.exists() and config.read(path).get("init") == _FILE:
+        if saved.record.options.get("init") == _FILE:
             cfg.init = _FILE
             log.text(f"init stays {_FILE}, as when this run began")
     elif cfg.name == "pi3_own" and Path(_FILE).is_file():

@@ -12,21 +12,19 @@ ONE_WAY = ["disparity_stretching", "flipping"]  # `stereo_augmentation: true` up
 
 def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     """Where a resumed run began with the earlier meaning of `stereo_augmentation: true`, spell that
-    out in `cfg`. The run's config.yaml then holds it for the next resume.
+    out in `cfg`. The run's record then holds it for the next resume.
     """
     if not (saved and saved.folder and saved.resumes):
         return
-    folder = saved.folder
-    files = Checkpoints(folder, say=log.text).record()["steps"].get(saved.step, {})
+    files = Checkpoints(saved.folder, say=log.text).record()["steps"].get(saved.step, {})
     is_early = any(files.values())  # those versions recorded a checksum for each file
-    path = folder.with_name("config.yaml")
-    stored = config.read(path) if path.exists() else cfg
+    stored = saved.record.options or config.flatten(cfg, lists=True)
     sections = {"data": cfg.data}
     for i, entry in enumerate(cfg.data.datasets or []):
         sections[f"data.datasets.{i}"] = entry
     for name, section in sections.items():
         key = f"{name}.stereo_augmentation"
-        before = config.find(stored, key)
+        before = stored.get(key)
         was_one_way = before == ONE_WAY or (is_early and before is True)
         if was_one_way and section.get("stereo_augmentation") is True:
             section["stereo_augmentation"] = list(ONE_WAY)
@@ -40,10 +38,9 @@ def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> Non
     """
     if not (saved and saved.folder and saved.resumes):
         return
-    path = saved.folder.with_name("config.yaml")
-    if started_from_weights(cfg, saved) or not fetches_cnn(cfg) or not path.exists():
+    stored = saved.record.options
+    if started_from_weights(cfg, saved) or not fetches_cnn(cfg) or not stored:
         return
-    stored = config.read(path)
     if stored.get("init") or stored.get("cnn_checkpoint"):
         return
     fetched_both = cfg.model.vit_size and not stored.get("vit_checkpoint")

@@ -258,6 +258,8 @@ def test_runs_of_earlier_versions_keep_their_ways(tmp_path, monkeypatch):
     assert earlier.resizes(cfg)
     file = tmp_path / "lbm_run" / "config.yaml"
     file.write_text("movi_f_root: data/kubric_lbm\nT: 24\n")
+    assert earlier.resizes(cfg)  # without a checkpoint, the file may be the user's
+    (tmp_path / "lbm_run" / "checkpoint" / "00000001.pt").touch()
     assert not earlier.resizes(cfg)
     cfg.data.resize = False
     config.save(cfg, file)  # as the run itself does when it goes on
@@ -266,7 +268,6 @@ def test_runs_of_earlier_versions_keep_their_ways(tmp_path, monkeypatch):
     cfg.checkpoint = "none"
     assert earlier.resizes(cfg)
     cfg |= {"checkpoint": "lbm_run", "workspace": "new"}
-    (tmp_path / "lbm_run" / "checkpoint" / "00000001.pt").touch()
     assert not earlier.resizes(cfg)
 
 

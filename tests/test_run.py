@@ -16,6 +16,7 @@ from test_run_sequences import files_in, prepare, weight_in
 
 from common import config, data, dist, watch
 from common.origin import weights_digest
+from common.run import Run
 
 
 @pytest.fixture
@@ -112,6 +113,128 @@ def test_the_command_that_started_over_resumes_after_others(train):
     assert train(checkpoint="none", lr=0.1, max_steps=6).first_step == 4
     assert train(checkpoint="none", lr=0.1, epochs=3).first_step == 6  # more steps extend it
     assert train(checkpoint="none", lr=0.2, epochs=3).first_step == 0
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"data__root": "staged.json"},
+        {"checkpoint": "./c.pt"},
+        {"checkpoint": "copy_of_c.pt"},
+        {"batch_size": 1},
+    ],
+)
+def test_a_run_from_a_file_of_weights_goes_on_when_files_move(train, change):
+    command = {"checkpoint": "c.pt", "batch_size": 2}
+    whole = train(**command, workspace="whole")
+    train(**command, max_steps=2)
+    shutil.copy("train.json", "staged.json")
+    outcome = train(**command | change)
+    assert outcome.weights == {step: whole.weights[step] for step in (3, 4)}
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"lr": 0.1}, "lr 0.3, not 0.1"),
+        ({"epochs": 1}, "epochs 2, not 1"),
+        ({"accumulation": 2}, "accumulation 1, not 2"),
+        ({"checkpoint": "b.pt"}, "checkpoint c.pt, not b.pt"),
+    ],
+)
+def test_a_restart_names_its_reason(train, change, reason):
+    train(checkpoint="c.pt", max_steps=2)
+    outcome = train(**{"checkpoint": "c.pt"} | change)
+    assert outcome.first_step == 0
+    assert outcome.output.splitlines()[0].endswith(f"as the run in run began with {reason}")
+
+
+def test_a_dropped_override_is_seen_after_an_option_is_added(train):
+    train(lr=0.1, max_steps=2)
+    train(lr=0.1, seed=1, max_steps=4)
+    Path("default.yaml").write_text(trivial.DEFAULTS + "my_option: 0\n")
+    assert "finished run with lr 0.1, not 0.3" in train(seed=1, max_steps=4).refusal
+    assert "finished run with seed 1, not 0" in train(lr=0.1, max_steps=4).refusal
+    outcome = train(lr=0.1, seed=1)
+    assert outcome.action == "resume" and "config changed: my_option: unset -> 0" in outcome.output
+
+
+def test_starts_that_fail_before_the_first_step_bind_nothing(train):
+    train(init="a.pt", batch_size=8, kill_after=0)
+    train(init="a.pt", batch_size=4, kill_after=0)
+    assert steps_in("run") == [0]
+    outcome = train(init="b.pt", batch_size=1)
+    assert (outcome.first_weight, outcome.stride, len(outcome.weights)) == (-2, 1, 8)
+
+
+@pytest.mark.parametrize("gpus", [1, 2, 3])
+def test_a_run_takes_its_own_config_after_resuming_on_more_gpus(train, gpus, tmp_path):
+    train(checkpoint="none", accumulation=2, max_steps=2)
+    train(2, checkpoint="none", accumulation=2)
+    assert config.read("run/config.yaml").accumulation == 1
+    for again in (gpus, 2):
+        outcome = trivial.train(tmp_path, {"config": "run/config.yaml"}, again)
+        assert outcome.output.startswith("resume: the run is finished at step 4")
+
+
+def test_a_run_that_ends_while_another_starts_is_left_alone(train, monkeypatch):
+    start = Run.start
+
+    def start_late(*arguments):
+        monkeypatch.setattr(Run, "start", start)
+        train()
+        start(*arguments)
+
+    train(max_steps=2)
+    monkeypatch.setattr(Run, "start", start_late)
+    assert "while this one was starting: run the command again" in train().refusal
+    assert steps_in("run") == [4, 6, 8] and not Path("run/earlier_1").exists()
+    assert train().output.startswith("resume: the run is finished")
+
+
+def test_without_the_optimizers_the_error_names_a_way_to_train_on(train):
+    train()
+    for path in Path("run/checkpoint").glob("*_optimizer.pt"):
+        path.unlink()
+    assert "set init=run and another workspace" in train(epochs=3).refusal
+    assert train(init="run", workspace="more").first_weight == weight_in("run")
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["config.yaml", "log.txt", "metrics.jsonl", "progress.json", "vis/step_00000002/notes.txt"],
+)
+def test_a_first_run_keeps_the_files_of_the_user(train, name):
+    Path("run", name).parent.mkdir(parents=True)
+    Path("run", name).write_text('{"step": 1}\n')
+    assert "run/earlier_1" in train().output
+    assert Path("run/earlier_1", name).read_text() == '{"step": 1}\n'
+    assert not train().weights and not Path("run/earlier_2").exists()
+
+
+def test_a_first_run_keeps_weights_that_are_named_like_its_own(train):
+    Path("run/checkpoint").mkdir(parents=True)
+    shutil.copy("b.pt", "run/checkpoint/latest.pt")
+    train()
+    assert Path("run/earlier_1/checkpoint/latest.pt").read_bytes() == Path("b.pt").read_bytes()
+
+
+def test_a_resumed_run_keeps_the_files_of_the_user(train):
+    train(kill_after=1)
+    train(max_steps=2)
+    assert not Path("run/earlier_1").exists()  # those of a failed start are not the user's
+    texts = {"config.yaml": "# my notes\nlr: 0.3\n", "metrics.jsonl": '{"accuracy": 1}\n'}
+    for name, text in texts.items():
+        Path("run", name).write_text(text)
+    assert train(config="run/config.yaml").first_step == 2
+    assert {path.name: path.read_text() for path in Path("run/earlier_1").iterdir()} == texts
+
+
+def test_a_file_of_the_user_is_not_taken_for_the_lock(train):
+    Path("run").mkdir()
+    Path("run/lock").write_text("mine")
+    assert "lock was not written by a run: rename it" in train().refusal
+    assert files_in(Path("run")) == {Path("run/lock"): b"mine"}
 
 
 def test_a_run_may_start_from_the_best_weights_of_its_own_workspace(train):
@@ -240,6 +363,8 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
     run, rate = tmp_path / "run", SYSTEMS[name].rate
     total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
     assert "x 1 processes x 2 batches" in runs.script(*words(total))
+    assert "only reports" in runs.script(f"{name}/train.py", "--config", run / "config.yaml")
+    assert not (run / "earlier_1").exists()
     first = runs.checkpoint(run, 1)
     assert "holds a finished run with" in runs.script(*words(total, rate), code=2)
     other = runs.script(*words(total, {"init": "small", "max_steps": 2}), code=2)
@@ -252,6 +377,29 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
     if name == "mvdiff":
         unets = [path / "pipeline/unet" for path in (run, run / "earlier_1")]
         assert len({next(path.glob("*.safetensors")).read_bytes() for path in unets}) == 2
+
+
+@pytest.mark.parametrize("name", ["lbm"])
+def test_lbm_scores_init_in_a_used_workspace(name, words, tmp_path):
+    def score(*options) -> list[str]:
+        output = runs.script(*words(SYSTEMS[name].validate, {"validation": "true"}, *options))
+        return [line for line in output.splitlines() if line.startswith("davis")]
+
+    other = {"init": tmp_path / "other"}
+    runs.script(*words({"workspace": tmp_path / "other", "seed": 7}))
+    runs.script(*words())
+    assert score(other) == score(other, {"workspace": tmp_path / "empty"}) != score()
+    tuned = {"workspace": tmp_path / "tuned"}
+    runs.script(*words(other, tuned, {"lr": 0.01, "max_steps": 2}))
+    assert score(other, tuned) == score(tuned) != score(other)  # the run's own command scores it
+
+
+@pytest.mark.parametrize("name", ["mvdiff"])
+def test_mvdiff_keeps_a_pipeline_of_the_user(name, words, tmp_path):
+    (tmp_path / "run/pipeline").mkdir(parents=True)
+    (tmp_path / "run/pipeline/model_index.json").write_text("mine")
+    runs.script(*words())
+    assert (tmp_path / "run/earlier_1/pipeline/model_index.json").read_text() == "mine"
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -46,7 +46,11 @@ def starts(output: str) -> dict[str, str]:
 
 
 def forget(workspace, key: str) -> None:
-    """Make a run's config.yaml that of a version without this option."""
+    """Make a run one of a version without this option, whose checkpoints had no record."""
+    for path in workspace.glob("checkpoint/*_optimizer.pt"):
+        training = torch.load(path, weights_only=True)
+        training["started_from"] = training.pop("record")["checkpoint"]
+        torch.save(training, path)
     stored = config.read(workspace / "config.yaml")
     del stored[key]
     config.save(stored, workspace / "config.yaml")
@@ -163,15 +167,15 @@ def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeyp
 
     monkeypatch.chdir(tmp_path)
     file = "ckpts/Pi3/model.safetensors"
-    saved = Saved(folder=tmp_path / "checkpoint")
+    saved = lambda: Saved(folder=tmp_path / "checkpoint", step=1)
     assert init(None) == "official"
     config.save({"init": file}, tmp_path / "config.yaml")
-    assert init(saved) == file
+    assert init(saved()) == file
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).touch()
     assert init(None) == file and init(None, "init=official") == "official"
     config.save({"init": "official"}, tmp_path / "config.yaml")
-    assert init(saved) == "official"
+    assert init(saved()) == "official"
 
 
 # ------------------------------------------------------------------------------ the best weights
