@@ -14,8 +14,8 @@ from .weights import matches
 from .commands import began_with  # noqa: F401 - in compat/
 
 # Options of all five trainers that do not change the trained weights
-_FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
-_FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
+FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
+FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
 LENGTH = ("steps", "epochs")
 
 
@@ -64,7 +64,7 @@ class Record:
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:
     """{dotted key: plain value} of the options that change the trained weights."""
     options = config.flatten(json.loads(json.dumps(cfg)), lists=True)
-    return {key: value for key, value in options.items() if not matches(key, [*_FREE, *free])}
+    return {key: value for key, value in options.items() if not matches(key, [*FREE, *free])}
 
 
 def command_of(cfg: config.Config, free: Sequence[str] = ()) -> Command:

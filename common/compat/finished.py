@@ -5,8 +5,7 @@ from pathlib import Path
 
 from .aside import keep_config
 from .forks import decide_by_config
-from .record import _FREE as FREE
-from .record import training_options
+from .record import FREE, training_options
 from . import config
 
 
