@@ -193,9 +193,9 @@ class _Converter:
                 self.colour_map = _colour_map(frame)
             self.colour_map.vpush(frame)
             frame = self.colour_map.vpull()
-        size = self.width, self.height
-        frame = self.reformatter.reformat(frame, *size, "bgr24", interpolation="BICUBIC")
-        image = frame.to_ndarray()
+        image = self.reformatter.reformat(
+            frame, self.width, self.height, "bgr24", interpolation="BICUBIC", threads=1
+        ).to_ndarray()
         if self.is_transposed:
             image = cv2.transpose(image)
         for axis in self.flips:
@@ -352,7 +352,7 @@ class Mp4Writer:
         if height % 2 or width % 2:
             image = cv2.copyMakeBorder(image, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE)
         planes = cv2.cvtColor(image, cv2.COLOR_RGB2YUV_I420)
-        frame = _av().VideoFrame.from_numpy_buffer(planes, "yuv420p")
+        frame = _av().VideoFrame.from_ndarray(planes, "yuv420p")
         if self._ticks is None:
             self._ticks = round((time or 0) * _TICKS)
         elif time is None:

@@ -97,6 +97,8 @@ def main() -> None:
         check_out(checkout)
         commands = [command for name in SYSTEMS for command in from_nothing(name)]
         commands.append(["moge/tools/data.py", "convert", "demo/shelf", DATA / "shelf"])
+        video = [RUNS / "lbm results" / "tracks.mp4", "--checkpoint", "small", "--device", "cpu"]
+        commands.append(["moge/infer.py", *video, "--resize", 112, "--out", RUNS / "video"])
         commands.append(["tests/windows/traits.py"])
         if "--demo" in sys.argv:
             commands.append(["demo/demo.py", "--steps", 1, "--workspace", RUNS / "demo"])
