@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import tempfile
 import zipfile
 import zlib
@@ -23,7 +24,7 @@ from .. import system
 from .disk import safe_join, write_whole
 
 RECORDS = ".written"
-_CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|best)\.pt")
+_CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 
 class InTheWay(FileExistsError, ValueError):
@@ -65,12 +66,37 @@ class Outputs:
         self._option = option
         self._inputs = inputs
         self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
+        self._noted: dict[str, list] = {}  # see `note`
 
     def check(self, items: Iterable[Item]) -> None:
         """InTheWay or OSError if one of the items cannot be written. Changes nothing."""
         _check_writable(self.folder)
         for item in items:
             self._replaced(item)
+
+    def check_space(self, items: Iterable[Item], least: float, likely: float, remedy: str) -> None:
+        """OSError if the bytes that the items take at least do not fit on the disk, a warning if
+        the likely number does not. Their earlier files count as free.
+        """
+        free = shutil.disk_usage(_nearest(self.folder)).free
+        if likely > free:
+            own = (name for item in items for name in self._own(item))
+            free += sum((self.folder / name).stat().st_size for name in own)
+        room = f"{free / 1e9:.3g} GB are free: {remedy}, or choose another {self._option}"
+        if least > free:
+            raise OSError(f"{self.folder}: the results need {least / 1e9:.3g} GB or more, {room}")
+        if likely > free:
+            print(f"WARNING: {self.folder}: the results may need {likely / 1e9:.3g} GB, {room}")
+
+    def forget_job(self, item: Item) -> None:
+        """Make `progress` say "" of an item, whose files stay until it is written again."""
+        record = self._read(item)
+        if record.get("job"):
+            write_whole(self._record_of(item), [json.dumps(record | {"job": ""}).encode()])
+
+    def note(self, name: str) -> None:
+        """Take the checksum of a complete file now, instead of reading it again at the end."""
+        self._noted |= self._fingerprints([name])
 
     def progress(self, item: Item) -> str:
         """How far the same job got with an item: "done", "begun", or "" if it has no such files."""
@@ -89,6 +115,8 @@ class Outputs:
         """
         earlier = self._replaced(item)
         names = [*item.files, *earlier]
+        if keep:
+            self._noted |= self._read(item).get("files", {})
         self._write(item, dict.fromkeys(names), item.patterns)  # if killed, these are its own
         if not keep:
             self._delete(earlier)
@@ -97,7 +125,7 @@ class Outputs:
             yield
             done = True
         finally:
-            files = self._fingerprints(self._find(names, item.patterns))
+            files = self._fingerprints(self._find(names, item.patterns), done)
             self._write(item, files, (), done)
             self._remove_empty_folders(name for name in earlier if name not in files)
 
@@ -141,7 +169,7 @@ class Outputs:
         else:
             files = {}
             with suppress(OSError, ValueError, LookupError):  # what is unreadable proves nothing
-                files = self._fingerprints(item.unrecorded())
+                files = self._fingerprints(item.unrecorded(), read=False)
             if files:
                 self._adopted[item.name] = files
         return {name for name, it in files.items() if _is_unchanged(self.folder / name, it)}
@@ -166,12 +194,19 @@ class Outputs:
             found.update(path.relative_to(self.folder).as_posix() for path in paths)
         return sorted(found)
 
-    def _fingerprints(self, names: Iterable[str]) -> dict[str, list[int]]:
+    def _fingerprints(self, names: Iterable[str], read: bool = True) -> dict[str, list]:
+        """{name: [size, time, checksum]}. read: false where that would take too long."""
         files = {}
         for name in names:
+            path = self.folder / name
+            noted = self._noted.pop(name, None)
             with suppress(FileNotFoundError, IsADirectoryError):
-                status = (self.folder / name).stat()
-                files[name] = [status.st_size, status.st_mtime_ns, _checksum(self.folder / name)]
+                status = path.stat()
+                files[name] = [status.st_size, status.st_mtime_ns, None]
+                if noted and noted[:2] == files[name][:2]:
+                    files[name] = noted
+                if read and files[name][2] is None:
+                    files[name][2] = _checksum(path)
         return files
 
     def _delete(self, names: Iterable[str]) -> None:
@@ -213,7 +248,7 @@ def add_overwrite(parser: ArgumentParser) -> None:
     parser.add_argument("--overwrite", action="store_true", help=words)
 
 
-def _is_unchanged(path: Path, fingerprint: list[int] | None) -> bool:
+def _is_unchanged(path: Path, fingerprint: list | None) -> bool:
     """Whether a file has this size, time and checksum. None: it was being written."""
     if not path.is_file():
         return False
@@ -223,7 +258,9 @@ def _is_unchanged(path: Path, fingerprint: list[int] | None) -> bool:
     status = path.stat()
     if status.st_size != size:
         return False
-    return status.st_mtime_ns == time or _checksum(path) == checksum  # a copy has another time
+    if status.st_mtime_ns == time or checksum is None:
+        return True
+    return _checksum(path) == checksum  # a copy has another time
 
 
 def _checksum(path: Path) -> int:
@@ -250,9 +287,14 @@ def _identity(path: str | Path) -> tuple[int, int] | str | None:
     return (status.st_dev, status.st_ino) if status.st_ino else os.path.realpath(path)
 
 
+def _nearest(folder: Path) -> Path:
+    """A folder if it exists, or else the first one above it that does."""
+    return next(path for path in (folder, *folder.absolute().parents) if path.exists())
+
+
 def _check_writable(folder: Path) -> None:
     """OSError if no file can be made in a folder, or the folder itself."""
-    nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    nearest = _nearest(folder)
     try:
         tempfile.TemporaryFile(dir=nearest).close()
     except OSError as error:

@@ -18,6 +18,7 @@ from tqdm import tqdm
 from .. import watch
 from .disk import blame, decode_text, read_file
 from .mapped import load_numpy
+from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
 
 # Released versions had these here
@@ -121,15 +122,23 @@ def load_array(path: str | Path) -> np.ndarray:
         return load_numpy(path)
 
 
-def pack(root: str | Path, out: str | Path) -> None:
+def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
     """Write all files of a data set as shards, which every reader takes in its place."""
     root, out = open_root(root), Path(out)
     files, _ = walk(root)
     if not files:
         raise FileNotFoundError(f"{root}: no such folder, or nothing in it")
-    out.mkdir(parents=True, exist_ok=True)
-    if (out / RECORD).exists():
+    if (out / RECORD).exists():  # not even its own: machines keep copies of its files
         raise ValueError(f"{out} already contains a packed data set: choose another folder")
+    outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
+    item = Item("shards", [FILES, RECORD], [5 * "[0-9]" + ".tar"])
+    outputs.check([item])
+    with outputs.writing(item):
+        _write_shards(root, files, out)
+    print(f"train with {out} instead of {root}, or where you copy that folder to")
+
+
+def _write_shards(root: Path, files: list[str], out: Path) -> None:
     lines = []
     total = 0
     shards = 0
@@ -153,7 +162,6 @@ def pack(root: str | Path, out: str | Path) -> None:
     (out / FILES).write_text("".join(sorted(lines)), encoding="utf-8", newline="\n")
     record = {"files": len(lines), "bytes": total, "shards": shards}
     (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
-    print(f"train with {out} instead of {root}, or where you copy that folder to")
 
 
 def add_command(add_parser: Callable) -> None:
@@ -161,3 +169,4 @@ def add_command(add_parser: Callable) -> None:
     command = add_parser("pack", help="pack the data set into a few large files")
     command.add_argument("root")
     command.add_argument("out")
+    add_overwrite(command)

@@ -339,7 +339,7 @@ def main() -> None:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     bad = []
     if args.command == "pack":
-        storage.pack(args.root, args.out)
+        storage.pack(args.root, args.out, args.overwrite)
     elif args.command == "index":
         index.keep(args.root)
         print(f"{len(list_sequences(args.root))} sequences")

@@ -270,7 +270,7 @@ def main() -> None:
     if chosen == "index":
         print(f"{len(write_index(**args))} instances")
     elif chosen == "pack":
-        storage.pack(args["root"], args["out"])
+        storage.pack(**args)
     elif chosen == "convert":
         names, problems = convert(**args)
         print(f"{len(names)} instances in {args['out']}")

@@ -274,7 +274,7 @@ def main() -> None:
 
     bad = []
     if args.command == "pack":
-        storage.pack(args.root, args.out)
+        storage.pack(args.root, args.out, args.overwrite)
     elif args.command == "index":
         index.keep(args.root)
         print(f"{len(list_objects(args.root))} objects")

@@ -369,7 +369,7 @@ def main() -> None:
     args = parser.parse_args(config.commands(sys.argv[1:]))
 
     if args.command == "pack":
-        storage.pack(args.root, args.out)
+        storage.pack(args.root, args.out, args.overwrite)
         return
     if args.command == "index":
         index.keep(args.root)

@@ -203,7 +203,7 @@ def main() -> None:
     storage.add_command(command)
     args = parser.parse_args(commands(sys.argv[1:]))
     if args.command == "pack":
-        storage.pack(args.root, args.out)
+        storage.pack(args.root, args.out, args.overwrite)
         return
     if args.command == "textures":
         outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
