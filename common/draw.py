@@ -18,14 +18,17 @@ HEIGHT = 400  # of a picture, at least
 TITLE = 34  # height of the strip with it
 BAR = 120  # width of the strip with the colours
 BLACK = (0, 0, 0)
+_LEVELS = np.arange(256, dtype=np.uint8)[:, None]
+_TURBO = cv2.cvtColor(cv2.applyColorMap(_LEVELS, cv2.COLORMAP_TURBO), cv2.COLOR_BGR2RGB)
 
 
 def colorize(values: np.ndarray, lo: float, hi: float) -> np.ndarray:
     """(H, W) numbers as (H, W, 3) uint8 RGB, turbo from lo to hi; those not finite are black."""
+    above = np.asarray(np.clip(values, lo, max(lo, hi)) - lo, np.float32)
+    levels = cv2.convertScaleAbs(above, alpha=255 / max(float(hi - lo), 1e-12))
+    rgb = cv2.applyColorMap(levels, _TURBO)
     finite = np.isfinite(values)
-    level = np.clip((np.where(finite, values, lo) - lo) / max(hi - lo, 1e-12), 0, 1)
-    bgr = cv2.applyColorMap(np.rint(255 * level).astype(np.uint8), cv2.COLORMAP_TURBO)
-    return bgr[..., ::-1] * finite[..., None]
+    return rgb if finite.all() else cv2.copyTo(rgb, finite.view(np.uint8))
 
 
 def at_height(image: np.ndarray, height: int) -> np.ndarray:

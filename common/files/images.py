@@ -96,6 +96,15 @@ def image_size(path: str | Path) -> tuple[int, int]:
     return decode(path, cv2.IMREAD_UNCHANGED)[0].shape[1::-1]
 
 
+def shown_size(path: str | Path) -> tuple[int, int] | None:
+    """(width, height) of an upright image on a local disk, by its header; None if that fails."""
+    with suppress(Exception), Image.open(path) as image:  # each format raises kinds of its own
+        exif = image.getexif() if "exif" in image.info else {}
+        is_turned = exif.get(ExifTags.Base.Orientation, 1) >= 5
+        return image.size[::-1] if is_turned else image.size
+    return None
+
+
 def read_image(path, oriented: bool = True, beside=None) -> np.ndarray:
     """An image as (H, W, 3) uint8 RGB: alpha is dropped, grey repeated, more bits become 8.
     oriented: turn it as its EXIF data say; not where depth or a camera matrix belongs to the stored
@@ -120,7 +129,7 @@ def read_png16(path: str | Path, alpha: bool = False) -> tuple[np.ndarray, dict[
 
 def write_image(path, rgb: np.ndarray) -> None:
     """Write (H, W, 3) RGB or (H, W) grey uint8; the suffix names the format. Makes the folder."""
-    bgr = np.ascontiguousarray(rgb[..., ::-1]) if rgb.ndim == 3 else rgb
+    bgr = cv2.cvtColor(rgb, cv2.COLOR_RGB2BGR) if rgb.ndim == 3 else rgb
     write_bytes(path, cv2.imencode(Path(path).suffix, bgr)[1].tobytes())
 
 
@@ -213,9 +222,20 @@ def series_of(path: str | Path) -> tuple[Path, str]:
     return Path(path).parent, re.sub(r"\d+", "#", Path(path).name)
 
 
+@lru_cache(maxsize=16)
+def _series_in(folder: Path) -> dict[str, list[str]]:
+    """{pattern: names} of a folder's files. Listed once: each may be a series of its own."""
+    series = {}
+    for name in storage.list_files(folder):
+        series.setdefault(series_of(name)[1], []).append(name)
+    return series
+
+
 def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:
     """Eight images spread over a series, as they are stored; not those of 8 bits."""
-    names = [name for name in storage.list_files(folder) if series_of(name)[1] == pattern]
+    if pattern not in _series_in(folder):  # its files are newer than the list
+        _series_in.cache_clear()
+    names = _series_in(folder).get(pattern, [])
     for name in names[:: -(-len(names) // 8) or 1]:
         with suppress(OSError, ValueError):
             image, _ = decode(folder / name, cv2.IMREAD_UNCHANGED)

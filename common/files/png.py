@@ -10,10 +10,14 @@ from PIL.PngImagePlugin import PngInfo, putchunk
 from .disk import write_bytes
 
 
-def write_png16(path: str | Path, values: np.ndarray, text: dict[str, str] | None = None) -> None:
-    """Write (H, W) or (H, W, 3) RGB uint8 or uint16 with text chunks (tEXt, zTXt where long)."""
+def write_png16(
+    path: str | Path, values: np.ndarray, text: dict[str, str] | None = None, level: int = 7
+) -> None:
+    """Write (H, W) or (H, W, 3) RGB uint8 or uint16 with text chunks (tEXt, zTXt where long).
+    level: of the compression, from 1, fast, to 9.
+    """
     values = np.ascontiguousarray(values[..., ::-1]) if values.ndim == 3 else values
-    data = cv2.imencode(".png", values, [cv2.IMWRITE_PNG_COMPRESSION, 7])[1].tobytes()
+    data = cv2.imencode(".png", values, [cv2.IMWRITE_PNG_COMPRESSION, level])[1].tobytes()
     info = PngInfo()
     for key, value in (text or {}).items():
         info.add_text(key, value, zip=len(value) > 512)
@@ -23,7 +27,7 @@ def write_png16(path: str | Path, values: np.ndarray, text: dict[str, str] | Non
     write_bytes(path, data[:33], chunks.getvalue(), data[33:])  # after the signature and IHDR
 
 
-def write_depth(path: str | Path, depth: np.ndarray) -> None:
+def write_depth(path: str | Path, depth: np.ndarray, level: int = 7) -> None:
     """Write a depth map (H, W) in 16 bits: 0 unknown, 65535 infinitely far, else 1 + 65533 t where
     the depth is near^(1 - t) * far^t, with `near` and `far` in text chunks. What is not positive
     becomes unknown. The range is at most 1e5, the relative error below 1e-4.
@@ -37,7 +41,7 @@ def write_depth(path: str | Path, depth: np.ndarray) -> None:
     t = np.log(np.clip(np.where(known, depth, near), near, far) / near) / np.log(far / near)
     codes = 1 + np.round(np.clip(t, 0, 1) * np.float32(65533))
     codes = np.where(known, codes, np.where(np.isinf(depth), 65535, 0))
-    write_png16(path, codes.astype(np.uint16), {"near": str(near), "far": str(far)})
+    write_png16(path, codes.astype(np.uint16), {"near": str(near), "far": str(far)}, level)
 
 
 def encode_fsd(disparity: np.ndarray) -> np.ndarray:

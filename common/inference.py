@@ -1,0 +1,92 @@
+"""What the five infer.py share: messages about options, progress, and continuing a job."""
+
+import hashlib
+import os
+import signal
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TypeVar
+
+import torch
+from tqdm import tqdm
+
+from . import dist
+from .files.outputs import Item, Outputs
+
+T = TypeVar("T")
+
+_LOG_EVERY = 30.0  # seconds between two lines of progress, where there is no terminal
+
+
+def tell_unused(unused: dict[str, str], where: str = "") -> None:
+    """Name the options on the command line that have no effect. unused: {option: why}."""
+    for option in (word.partition("=")[0] for word in sys.argv):
+        if option in unused and dist.is_main():
+            print(f"{option} has no effect{where}: {unused[option]}")
+
+
+def unused_amp(args: Namespace, device: torch.device) -> dict[str, str]:
+    if args.amp == "off" or (device.type == "cuda" and not args.onnx):
+        return {}
+    return dict.fromkeys(("--amp", "--fp16"), "16-bit precision needs --checkpoint and a CUDA GPU")
+
+
+def progress(items: Iterable[T], title: str, total: int, unit: str) -> Iterator[T]:
+    """The items, with a bar on a terminal. A log file gets a line every 30 seconds instead."""
+    if sys.stderr.isatty():
+        yield from tqdm(items, title, total, unit=unit, leave=False, delay=1)
+        return
+    start = shown = time.monotonic()
+    for done, item in enumerate(items, 1):
+        yield item
+        now = time.monotonic()
+        if now - shown >= _LOG_EVERY:
+            shown = now
+            left = tqdm.format_interval((now - start) / done * max(total - done, 0))
+            print(f"{title}: {done} of {total} {unit}s, {left} left", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def interruptible(line: str) -> Iterator[None]:
+    """Ctrl-C, or SIGTERM as a scheduler sends it, ends the block and the script with this line."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    except KeyboardInterrupt:
+        print(f"interrupted: {line}", file=sys.stderr, flush=True)
+        sys.exit(130)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] = ()) -> str:
+    """A digest of the options and of the input files and weights, by their sizes and times."""
+    ignored = ["out", "overwrite", "device", *ignored]
+    options = {name: value for name, value in vars(args).items() if name not in ignored}
+    digest = hashlib.sha256(repr(options).encode())
+    for file in files:
+        status = os.stat(file) if os.path.exists(file) else None
+        digest.update(repr((str(file), status and (status.st_size, status.st_mtime_ns))).encode())
+    return digest.hexdigest()[:16]
+
+
+def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T]:
+    """This rank's share of the inputs that an interrupted job has not finished; of all inputs if
+    the job was finished or is new. outputs: {input: what is written for it}.
+    """
+    is_done = lambda pairs: all(folder.progress(item) == "done" for folder, item in pairs)
+    left = [key for key, pairs in outputs.items() if not is_done(pairs)]
+    if left and len(left) < len(outputs) and dist.is_main():
+        done = f"{len(outputs) - len(left)} of {len(outputs)} {unit}s are done"
+        print(f"continuing an interrupted job: {done}", flush=True)
+    dist.gather(None)  # no rank writes before all have looked
+    mine = (left or list(outputs))[dist.rank() :: dist.world_size()]
+    if not left:
+        for key in mine:
+            for folder, item in outputs[key]:
+                folder.forget_job(item)
+    return mine
