@@ -49,11 +49,12 @@ def refine(
     tracks: np.ndarray,
     window: int = 13,
     levels: int = 2,
+    in_place: bool = False,
 ) -> np.ndarray:
     """Tracks (T, N, 2) of a network, made finer: after its query, each point moves to where the
     image looks as it did there, unless the way back misses by over a pixel.
     """
-    tracks = tracks.copy()
+    tracks = tracks if in_place else tracks.copy()
     born = np.rint(queries[:, 0])
     whole = []  # frames with many queries, and the numbers of these
     alone = np.zeros(len(queries), bool)  # the other points: each has a part of its frame

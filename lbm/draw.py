@@ -27,6 +27,7 @@ class Drawing:
         self.unit = max(1.0, min(size) / 256)  # line width: pictures of any size look alike
         self.layer = np.zeros((*size, 3), np.uint8)
         self.opacity = np.zeros(size, np.float32)
+        self.drawn = np.zeros(0, np.intp)  # flat indices of the pixels whose opacity is not 0
         self.before = None  # places and visibility in the last frame
 
     def next(self, frame: np.ndarray, tracks: np.ndarray, visible: np.ndarray) -> np.ndarray:
@@ -47,13 +48,8 @@ class Drawing:
                 cv2.line(layer, last[n], places[n], paint[n], thick, cv2.LINE_8, BITS)
                 cv2.line(fresh, last[n], places[n], 255, thin, cv2.LINE_AA, BITS)
         self.before = places, visible
-        fading = 0.1 ** (1 / self.trail)
-        self.opacity = np.maximum(self.opacity * fading, fresh / np.float32(255))
-        drawn = self.opacity > 1 / 512  # less changes no pixel
-        under = frame[drawn]
-        over = under + (layer[drawn] - under.astype(np.float32)) * self.opacity[drawn, None]
         image = frame.copy()
-        image[drawn] = np.rint(over)
+        self._blend_trails(image, fresh)
 
         for n in np.flatnonzero(known):
             place, radius = places[n], round(1.6 * unit * 2**BITS)
@@ -62,6 +58,24 @@ class Drawing:
             width = -1 if visible[n] else 1
             cv2.circle(image, place, radius, paint[n], width, cv2.LINE_AA, BITS)
         return image
+
+    def _blend_trails(self, image: np.ndarray, fresh: np.ndarray) -> None:
+        """Fade the trails, add new lines (H, W) uint8, and draw all on an image. Only their pixels
+        are touched: passes over the whole of a 1080p image took 60 ms.
+        """
+        opacity = self.opacity.reshape(-1)
+        new = np.flatnonzero(fresh != 0)
+        drawn = np.concatenate([self.drawn, new[opacity[new] == 0]])
+        now = opacity[drawn] * 0.1 ** (1 / self.trail)
+        now = np.maximum(now, fresh.reshape(-1)[drawn] / np.float32(255))
+        shows = now > 1 / 512  # less changes no pixel
+        opacity[drawn] = now * shows
+        self.drawn, now = drawn[shows], now[shows]
+
+        pixels = image.reshape(-1, 3)
+        under = pixels.take(self.drawn, 0).astype(np.float32)
+        over = under + (self.layer.reshape(-1, 3).take(self.drawn, 0) - under) * now[:, None]
+        pixels[self.drawn] = np.rint(over).astype(np.uint8)
 
 
 def draw_tracks(

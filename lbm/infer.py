@@ -5,15 +5,14 @@ python lbm/infer.py clip.mp4 --grid 10 --out tracks/
 python lbm/infer.py --checkpoint lbm.pt frames/ --points points.csv --out tracks/
 python lbm/infer.py clip.mp4 --points points.csv --backward --csv --out tracks/
 
-Frames count from 0. The centre of the first pixel is at (0.5, 0.5).
+Frames count from 0. The centre of the first pixel is at (0.5, 0.5). After Ctrl-C, tracks.npz has
+the frames that were tracked until then.
 """
 
 import sys
 from argparse import Namespace
-from collections.abc import Iterable, Iterator
 from functools import partial
 from importlib.util import spec_from_file_location
-from itertools import islice
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -21,108 +20,110 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
 
-import cv2
 import numpy as np
 import torch
-from tqdm import tqdm
 
 from common import config, dist
-from common.draw import sheet
 from common.files.disk import blame
-from common.files.images import IMAGES, read_visible
+from common.files.faults import in_one_line
 from common.files.npy import load_npy
-from common.files.photographs import list_photographs
+from common.files.outputs import add_overwrite
 from common.files.tables import read_table
-from common.files.video import Mp4Writer, VideoReader
-from common.images import write_image
+from common.inference import interruptible, progress, tell_unused, unused_amp
+from common.memory import free_memory, is_exhausted
+from common.overlap import ahead
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise
 
 from . import baselines
-from .backward import read_backwards
-from .draw import Drawing, colours
 from .eval import add_model_options, open_model
 from .export import OnnxLBM
-from .labels import write_labels
-from .model import _track_backward, at_frame, check_points, point_grid, track
-from .table import write_csv
+from .model import LBM, Tracks, at_frame, check_points, point_grid, track, track_backward
+from .results import Results, draw  # noqa: F401 - released versions had `draw` here
+from .video import Backwards, Video
 from .weights import NETWORKS, QUALITY
 
-
-class Video:
-    """The frames (H, W, 3) uint8 RGB of a video file or of a folder of pictures, read one at a
-    time. A picture that cannot be read is replaced by the one before it. but: a file to leave out.
-    """
-
-    def __init__(self, path: Path, limit: int | None = None, but: Path | None = None):
-        self.path = path
-        self.limit = limit
-        self.fps = 25.0  # frames per second
-        self.names = None  # of the pictures
-        self.reader = None  # of a video file
-        self.times: list[float] = []  # in seconds, of the frames of a file that have been read
-        self.damaged: dict[str, str] = {}  # names, and why
-        if path.is_dir():
-            self.names = [file.name for file in list_photographs(path) if file != but][:limit]
-            if not self.names:
-                raise ValueError(f"{path}: no image in it, of {', '.join(IMAGES)}")
-        elif path.is_file():
-            self.reader = VideoReader(path)
-            self.fps = self.reader.fps
-        else:
-            raise FileNotFoundError(f"{path}: no such video file or folder of frames")
-        # Height and width; as a player shows them, which differs if the pixels are not square
-        self.size = self.reader.size if self.reader else next(iter(self)).shape[:2]
-        self.display_size = self.reader.display_size if self.reader else self.size
-
-    def __iter__(self) -> Iterator[np.ndarray]:
-        if self.reader:
-            for number, time, image in islice(self.reader.frames(), self.limit):
-                if number == len(self.times):
-                    self.times.append(time)
-                yield image
-            return
-        last = None
-        for name in self.names or ():
-            try:
-                frame, _ = read_visible(self.path / name)
-            except (OSError, ValueError) as error:
-                if last is None:
-                    raise
-                self.damaged[name] = str(error)
-                frame = last
-            if last is not None and frame.shape != last.shape:
-                size = f"{last.shape[1]}x{last.shape[0]}"
-                raise ValueError(f"{self.path / name}: the frames before have another size, {size}")
-            yield (last := frame)
-
-    def has_frame(self, number: int) -> bool:
-        """Whether the video is so long. A file that does not say is decoded up to there."""
-        if self.reader is None:
-            return number < len(self.names or ())
-        if self.limit is not None and number >= self.limit:
-            return False
-        if self.reader.length is not None:
-            return number < self.reader.length
-        return next(self.reader.frames([number]), None) is not None
+_RESULT_BYTES = 13  # of a point in a frame
+_FEWER = "use a smaller --grid or fewer --points"
 
 
-class _Backwards:
-    """The first `count` frames of a `Video` that has been read before, the last one first."""
+def main() -> None:
+    args = _parse_arguments()
+    device = dist.start(chosen=args.device)
+    if not dist.is_main():  # one video is the work of one process
+        return
 
-    def __init__(self, video: Video, count: int):
-        self.video = video
-        self.count = count
+    # Check the inputs and the output folder; the image of an earlier call may lie among the frames
+    video = Video(args.video, args.max_frames, but=args.out / "tracks.png")
+    queries = _choose_queries(args, video)
+    results = Results(args, video, queries)
+    tell_unused(_unused_options(args, queries) | unused_amp(args, device))
 
-    def __iter__(self) -> Iterator[np.ndarray]:
-        video = self.video
-        if video.reader:
-            yield from read_backwards(video.reader, self.count)
-            return
-        for number in reversed(range(self.count)):
-            while video.names[number] in video.damaged:
-                number -= 1
-            yield read_visible(video.path / video.names[number])[0]
+    model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
+    _check_memory(model, len(queries))
+
+    # Read, predict and write
+    found = Tracks(queries, video.length)
+    with interruptible("the same command starts again"):
+        try:
+            _predict(model, args, video, queries, found)
+        except BaseException as error:
+            results.write_unfinished(found.result())
+            if isinstance(error, Exception) and is_exhausted(error):
+                raise ValueError(f"not enough memory for {len(queries)} points: {_FEWER}") from None
+            raise
+        results.write(found.result())
+
+    advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
+    if video.damaged:
+        reasons = in_one_line(list(video.damaged.values()))
+        raise ValueError(f"{len(video.damaged)} frames replaced by those before them: {reasons}")
+
+
+def _parse_arguments() -> Namespace:
+    parser = config.parser(__doc__, hub.table(NETWORKS))
+    add = parser.add_argument
+    positive = config.number(int, 1)
+    add("video", type=Path, nargs="?", help="video file or folder of frames")
+    add("--video", type=Path, dest="named", help="same as the positional argument")
+    network = parser.add_mutually_exclusive_group()
+    network.add_argument("--checkpoint", default="base", help=NAMES)
+    network.add_argument("--onnx", help="an ONNX file from export.py, with its own memory size")
+    add("--out", required=True, type=Path, help="output folder")
+    words = "also write the results there as training data, without the uncertain ones"
+    add("--labels", type=Path, metavar="FOLDER", help=words)
+    add("--grid", type=positive, default=10, help="track GRID x GRID points of the first frame")
+    words = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
+    add("--points", type=Path, help=f"track these points instead: {words}")
+    words = "also track each point through the frames before its query"
+    add("--backward", action="store_true", help=words)
+    add("--csv", action="store_true", help="also write tracks.csv: frame, point, x, y, visible")
+    add("--no_video", action="store_true", help="do not write tracks.mp4, which takes the longest")
+    add("--memory_size", type=positive, default=20, help="frames that a point remembers")
+    add("--max_frames", type=positive, help="use only the first MAX_FRAMES frames")
+    add_overwrite(parser)
+    add_model_options(parser, amp="on")
+    args = parser.parse_args()
+    if (args.video is None) == (args.named is None):
+        parser.error("give one video file or folder of frames")
+    args.video = args.video or args.named
+    if args.refine is None:
+        args.refine = args.checkpoint == "base" and not args.onnx
+    return args
+
+
+def _choose_queries(args: Namespace, video: Video) -> np.ndarray:
+    """The points (N, 3) of --points or --grid. ValueError if their tracks exceed the memory."""
+    queries = read_points(args.points, video) if args.points else None
+    count = args.grid**2 if queries is None else len(queries)
+    needed, free = _RESULT_BYTES * count * video.length, free_memory()
+    if needed > free:
+        job = f"{count} points in {video.length} frames"
+        sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        raise ValueError(f"{job} {sizes}: {_FEWER}, or --max_frames")
+    if queries is None:
+        return at_frame(0, point_grid(args.grid, *video.size))[0].numpy()
+    return queries
 
 
 def read_points(path: Path, video: Video) -> np.ndarray:
@@ -144,125 +145,51 @@ def mp4_rate(fps: float) -> float:
     return next(rates, 2**16 - 1)
 
 
-def draw(out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries) -> None:
-    """Write the frames with the tracks drawn on them as a video, and six of them as a picture."""
-    size = video.display_size
-    stretch = np.float32(size[::-1]) / np.float32(video.size[::-1])
-    drawing = Drawing(size, colours(queries[:, 2]))
-    wanted = np.linspace(0, len(tracks) - 1, min(6, len(tracks))).astype(int)
-    shown = {}
-    with Mp4Writer(out / "tracks.mp4", size, video.fps) as writer:
-        for t, frame in enumerate(tqdm(video, "draw", len(tracks), unit="frame", disable=None)):
-            if size != video.size:
-                frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
-            picture = drawing.next(frame, tracks[t] * stretch, visible[t])
-            writer.write(picture, video.times[t] if video.reader else None)
-            if t in wanted:
-                shown[video.names[t] if video.names else f"frame {t}"] = picture
-    write_image(out / "tracks.png", sheet(shown, columns=3))
-
-
-def _tell_unused(args: Namespace, device: torch.device) -> None:
-    """Name the options on the command line that have no effect in this call."""
+def _unused_options(args: Namespace, queries: np.ndarray) -> dict[str, str]:
     unused = {}
     if args.points:
         unused["--grid"] = "--points gives the points"
+    if not queries[:, 0].any():
+        unused["--backward"] = "all points start in frame 0; --points gives later ones"
     if args.onnx:
         fixed = ("--memory_size", "--vis_threshold", "--config")
         unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
-    if args.amp != "off" and (args.onnx or device.type != "cuda"):
-        unused["--amp"] = "16-bit precision needs --checkpoint and a CUDA GPU"
-    for option in (word.partition("=")[0] for word in sys.argv):
-        if option in unused:
-            print(f"{option} has no effect: {unused[option]}")
+    return unused
 
 
-def main() -> None:
-    parser = config.parser(__doc__, hub.table(NETWORKS))
-    add = parser.add_argument
-    positive = config.number(int, 1)
-    add("video", type=Path, nargs="?", help="video file or folder of frames")
-    add("--video", type=Path, dest="named", help="same as the positional argument")
-    network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", default="base", help=NAMES)
-    network.add_argument("--onnx", help="an ONNX file from export.py, with its own memory size")
-    add("--out", required=True, type=Path, help="output folder")
-    words = "also write the results there as training data, without the uncertain ones"
-    add("--labels", type=Path, metavar="FOLDER", help=words)
-    add("--grid", type=positive, default=10, help="track GRID x GRID points of the first frame")
-    words = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
-    add("--points", type=Path, help=f"track these points instead: {words}")
-    words = "also track each point through the frames before its query"
-    add("--backward", action="store_true", help=words)
-    add("--csv", action="store_true", help="also write tracks.csv: frame, point, x, y, visible")
-    add("--memory_size", type=positive, default=20, help="frames that a point remembers")
-    add("--max_frames", type=positive, help="use only the first MAX_FRAMES frames")
-    add_model_options(parser, amp="on")
-    args = parser.parse_args()
-    if (args.video is None) == (args.named is None):
-        parser.error("give one video file or folder of frames")
-
-    device = dist.start(chosen=args.device)
-    _tell_unused(args, device)
-    table = args.out / "tracks.csv"
-    inputs = {args.video or args.named: args.out / "tracks.mp4", args.points: args.csv and table}
-    for given, written in inputs.items():
-        if given and written and given.resolve() == written.resolve():
-            raise ValueError(f"{given} would be overwritten: choose another folder for --out")
-    # The picture of an earlier call may lie among the frames
-    video = Video(args.video or args.named, args.max_frames, but=args.out / "tracks.png")
-    labels = args.labels and args.labels / video.path.resolve().stem
-    if labels and labels.exists():  # it may be the video's own folder
-        raise FileExistsError(f"{labels} already exists: remove it, or choose other --labels")
-    if args.points:
-        queries = read_points(args.points, video)
+def _check_memory(model: LBM | OnnxLBM, points: int) -> None:
+    """ValueError if what the points remember does not fit: two memories, each held three times."""
+    if isinstance(model, OnnxLBM):
+        frames, width = (model.file.about[key] for key in ("memory_size", "embed_dim"))
     else:
-        queries = at_frame(0, point_grid(args.grid, *video.size))[0].numpy()
-    if args.backward and not queries[:, 0].any():
-        print("--backward has no effect: all points start in frame 0; --points gives later ones")
-    model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
+        frames, width = model.memory_size, model.backbone.frame_pos_embedding.shape[1]
+    number = 2 if model.device.type == "cuda" else 4  # bytes, at least
+    needed, free = 6 * points * frames * width * number, free_memory(model.device)
+    if needed > free:
+        sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        raise ValueError(f"{points} points {sizes}: {_FEWER}, or a smaller --memory_size")
+
+
+def _predict(
+    model: LBM | OnnxLBM, args: Namespace, video: Video, queries: np.ndarray, found: Tracks
+) -> None:
+    """Track the queries into `found`, refine them, and track them backwards, as asked for."""
+    device = model.device
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    if args.refine is None:
-        args.refine = args.checkpoint == "base" and not args.onnx
 
-    def follow(frames: Iterable[np.ndarray], points: np.ndarray) -> dict[str, np.ndarray]:
+    def follow(frames: Video | Backwards, points: np.ndarray, into: Tracks | None = None) -> dict:
+        into = into or Tracks(points, frames.length)
         with torch.autocast(device.type, dtype, enabled=dtype is not None):
-            bar = tqdm(frames, "track", unit="frame", disable=None)
-            found = track(model, bar, points, args.spatial_penalty)
+            images = progress(ahead(frames), "track", frames.length, "frame")
+            result = track(model, images, points, args.spatial_penalty, into)
         if args.refine:
-            found["tracks"] = baselines.refine(frames, points, found["tracks"])
-        return found
+            images = progress(ahead(frames), "refine", frames.length, "frame")
+            baselines.refine(images, points, result["tracks"], in_place=True)
+        return result
 
-    result = follow(video, queries)
+    result = follow(video, queries, found)
     if args.backward:
-        _track_backward(follow, partial(_Backwards, video), queries, result)
-    tracks, visible, uncertainty = result.values()
-
-    args.out.mkdir(parents=True, exist_ok=True)
-    result |= {"queries": queries, "fps": video.fps, "pixel_center": 0.5}
-    if video.reader:
-        result |= {"times": np.array(video.times), "pixel_aspect": video.reader.pixel_aspect}
-    else:
-        result["frames"] = np.array(video.names)
-    np.savez_compressed(args.out / "tracks.npz", **result)
-    if args.csv:
-        write_csv(table, tracks, visible, result.get("times"))
-    draw(args.out, video, tracks, visible & (uncertainty < 0.5), queries)
-    share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
-    print(f"{len(queries)} points tracked through {len(tracks)} frames; {share:.0%} visible")
-    content = "tracks (T, N, 2) px, visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
-    print(f"{args.out / 'tracks.npz'}: {content}")
-    if args.csv:
-        print(f"{table}: frame, point, x, y, visible{', time' if video.reader else ''}")
-    elif table.exists():
-        print(f"{table} is from an earlier call: --csv updates it")
-    print(f"{args.out / 'tracks.mp4'}, {args.out / 'tracks.png'}")
-    if args.labels:
-        print(write_labels(labels, video, result))
-    advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
-    if video.damaged:
-        reasons = "; ".join(video.damaged.values())
-        raise ValueError(f"{len(video.damaged)} frames replaced by those before them: {reasons}")
+        track_backward(follow, partial(Backwards, video), queries, result)
 
 
 if __name__ == "__main__":

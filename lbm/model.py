@@ -31,6 +31,7 @@ from .nets.transformer import Attention, Layer, Memory, Transformer, empty_memor
 
 # Points that inference follows at a time: a GPU's grid ends at 65,535, and a CPU needs a gigabyte
 POINTS = 4096
+_BLOCK = 64  # frames whose results are copied from the device together
 
 
 class LBM(nn.Module):
@@ -249,35 +250,73 @@ class LBM(nn.Module):
         return model
 
 
+class Tracks:
+    """Collects what `LBM.follow` finds for queries (N, 3), in no more memory than the result takes
+    if the video has the expected `length`. The device is waited for once in _BLOCK frames.
+    """
+
+    def __init__(self, queries: np.ndarray, length: int = 0):
+        self.born = queries[:, 0]
+        self.count = 0  # frames in `arrays`
+        self.block: Tensor | None = None  # (_BLOCK, N, 4) on the device
+        self.waiting = 0  # frames in it
+        shape = (length, len(queries))
+        self.arrays = {"tracks": np.empty((*shape, 2), np.float32)}
+        self.arrays["visible"] = np.empty(shape, bool)
+        self.arrays["uncertainty"] = np.empty(shape, np.float32)
+
+    def add(self, out: dict[str, Tensor]) -> None:
+        if self.block is None:  # small tensors, kept one by one, would scatter free memory
+            self.block = torch.empty(_BLOCK, len(self.born), 4, device=out["points"].device)
+        row = self.block[self.waiting]
+        row[:, :2] = out["points"][0]
+        row[:, 2] = out["visible"][0]
+        row[:, 3] = out["uncertainty"][0]
+        self.waiting += 1
+        if self.waiting == _BLOCK:
+            self._fetch()
+
+    def result(self) -> dict[str, np.ndarray]:
+        """What `track` returns, for the frames so far."""
+        self._fetch()
+        return {name: values[: self.count] for name, values in self.arrays.items()}
+
+    def _fetch(self) -> None:
+        if self.block is None:
+            return
+        start, stop = self.count, self.count + self.waiting
+        block = self.block[: self.waiting].cpu().numpy()
+        block[np.arange(start, stop)[:, None] < self.born] = np.nan
+        new = block[..., :2], block[..., 2] > 0, block[..., 3]
+        for (name, values), part in zip(self.arrays.items(), new, strict=True):
+            if stop > len(values):
+                grown = np.empty((2 * stop, *values.shape[1:]), values.dtype)
+                grown[:start] = values[:start]
+                self.arrays[name] = grown
+            self.arrays[name][start:stop] = part
+        self.count, self.waiting = stop, 0
+
+
 def track(
     model: LBM,
     frames: Iterable[np.ndarray],
     queries: np.ndarray,
     spatial_penalty: float | None = None,
+    found: Tracks | None = None,
 ) -> dict[str, np.ndarray]:
     """Follow points (N, 3) float32 (frame, x, y) through frames (H, W, 3) uint8. Returns "tracks"
     (T, N, 2) in pixels, "visible" (T, N) bool and "uncertainty" (T, N), NaN before the query.
+    found: collects them, and so still has them after an interruption.
     """
     points = torch.from_numpy(queries)[None].to(model.device)
     images = (torch.from_numpy(frame).to(model.device).permute(2, 0, 1)[None] for frame in frames)
-    found = torch.empty(64, len(queries), 4, device=model.device)
-    count = 0
+    found = found or Tracks(queries)
     for out in model.follow(images, points, spatial_penalty):
-        if count == len(found):  # small tensors, kept one by one, would scatter free memory
-            found = torch.cat((found, torch.empty_like(found)))
-        found[count, :, :2] = out["points"][0]
-        found[count, :, 2] = out["visible"][0]
-        found[count, :, 3] = out["uncertainty"][0]
-        count += 1
-    tracks, visible, uncertainty = np.split(found[:count].cpu().numpy(), (2, 3), -1)
-    visible, uncertainty = visible[..., 0] > 0, uncertainty[..., 0]
-    started = np.arange(len(tracks))[:, None] >= queries[:, 0]  # (T, N)
-    tracks[~started] = np.nan
-    uncertainty[~started] = np.nan
-    return {"tracks": tracks, "visible": visible & started, "uncertainty": uncertainty}
+        found.add(out)
+    return found.result()
 
 
-def _track_backward(
+def track_backward(
     follow: Callable[[Iterable[np.ndarray], np.ndarray], dict[str, np.ndarray]],
     backwards: Callable[[int], Iterable[np.ndarray]],
     queries: np.ndarray,
@@ -293,9 +332,10 @@ def _track_backward(
     last = int(mirrored[:, 0].max())
     mirrored[:, 0] = last - mirrored[:, 0]
     earlier = follow(backwards(last + 1), mirrored)
-    frame, point = np.nonzero(np.arange(last)[:, None] < queries[late, 0])
-    for name, values in earlier.items():
-        found[name][frame, late[point]] = values[last - frame, point]
+    for frame in range(last):
+        before = np.flatnonzero(frame < queries[late, 0])
+        for name, values in earlier.items():
+            found[name][frame, late[before]] = values[last - frame, before]
 
 
 def _track_both_ways(
@@ -303,7 +343,7 @@ def _track_both_ways(
     frames: Iterable[np.ndarray],
     queries: np.ndarray,
 ) -> dict[str, np.ndarray]:
-    """follow(frames, queries) and `_track_backward`, for frames that can be read only once."""
+    """follow(frames, queries) and `track_backward`, for frames that can be read only once."""
     last = queries[:, 0].max(initial=0)
     with tempfile.TemporaryDirectory() as folder:
 
@@ -318,7 +358,7 @@ def _track_both_ways(
                 yield np.load(Path(folder, f"{number}.npy"))
 
         found = follow(forwards(), queries)
-        _track_backward(follow, backwards, queries, found)
+        track_backward(follow, backwards, queries, found)
     return found
 
 

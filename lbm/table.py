@@ -5,6 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
+from common.inference import progress
+
 
 def write_csv(
     path: Path, tracks: np.ndarray, visible: np.ndarray, times: np.ndarray | None = None
@@ -16,9 +18,9 @@ def write_csv(
     with open(path, "w", newline="", encoding="utf-8") as file:
         table = csv.writer(file)
         table.writerow(["frame", "point", "x", "y", "visible"] + ["time"] * (times is not None))
-        for frame, positions in enumerate(tracks):
+        for frame, positions in enumerate(progress(tracks, path.name, len(tracks), "frame")):
             time = [] if times is None else [f"{times[frame]:.6f}"]
-            for point in np.flatnonzero(np.isfinite(positions).all(-1)):
-                x, y = positions[point]
-                is_visible = int(visible[frame, point])
-                table.writerow([frame, point, f"{x:.4f}", f"{y:.4f}", is_visible, *time])
+            points = np.flatnonzero(np.isfinite(positions).all(-1))
+            columns = points.tolist(), positions[points].tolist(), visible[frame, points].tolist()
+            for point, (x, y), is_visible in zip(*columns, strict=True):
+                table.writerow([frame, point, f"{x:.4f}", f"{y:.4f}", int(is_visible), *time])

@@ -1,0 +1,178 @@
+"""The files that infer.py writes."""
+
+from argparse import Namespace
+from collections.abc import Iterable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import cv2
+import numpy as np
+
+from common.draw import sheet
+from common.files.disk import blame
+from common.files.outputs import Item, Outputs
+from common.files.video import Mp4Writer
+from common.images import write_image
+from common.inference import progress
+from common.overlap import ahead, in_threads
+
+from .draw import Drawing, colours
+from .labels import write_labels
+from .table import write_csv
+from .video import Video
+
+_SHOWN = 6  # frames in tracks.png
+
+
+class Results:
+    """The files in --out and --labels. Refuses at once what is in the way, or does not fit."""
+
+    def __init__(self, args: Namespace, video: Video, queries: np.ndarray) -> None:
+        self.args = args
+        self.video = video
+        self.queries = queries
+        inputs = [*video.files(), args.points, args.onnx, args.config]
+        self.outputs = Outputs(args.out, "lbm/infer.py", inputs, args.overwrite)
+        files = ["tracks.npz", "tracks.png"]
+        files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
+        self.item = Item("tracks", files, (), partial(_unrecorded, args.out))
+        self.outputs.check([self.item])
+        if args.labels:
+            self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
+            self.clip = _labels_item(video)
+            self.labels.check([self.clip])
+
+        rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
+        table = 22 * rows * args.csv  # the shortest row; the other files are compressed
+        film = 0.05 * video.length * np.prod(video.size) * (not args.no_video)
+        remedy = "leave out --csv, add --no_video"
+        self.outputs.check_space([self.item], table, 2 * table + 10 * rows + film, remedy)
+        if args.no_video:  # then the video is not read again
+            video.kept = dict.fromkeys(_shown(video.length))
+
+    def write(self, found: dict[str, np.ndarray]) -> None:
+        """Write all that is asked for. found: the result of `track`."""
+        args, video, out = self.args, self.video, self.args.out
+        tracks, visible, uncertainty = found.values()
+        share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
+        points = f"{len(self.queries)} points"
+        print(f"{points} tracked through {len(tracks)} frames; {share:.0%} visible")
+        earlier = [name for name in ("tracks.csv", "tracks.mp4") if (out / name).exists()]
+        with self.outputs.writing(self.item):
+            arrays = self._write_arrays(found)
+            if args.csv:
+                write_csv(out / "tracks.csv", tracks, visible, arrays.get("times"))
+                columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
+                print(f"{out / 'tracks.csv'}: {columns}")
+            is_sure = visible & (uncertainty < 0.5)
+            if args.no_video:
+                _draw_kept(out, video, tracks, is_sure, self.queries)
+                print(out / "tracks.png")
+            else:
+                draw(out, video, tracks, is_sure, self.queries)
+                print(f"{out / 'tracks.mp4'}, {out / 'tracks.png'}")
+        for name in earlier:
+            if not (out / name).exists():
+                print(f"{out / name} was from an earlier call, and is removed")
+        if args.labels:
+            with self.labels.writing(self.clip):
+                frames = progress(ahead(video), "labels", len(tracks), "frame")
+                print(write_labels(args.labels / self.clip.name, frames, arrays))
+
+    def write_unfinished(self, found: dict[str, np.ndarray]) -> None:
+        """Write tracks.npz alone, with the frames that were tracked before an interruption."""
+        count = len(found["tracks"])
+        if count:
+            print(f"stopped after {count} of {self.video.length} frames: saving their tracks")
+            with self.outputs.writing(self.item):
+                self._write_arrays(found | {"unfinished": np.array(True)})
+
+    def _write_arrays(self, found: dict[str, np.ndarray]) -> dict:
+        video, count = self.video, len(found["tracks"])
+        arrays: dict = found | {"queries": self.queries, "fps": video.fps, "pixel_center": 0.5}
+        if video.reader:
+            arrays["times"] = np.array(video.times[:count])
+            arrays["pixel_aspect"] = video.reader.pixel_aspect
+        else:
+            arrays["frames"] = np.array(video.names)[:count]
+        path = self.args.out / "tracks.npz"
+        np.savez_compressed(path, **arrays)
+        content = "visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
+        print(f"{path}: tracks (T, N, 2) px, {content}", flush=True)
+        return arrays
+
+
+def draw(
+    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+) -> None:
+    """Write the frames with the tracks drawn on them as a video, and six of them as an image."""
+    drawing = Drawing(video.display_size, colours(queries[:, 2]))
+    wanted = _shown(len(tracks))
+    shown = {}
+
+    def drawn() -> Iterable[tuple[int, np.ndarray]]:
+        for t, frame in zip(range(len(tracks)), ahead(video), strict=False):
+            image = _draw_frame(drawing, video, frame, tracks[t], visible[t])
+            if t in wanted:
+                shown[_title(video, t)] = image
+            yield t, image
+
+    def encode(frame: tuple[int, np.ndarray]) -> None:
+        t, image = frame
+        writer.write(image, video.times[t] if video.reader else None)
+
+    with Mp4Writer(out / "tracks.mp4", video.display_size, video.fps) as writer:
+        with closing(in_threads(encode, drawn())) as encoded:
+            for _ in progress(encoded, "draw", len(tracks), "frame"):
+                pass
+    write_image(out / "tracks.png", sheet(shown, columns=3))
+
+
+def _draw_kept(
+    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+) -> None:
+    """Write tracks.png of the frames that the video has kept, without trails."""
+    shown = {}
+    for t, frame in video.kept.items():
+        if frame is not None:
+            drawing = Drawing(video.display_size, colours(queries[:, 2]))
+            shown[_title(video, t)] = _draw_frame(drawing, video, frame, tracks[t], visible[t])
+    write_image(out / "tracks.png", sheet(shown, columns=3))
+
+
+def _draw_frame(
+    drawing: Drawing, video: Video, frame: np.ndarray, tracks: np.ndarray, visible: np.ndarray
+) -> np.ndarray:
+    """A frame as a player shows it, with its points."""
+    size = video.display_size
+    if size != video.size:
+        frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
+    stretch = np.float32(size[::-1]) / np.float32(video.size[::-1])
+    return drawing.next(frame, tracks * stretch, visible)
+
+
+def _shown(length: int) -> list[int]:
+    return np.linspace(0, length - 1, min(_SHOWN, length)).astype(int).tolist()
+
+
+def _title(video: Video, number: int) -> str:
+    return video.names[number] if video.names else f"frame {number}"
+
+
+def _labels_item(video: Video) -> Item:
+    name = video.path.resolve().stem
+    frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
+    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path)
+
+
+def _unrecorded(out: Path) -> list[str]:
+    """The results of a version without records. Labels have no queries and no uncertainty."""
+    with blame(out), np.load(out / "tracks.npz") as arrays:
+        if not {"queries", "uncertainty"} <= set(arrays):
+            return []
+    files = ["tracks.npz", "tracks.mp4", "tracks.png"]
+    if (out / "tracks.csv").exists():
+        with open(out / "tracks.csv", "rb") as table:
+            files += ["tracks.csv"] * table.readline().startswith(b"frame,point,x,y,visible")
+    return files
