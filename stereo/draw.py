@@ -39,7 +39,7 @@ def unproject(disparity: np.ndarray, camera: dict[str, float]) -> np.ndarray:
     Q = np.array([[1, 0, 0, -cx], [0, fx / fy, 0, -cy * fx / fy], [0, 0, 0, fx], [0, 0, 1, doffs]])
     Q[3] /= baseline
     known = disparity + doffs > 1e-3
-    return np.where(known[..., None], cv2.reprojectImageTo3D(disparity, Q), np.float32(0))
+    return cv2.copyTo(cv2.reprojectImageTo3D(disparity, Q), known.view(np.uint8))
 
 
 def points_of(disparity: np.ndarray, image: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -7,12 +7,16 @@ Writes for each pair NAME.pfm (or a 16-bit .png with 256 steps a pixel, or .npz)
 NAME_disparity.jpg; with a calibration also NAME_depth.npy, metres, 0: unknown, and NAME.ply. A
 calibration is a text file with the nine numbers of K and then the baseline in metres, a calib.txt
 of Middlebury or KITTI, or a JSON file. Pairs that do not fit into memory, or whose disparities
-exceed the range that the network searches, run at a smaller size.
+exceed the range that the network searches, run at a smaller size. The same command continues
+an interrupted folder.
 """
 
 import argparse
 import re
 import sys
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -23,31 +27,131 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import numpy as np
 import torch
-from scipy.spatial import cKDTree
 from tqdm import tqdm
 
 from common import config, dist
-from common.draw import sheet, write_points
+from common.draw import write_points
 from common.files.disk import tell_once
-from common.files.faults import noting
-from common.files.images import read_alpha
+from common.files.faults import in_one_line, noting
+from common.files.images import read_alpha, shown_size
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import list_photographs
-from common.files.png import encode_kitti, write_png16
-from common.images import write_image, write_ply
+from common.inference import interruptible, job_of, progress, remaining, tell_unused, unused_amp
+from common.overlap import in_threads
 from common.zoo import hub
+from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise, tell_weights
 
-from .draw import disparity_limits, draw_disparity, unproject
+from . import baselines
 from .eval import add_network_options, choose_scale, predictor
 from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
-from .formats.codes import encode_pfm
 from .formats.layouts import Pair
 from .labels import write_labels
 from .model import FoundationStereo
-from .readers import read_views
+from .readers import read_views, spread
+from .results import Scene, check_outputs, write_pair
 from .weights import NETWORKS, QUALITY, file_of, load_model
+
+_SHOWN = 8  # pairs in TensorBoard's 3-D view
+_MATCHED = 3  # pairs of a folder that SIFT checks, where it need not choose each one's scale
+
+
+@dataclass
+class _Work:
+    """A pair on its way through the steps. After a fault, the later steps pass it on."""
+
+    pair: Pair
+    outputs: list[tuple[Outputs, Item]] = field(default_factory=list)
+    is_matched: bool = True  # whether SIFT looks at it
+    lines: list[str] = field(default_factory=list)  # to print
+    faults: list[str] = field(default_factory=list)
+    views: tuple[np.ndarray, np.ndarray] | None = None
+    camera: dict[str, float] | None = None
+    farthest: float = 0.0  # pixels between its matches
+    disparity: np.ndarray | None = None
+    mirrored: np.ndarray | None = None  # that of the mirrored pair, for --labels
+    scene: Scene | None = None
+
+
+def main() -> None:
+    args = parse_arguments()
+    device = dist.start(chosen=args.device)
+
+    # Check the inputs and the output folder
+    pairs = [pair._replace(x_offset=args.x_offset) for pair in find_pairs(*args.images)]
+    sizes = {pair: shown_size(pair.left) for pair in pairs}
+    _check_calibration(args, sizes)
+    pixels = sum(width * height for width, height in filter(None, sizes.values()))
+    outputs = check_outputs(args, pairs, pixels, _job(args, pairs))
+    tell_unused(_unused_options(args) | unused_amp(args, device))
+
+    model = _open_model(args, device)
+    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    mine = remaining(outputs, "pair")
+    matched = _pairs_to_match(args, mine)
+
+    # Read, predict and write, at the same time
+    work = (_Work(pair, outputs[pair], pair in matched) for pair in mine)
+    read = in_threads(partial(_read, args), work, workers=2)
+    predicted = map(partial(_predict, args, model, dtype), read)
+    written = in_threads(partial(_write, args), predicted, workers=2)
+    scenes, failed = {}, []
+    with interruptible("the same command continues"), closing(written):
+        for done in progress(written, "infer", len(mine), "pair"):
+            for line in done.lines:
+                tqdm.write(line)
+            failed += done.faults
+            if done.scene and len(scenes) < _SHOWN:
+                scenes[done.pair.name] = done.scene
+
+    if dist.is_main():
+        write_points(args.out / "tb", scenes)
+    advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
+    if failed:
+        raise ValueError(f"{len(failed)} of {len(mine)} pairs failed: {in_one_line(failed)}")
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = config.parser(__doc__, hub.table(NETWORKS))
+    add = parser.add_argument
+    add("images", nargs="*", type=Path, metavar="LEFT RIGHT", help="two images, or two folders")
+    add("--left", "--left_file", type=Path, help="same as the positional argument")
+    add("--right", "--right_file", type=Path, help="same as the positional argument")
+    network = parser.add_mutually_exclusive_group()
+    network.add_argument("--checkpoint", "--ckpt_dir", default="base", help=NAMES)
+    words = "run an ONNX file from export.py instead, which has its own --iters and --max_disp"
+    network.add_argument("--onnx", help=words)
+    add("--out", "--out_dir", required=True, type=Path, help="output folder")
+    words = "also write the results there as training data, without the uncertain ones"
+    add("--labels", type=Path, metavar="FOLDER", help=words)
+    add("--format", default="pfm", choices=["pfm", "png", "npz"], help="of the disparity")
+    add_network_options(add)
+    words = "calibration file; also writes depth and a point cloud"
+    add("--intrinsics", "--intrinsic_file", type=Path, help=words)
+    words = "image size of the calibration, if the file does not have it"
+    size = {"type": config.number(int, 1), "nargs": 2, "metavar": ("WIDTH", "HEIGHT")}
+    add("--intrinsics_size", **size, help=words)
+    add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
+    add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
+    add("--get_pc", type=int, default=1, help="0: do not write a point cloud")
+    words = "largest depth in the point cloud, in metres; default: 10; inf keeps all points"
+    add("--z_far", type=float, default=10.0, help=words)
+    add("--remove_invisible", type=int, default=1, help="1: no depth outside the right view")
+    add("--denoise_cloud", type=int, default=0, help="1: remove points with few neighbours,")
+    add("--denoise_nb_points", type=int, default=30, help="that is, fewer than this ...")
+    add("--denoise_radius", type=float, default=0.03, help="... within this distance in metres")
+    add_overwrite(parser)
+    args = parser.parse_args()
+    if args.images and (args.left or args.right):
+        print("--left and --right have no effect: the positional arguments name the images")
+    args.images = args.images or [path for path in (args.left, args.right) if path]
+    if len(args.images) != 2:
+        parser.error("name two images, the left and the right one, or two folders")
+    if args.refine is None:
+        args.refine = args.checkpoint == "base" and not args.onnx
+    return args
 
 
 def find_pairs(left: Path, right: Path) -> list[Pair]:
@@ -80,48 +184,34 @@ def without_side(images: dict[str, Path], side: str) -> dict[str, Path]:
     return {word.sub("", name): path for name, path in images.items() if word.search(name)}
 
 
-def parse_arguments() -> argparse.Namespace:
-    parser = config.parser(__doc__, hub.table(NETWORKS))
-    add = parser.add_argument
-    add("images", nargs="*", type=Path, metavar="LEFT RIGHT", help="two images, or two folders")
-    add("--left", "--left_file", type=Path, help="same as the positional argument")
-    add("--right", "--right_file", type=Path, help="same as the positional argument")
-    network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", "--ckpt_dir", default="base", help=NAMES)
-    words = "run an ONNX file from export.py instead, which has its own --iters and --max_disp"
-    network.add_argument("--onnx", help=words)
-    add("--out", "--out_dir", required=True, type=Path, help="output folder")
-    words = "also write the results there as training data, without the uncertain ones"
-    add("--labels", type=Path, metavar="FOLDER", help=words)
-    add("--format", default="pfm", choices=["pfm", "png", "npz"], help="of the disparity")
-    add_network_options(add)
-    words = "calibration file; also writes depth and a point cloud"
-    add("--intrinsics", "--intrinsic_file", type=Path, help=words)
-    words = "image size of the calibration, if the file does not have it"
-    size = {"type": config.number(int, 1), "nargs": 2, "metavar": ("WIDTH", "HEIGHT")}
-    add("--intrinsics_size", **size, help=words)
-    add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
-    add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
-    add("--get_pc", type=int, default=1, help="0: do not write a point cloud")
-    words = "largest depth in the point cloud, in metres; default: 10; inf keeps all points"
-    add("--z_far", type=float, default=10.0, help=words)
-    add("--remove_invisible", type=int, default=1, help="1: no depth outside the right view")
-    add("--denoise_cloud", type=int, default=0, help="1: remove points with few neighbours,")
-    add("--denoise_nb_points", type=int, default=30, help="that is, fewer than this ...")
-    add("--denoise_radius", type=float, default=0.03, help="... within this distance in metres")
-    args = parser.parse_args()
-    if args.images and (args.left or args.right):
-        print("--left and --right have no effect: the positional arguments name the images")
-    args.images = args.images or [path for path in (args.left, args.right) if path]
-    if len(args.images) != 2:
-        parser.error("name two images, the left and the right one, or two folders")
-    if args.refine is None:
-        args.refine = args.checkpoint == "base" and not args.onnx
-    return args
+def _check_calibration(args: argparse.Namespace, sizes: dict[Pair, tuple[int, int] | None]) -> None:
+    """Refuse a calibration that fits none of the pairs."""
+    errors = []
+    for pair, size in sizes.items():
+        try:
+            if size:
+                _camera_of(args, pair, size)
+                return
+        except (OSError, ValueError) as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
-def _tell_unused(args: argparse.Namespace, device: torch.device) -> None:
-    """Name the options on the command line that have no effect in this call."""
+def _camera_of(args: argparse.Namespace, pair: Pair, size: tuple[int, int]) -> dict | None:
+    if not args.intrinsics:
+        return None
+    given = args.intrinsics_size, args.baseline, tell_once, args.camera
+    return read_camera(args.intrinsics, pair.name, size, *given)
+
+
+def _job(args: argparse.Namespace, pairs: list[Pair]) -> str:
+    weights = args.onnx or find_weights(file_of(args.checkpoint))
+    images = [file for pair in pairs for file in (pair.left, pair.right)]
+    return job_of(args, filter(None, [weights, args.intrinsics, *images]))
+
+
+def _unused_options(args: argparse.Namespace) -> dict[str, str]:
     unused = {"--low_memory": "pairs that are too large run at a smaller size"}
     denoising = ("--denoise_nb_points", "--denoise_radius")
     if not args.denoise_cloud:
@@ -133,122 +223,127 @@ def _tell_unused(args: argparse.Namespace, device: torch.device) -> None:
     if args.onnx:
         fixed = ("--iters", "--valid_iters", "--max_disp", "--hiera")
         unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
-    if args.amp != "off" and (args.onnx or device.type != "cuda"):
-        unused["--amp"] = "16-bit precision needs --checkpoint and a CUDA GPU"
-    for option in (word.partition("=")[0] for word in sys.argv):
-        if option in unused and dist.is_main():
-            print(f"{option} has no effect: {unused[option]}")
+    return unused
 
 
-def main() -> None:
-    args = parse_arguments()
-    device = dist.start(chosen=args.device)
-    pairs = [pair._replace(x_offset=args.x_offset) for pair in find_pairs(*args.images)]
-    _tell_unused(args, device)
+def _open_model(args: argparse.Namespace, device: torch.device) -> FoundationStereo | OnnxStereo:
     if args.onnx:
-        model = OnnxStereo(args.onnx)
-    else:
-        changes = {"max_disp": args.max_disp} if args.max_disp else {}
-        model = load_model(args.checkpoint, device, **changes)
-        tell_weights(file_of(args.checkpoint))
-        reach = model.max_disp / (args.scale or 1)
-        print(f"disparities are searched up to {reach:.0f} px; for more: a smaller --scale")
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    args.out.mkdir(parents=True, exist_ok=True)
-    mine = pairs[dist.rank() :: dist.world_size()]
-    scenes, failed = {}, []
-    for pair in tqdm(mine, desc="infer", unit="pair", disable=len(pairs) < 2):
-        with noting(failed, pair.name, "lower --scale"):
-            scene = write_results(model, pair, args, dtype)
-            if scene and len(scenes) < 8:
-                scenes[pair.name] = scene
-    if scenes and dist.is_main():
-        write_points(args.out / "tb", scenes)
-    advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
-    if failed:
-        raise ValueError(f"{len(failed)} of {len(mine)} pairs failed: {'; '.join(failed)}")
+        return OnnxStereo(args.onnx)
+    changes = {"max_disp": args.max_disp} if args.max_disp else {}
+    model = load_model(args.checkpoint, device, **changes)
+    tell_weights(file_of(args.checkpoint))
+    reach = model.max_disp / (args.scale or 1)
+    print(f"disparities are searched up to {reach:.0f} px; for more: a smaller --scale")
+    return model
+
+
+def _pairs_to_match(args: argparse.Namespace, pairs: list[Pair]) -> set[Pair]:
+    """Those that SIFT looks at: all if it chooses the scale, and a few if it only warns."""
+    if len(pairs) <= _MATCHED or not (args.scale or args.onnx):
+        return set(pairs)
+    few = set(spread(pairs, _MATCHED))
+    print(f"SIFT checks the rectification and the range of {len(few)} of the {len(pairs)} pairs")
+    return few
+
+
+def _read(args: argparse.Namespace, work: _Work) -> _Work:
+    """Read a pair and its camera, and warn of what looks wrong."""
+    pair = work.pair
+    warnings = []
+    with noting(work.faults, pair.name, "make the images smaller"):
+        left, right = read_views(pair)
+        if np.array_equal(left, right):
+            warnings.append("both views are the same image: all disparities are 0")
+        if read_alpha(pair.left) is not None:
+            warnings.append("alpha is ignored: transparent parts are matched, too")
+        work.camera = _camera_of(args, pair, (left.shape[1], left.shape[0]))
+        if work.is_matched:
+            work.farthest = _check_matches(left, right, pair.x_offset, warnings)
+        work.views = left, right
+    work.lines += [f"WARNING: {pair.name}: {warning}" for warning in warnings]
+    return work
+
+
+def _check_matches(
+    left: np.ndarray, right: np.ndarray, x_offset: int, warnings: list[str]
+) -> float:
+    """How many pixels apart SIFT's matches lie at most. warnings: gets what they speak against."""
+    points = find_points(left, right)
+    lowest, farthest = points.reach()
+    if not points.are_rectified():
+        wrong = "the disparities will be wrong: rectify the pair first"
+        warnings.append(f"matches lie {points.rows:.1f} rows apart, so {wrong}")
+    if farthest < 0:
+        warnings.append("matches lie to the right: the views may be exchanged")
+    elif lowest < -1:
+        offset = x_offset + 2 + int(-1.2 * lowest)
+        where = f"up to {-lowest:.0f} px to the right: disparities are negative there"
+        warnings.append(f"matches lie {where}: --x_offset {offset} finds them")
+    return farthest
+
+
+def _predict(
+    args: argparse.Namespace,
+    model: FoundationStereo | OnnxStereo,
+    dtype: torch.dtype | None,
+    work: _Work,
+) -> _Work:
+    """Run the network on a pair, at a scale that suits it."""
+    if work.faults:
+        return work
+    left, right = work.views
+    coarse_to_fine = bool(args.hiera) and not args.onnx
+    with noting(work.faults, work.pair.name, "lower --scale"):
+        scale = args.scale or 1.0
+        if not args.onnx:
+            size = left.shape[:2]
+            scale, why = choose_scale(model, size, work.farthest, args.scale, coarse_to_fine)
+            if why:
+                work.lines.append(f"{work.pair.name}: {why}")
+        run = predictor(model, args.iters, dtype, coarse_to_fine, scale)
+        work.disparity = run(left, right)
+        if args.labels:
+            work.mirrored = run(right[:, ::-1].copy(), left[:, ::-1].copy())
+    return work
+
+
+def _write(args: argparse.Namespace, work: _Work) -> _Work:
+    """Refine and write a pair's results. If it has failed, its earlier results go."""
+    name = work.pair.name
+
+    def refined(disparity: np.ndarray, left: np.ndarray, right: np.ndarray) -> np.ndarray:
+        return baselines.refine(left, right, disparity) if args.refine else disparity
+
+    if not work.faults:
+        with noting(work.faults, name, "make the images smaller"), ExitStack() as stack:
+            for outputs, item in work.outputs:
+                stack.enter_context(outputs.writing(item))
+            disparity = refined(work.disparity, *work.views)
+            if args.labels:
+                teacher = partial(refined, work.mirrored)
+                work.lines.append(write_labels(args.labels, name, work.views, disparity, teacher))
+            disparity = disparity - work.pair.x_offset
+            say = work.lines.append
+            work.scene = write_pair(args, name, work.views[0], disparity, work.camera, say)
+    if work.faults:
+        for outputs, item in work.outputs:
+            outputs.remove(item)
+    return work
 
 
 def write_results(
     model: FoundationStereo | OnnxStereo, pair: Pair, args, dtype: torch.dtype | None
 ) -> tuple | None:
-    """Write what is asked for of a pair. With a calibration returns points, colours and poses."""
-    left, right = read_views(pair)
-    if np.array_equal(left, right):
-        tqdm.write(f"WARNING: {pair.name}: both views are the same image: all disparities are 0")
-    if read_alpha(pair.left) is not None:
-        tqdm.write(f"WARNING: {pair.name}: alpha is ignored: transparent parts are matched, too")
-    size = left.shape[1], left.shape[0]
-    camera = None
-    if args.intrinsics:  # first: a mistake there need not wait for the network
-        given = args.intrinsics_size, args.baseline, tell_once, args.camera
-        camera = read_camera(args.intrinsics, pair.name, size, *given)
-    points = find_points(left, right)
-    lowest, farthest = points.reach()
-    if not points.are_rectified():
-        wrong = "the disparities will be wrong: rectify the pair first"
-        tqdm.write(f"WARNING: {pair.name}: matches lie {points.rows:.1f} rows apart, so {wrong}")
-    if farthest < 0:
-        tqdm.write(f"WARNING: {pair.name}: matches lie to the right: the views may be exchanged")
-    elif lowest < -1:
-        offset = pair.x_offset + 2 + int(-1.2 * lowest)
-        place = f"up to {-lowest:.0f} px to the right: disparities are negative there"
-        tqdm.write(f"WARNING: {pair.name}: matches lie {place}: --x_offset {offset} finds them")
-    scale = args.scale or 1.0
-    if not args.onnx:
-        scale, why = choose_scale(model, size[::-1], farthest, args.scale, bool(args.hiera))
-        if why:
-            tqdm.write(f"{pair.name}: {why}")
-    coarse_to_fine = bool(args.hiera) and not args.onnx
-    run = predictor(model, args.iters, dtype, coarse_to_fine, scale, args.refine)
-    disparity = run(left, right)
-    if getattr(args, "labels", None):
-        tqdm.write(write_labels(args.labels, pair.name, (left, right), disparity, run))
-    disparity = disparity - pair.x_offset
-    visible = np.arange(left.shape[1]) >= disparity
-
-    base = args.out / pair.name
-    if args.format == "npz":
-        np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
-    elif args.format == "png":
-        if disparity.max() >= 256:
-            cut = "PNG files store disparities up to 256 px, larger ones are cut off"
-            tqdm.write(f"WARNING: {pair.name}: {cut}: use --format pfm")
-        write_png16(f"{base}.png", encode_kitti(disparity))
-    else:
-        Path(f"{base}.pfm").write_bytes(encode_pfm(disparity))
-    low, high = disparity_limits(disparity)
-    values = [f"{value:.3g} px" for value in np.linspace(high, low, 5)]
-    pictures = {pair.name: left, "disparity": draw_disparity(disparity)}
-    write_image(f"{base}_disparity.jpg", sheet(pictures, columns=2, scale=values))
-    tqdm.write(f"{base}.{args.format}: disparities up to {np.percentile(disparity, 99):.1f} px")
-    if camera is None:
-        return None
-
-    if args.remove_invisible:
-        disparity = np.where(visible, disparity, np.nan)
-    points = unproject(disparity, camera)
-    depth = points[..., 2]
-    np.save(f"{base}_depth.npy", depth)
-    near = (depth > 0) & (depth <= args.z_far)
-    points, colours = points[near], left[near]
-    left_out = []
-    far = depth[depth > args.z_far]
-    if far.size:
-        beyond = f"beyond {args.z_far:g} m, with a median depth of {np.median(far):.3g} m"
-        left_out.append(f"{far.size} {beyond}: raise --z_far to keep them")
-    if args.remove_invisible and not visible.all():
-        left_out.append(f"{(~visible).sum()} outside the right view (--remove_invisible)")
-    if args.denoise_cloud:
-        counts = cKDTree(points).query_ball_point(points, args.denoise_radius, return_length=True)
-        kept = counts > args.denoise_nb_points
-        points, colours = points[kept], colours[kept]
-        left_out.append(f"{(~kept).sum()} with few neighbours (--denoise_radius)")
-    if args.get_pc:
-        write_ply(f"{base}.ply", points, colours)
-        reasons = f"; left out: {'; '.join(left_out)}" if left_out else ""
-        tqdm.write(f"{base}.ply: {len(points)} points{reasons}")
-    return points, colours, [np.eye(4)]
+    """All steps for one pair, for programs of released versions. Replaces any file. With a
+    calibration returns points, colours and poses.
+    """
+    args = argparse.Namespace(**{"labels": None} | vars(args))
+    work = _write(args, _predict(args, model, dtype, _read(args, _Work(pair))))
+    for line in work.lines:
+        tqdm.write(line)
+    if work.faults:
+        raise ValueError(work.faults[0])
+    return work.scene
 
 
 if __name__ == "__main__":
