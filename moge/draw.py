@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from common.draw import colorize, contact_sheet, with_captions
+from common.files.ply import masked
 from common.images import write_image, write_ply
 
 from .nets.geometry import depth_to_points, points_to_normal
@@ -18,9 +19,8 @@ OPENGL = np.float32([1, -1, -1])  # from x right, y down, z forward to x right, 
 def depth_picture(depth: np.ndarray, limits: tuple[float, float] | None = None) -> np.ndarray:
     """Near is red, far is blue, infinitely far white, unknown black. limits: of disparity."""
     known = np.isfinite(depth) & (depth > 0)
-    disparity = 1 / np.where(known, depth, 1)
     limits = limits or disparity_limits(depth[known])
-    picture = colorize(np.where(known, disparity, np.nan), *limits)
+    picture = colorize(1 / np.where(known, depth, np.nan), *limits)
     picture[np.isinf(depth)] = 255
     return picture
 
@@ -32,9 +32,10 @@ def disparity_limits(depth: np.ndarray) -> tuple[float, float]:
 
 def normal_picture(normal: np.ndarray) -> np.ndarray:
     """Right is red, up is green, towards the camera is blue, unknown (NaN or 0) black."""
-    normal = np.nan_to_num(normal)
-    known = normal.any(-1, keepdims=True)
-    return np.uint8(np.clip(normal * OPENGL * 0.5 + 0.5, 0, 1) * 255 * known)
+    x, y, z = np.moveaxis(np.nan_to_num(normal), -1, 0)
+    known = (x != 0) | (y != 0) | (z != 0)
+    channels = [np.clip(axis * 0.5 + 0.5, 0, 1) * 255 * known for axis in (x, -y, -z)]
+    return cv2.merge([channel.astype(np.uint8) for channel in channels])
 
 
 def unproject(depth: np.ndarray, K: np.ndarray) -> np.ndarray:
@@ -65,9 +66,17 @@ def write_point_cloud(
     """Write the pixels where `keep` is set, in the axes of OpenGL."""
     if image.shape[:2] != points.shape[:2]:
         image = cv2.resize(image, points.shape[1::-1], interpolation=cv2.INTER_AREA)
+    points, colours = masked(keep, points, image)
     if normal is not None:
-        normal = normal[keep] * OPENGL
-    write_ply(path, points[keep] * OPENGL, image[keep], normal)
+        normal = _to_opengl(*masked(keep, normal))
+    write_ply(path, _to_opengl(points), colours, normal)
+
+
+def _to_opengl(vectors: np.ndarray) -> np.ndarray:
+    """vectors (N, 3) * OPENGL, in place and by columns, as NumPy is slow along an axis of 3."""
+    vectors[:, 1] *= -1
+    vectors[:, 2] *= -1
+    return vectors
 
 
 def instance_row(instance: dict, name: str) -> list[np.ndarray]:

@@ -11,12 +11,16 @@ format (readers.py); depth.npy, points.npy and normal.npy, float32, infinite and
 mask.png, 255 where valid; fov.json in degrees, depth_vis.png, normal_vis.png, overview.jpg and
 pointcloud.ply. Images above two megapixels are resized first, as the network sees half of one.
 A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, times.npy, depth_vis.mp4, fov.json.
+The same command continues an interrupted folder or video.
 """
 
 import argparse
-import json
+import glob
 import math
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -32,148 +36,91 @@ import torch
 from tqdm import tqdm
 
 from common import config, dist
-from common.draw import sheet, write_points
+from common.draw import write_points
 from common.files.depth import fit_depth
-from common.files.faults import noting
-from common.files.images import IMAGES, read_visible
+from common.files.faults import in_one_line, noting
+from common.files.images import IMAGES, read_visible, shown_size
+from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import list_photographs, result_names
-from common.files.video import is_video
-from common.images import write_image, write_ply
+from common.files.ply import masked
+from common.files.video import VideoReader, is_video
+from common.inference import interruptible, job_of, progress, remaining, tell_unused, unused_amp
 from common.memory import free_memory
+from common.overlap import in_threads
 from common.zoo import hub
+from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise
+from common.zoo.pretrained import included
 
-from .draw import depth_edges, depth_picture, disparity_limits
-from .draw import normal_picture, write_point_cloud
+from .draw import depth_edges
 from .eval import add_model_options, model_options, open_model
 from .export import OnnxMoGe
 from .labels import consistent, write_labels
-from .mesh import _require_trimesh, _write_image_mesh, _write_panorama_mesh
+from .mesh import require_trimesh
 from .model import MoGe
 from .nets.panorama import infer_panorama
-from .readers import write_depth, write_instance
+from .results import FRAMES, item_of, labels_item, write_geometry, write_panorama
+from .results import overview  # noqa: F401 - released versions had it here
 from .video import write_video
-from .weights import NETWORKS, QUALITY
+from .weights import NETWORKS, QUALITY, file_of
 
 SHOWN = 8  # images in TensorBoard's 3-D view
 LARGEST = 1920 * 1080  # pixels of the results, where --resize does not tell: 55 bytes each
 MEMORY = 400  # bytes that a pixel of the results takes meanwhile
+_NO_UNIT = '{"metric": false}\n'  # scene.json of labels
 
 
-def find_images(paths: list[Path]) -> list[Path]:
-    """The images among the paths, and those in the folders among them. Says what is left out."""
-    images = []
-    for path in paths:
-        if not path.exists():
-            raise FileNotFoundError(f"{path}: no such image or folder")
-        images += list_photographs(path, once=False) if path.is_dir() else [path]
-    if not images:
-        raise ValueError(f"{paths[0]}: no image in it, of {', '.join(IMAGES)}")
-    return images
+@dataclass(eq=False)
+class _Work:
+    """An input on its way through the steps. After a fault, the later steps pass it on."""
 
+    path: Path
+    name: str  # of its folder in OUT
+    is_video: bool
+    outputs: list[tuple[Outputs, Item]] = field(default_factory=list)  # its results come last
+    frames: Item | None = None  # the depth files of a video of this name
+    lines: list[str] = field(default_factory=list)  # to print
+    faults: list[str] = field(default_factory=list)
+    arrays: dict = field(default_factory=dict)  # image, visible, out, mirrored; then scene
+    resized: str = ""  # words about that
+    is_shown: bool = False  # in TensorBoard
 
-def shrink(image: np.ndarray, longest: int | None, most: float = math.inf) -> np.ndarray:
-    """Shrink to this longest side and `most` pixels; 0: any side, None: LARGEST pixels."""
-    height, width = image.shape[:2]
-    if longest is None:
-        most = min(most, LARGEST)
-    factor = min(math.sqrt(most / (height * width)), (longest or math.inf) / max(height, width))
-    if factor >= 1:
-        return image
-    size = (max(1, round(width * factor)), max(1, round(height * factor)))
-    return cv2.resize(image, size, interpolation=cv2.INTER_AREA)
-
-
-def without_hidden(out: dict, visible: np.ndarray) -> dict:
-    """The results of an image, unknown where that is transparent. visible: (H, W) bool."""
-    out["mask"] = out["mask"] & visible
-    for name in out.keys() & {"depth", "distance", "points"}:
-        out[name][~visible] = np.inf
-    return out
-
-
-def write_geometry(
-    folder: Path, image: np.ndarray, out: dict, keep: np.ndarray, args, unit: str
-) -> str:
-    """Write the files of an image; returns a line about it. keep: (H, W), pixels of the cloud."""
-    depth, normal, mask, K = (out[name] for name in ("depth", "normal", "mask", "intrinsics"))
-    known = np.where(mask, depth, np.nan)
-    write_instance(folder, image, known, K)
-    x, y = (round(math.degrees(2 * math.atan(0.5 / f)), 2) for f in (K[0, 0], K[1, 1]))
-    (folder / "fov.json").write_text(json.dumps({"fov_x": x, "fov_y": y}), encoding="utf-8")
-    write_image(folder / "depth_vis.png", depth_picture(known))
-    write_image(folder / "normal_vis.png", normal_picture(normal))
-    write_image(folder / "mask.png", np.uint8(mask) * 255)
-    write_image(folder / "overview.jpg", overview(image, known, normal, unit))
-    if args.maps:
-        for name, values in (("depth", depth), ("points", out["points"]), ("normal", normal)):
-            np.save(folder / f"{name}.npy", values)
-    if args.ply:
-        write_point_cloud(folder / "pointcloud.ply", out["points"], image, keep, normal)
-    text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
-    if args.ply:
-        text += f", {(mask & ~keep).mean():.0%} left out at depth edges (--threshold)"
-    if getattr(args, "glb", False):
-        text += _about_mesh(_write_image_mesh(folder / "mesh.glb", image, out, args.threshold))
-    return text
-
-
-def _about_mesh(triangles: int) -> str:
-    if not triangles:
-        return ", no mesh.glb, as no triangle is left: try a larger --threshold"
-    return f", mesh.glb with {triangles} triangles"
-
-
-def overview(image: np.ndarray, depth: np.ndarray, normal: np.ndarray, unit: str) -> np.ndarray:
-    low, high = disparity_limits(depth[np.isfinite(depth)])
-    values = []
-    for value in np.linspace(high, low, 5):
-        values.append(f"{1 / value:.3g}{unit}" if value > 1e-3 * high else "far")
-    pictures = {"image": image, "normals": normal_picture(normal)}
-    pictures["depth" if unit else "depth, up to scale"] = depth_picture(depth)
-    return sheet(pictures, columns=3, scale=values)
-
-
-def write_panorama(folder: Path, image: np.ndarray, out: dict, args: argparse.Namespace) -> str:
-    """Write the files of a panorama, distances along the rays; returns a line about it."""
-    distance, mask = out["distance"], out["mask"]
-    write_image(folder / "image.jpg", image)
-    write_depth(folder / "distance.png", np.where(mask, distance, np.nan))
-    write_image(folder / "distance_vis.png", depth_picture(np.where(mask, distance, np.nan)))
-    write_image(folder / "mask.png", np.uint8(mask) * 255)
-    if args.maps:
-        np.save(folder / "distance.npy", distance)
-        np.save(folder / "points.npy", out["points"])
-    if args.ply:
-        write_ply(folder / "pointcloud.ply", out["points"][mask], image[mask])
-    text = f"panorama, {mask.mean():.0%} valid"
-    if getattr(args, "glb", False):
-        text += _about_mesh(_write_panorama_mesh(folder / "mesh.glb", image, out, args.threshold))
-    return text
-
-
-def _tell_unused(args: argparse.Namespace, model: MoGe, device: torch.device, videos: int) -> None:
-    """Name the options on the command line that have no effect in this call."""
-    unused = {"--show": "there is no viewer; open pointcloud.ply or mesh.glb (--glb) in MeshLab"}
-    if args.panorama:
-        unused["--fov_x"] = "a panorama covers 360 degrees"
-        if not args.glb:
-            unused["--threshold"] = "for a panorama it applies to the mesh of --glb only"
-    if args.num_tokens:
-        unused["--resolution_level"] = "--num_tokens sets the resolution"
-    if isinstance(model, OnnxMoGe) and model.file.about["size"]:
-        unused |= dict.fromkeys(("--resolution_level", "--num_tokens"), "the ONNX file fixes it")
-    if args.amp != "off" and (args.onnx or device.type != "cuda"):
-        precision = "16-bit precision needs --checkpoint and a CUDA GPU"
-        unused |= dict.fromkeys(("--amp", "--fp16"), precision)
-    for option in (word.partition("=")[0] for word in sys.argv):
-        if option in unused:
-            print(f"{option} has no effect: {unused[option]}")
-        elif videos and option in ("--glb", "--ply", "--labels", "--threshold"):
-            print(f"{option} has no effect on a video: extract its frames as images")
+    def noting(self):
+        return noting(self.faults, remedy=f"lower --resize for {self.path}, for example to 1000")
 
 
 def main() -> None:
+    args = _parse_arguments()
+    device = dist.start(chosen=args.device)
+
+    inputs = _check_inputs(args)
+    _check_outputs(args, inputs)
+    _check_space(args, inputs)
+
+    model = _open_model(args, device, inputs)
+    tell_unused(_unused_options(args, model) | unused_amp(args, device))
+    if any(work.is_video for work in inputs):
+        of_images = ("--glb", "--ply", "--labels", "--threshold")
+        tell_unused(dict.fromkeys(of_images, "extract its frames as images"), " on a video")
+    options = model_options(args, device)
+    most = max(free_memory(device) / MEMORY, 500 * 500)  # pixels
+    mine = remaining({work: work.outputs for work in inputs}, "input")
+
+    scenes, failed = {}, []
+    with interruptible("the same command continues"):
+        for done in _run(args, model, options, most, mine):
+            for line in done.lines:
+                tqdm.write(line)
+            failed += done.faults
+            if "scene" in done.arrays:
+                scenes[done.name] = done.arrays["scene"]
+
+    _report(args, inputs, scenes)
+    if failed:
+        raise ValueError(in_one_line(failed))
+
+
+def _parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
     add = parser.add_argument
     add("images", nargs="*", action="extend", type=Path, help="images, their folders, or videos")
@@ -197,73 +144,261 @@ def main() -> None:
     for flag in ("--maps", "--ply"):  # of the official command, and the default here
         add(flag, action="store_true", default=True, help=argparse.SUPPRESS)
     add("--show", action="store_true", help=argparse.SUPPRESS)
+    add_overwrite(parser)
     add_model_options(parser, amp="fp16")
     args = parser.parse_args()
     if not args.images:
         parser.error("name images, folders of images, or videos")
     if args.labels and args.panorama:
         parser.error("--labels needs ordinary images, not --panorama")
+    if not args.onnx:
+        args.checkpoint = args.checkpoint or included(Path(__file__).parent)
+    return args
 
-    device = dist.start(chosen=args.device)
-    images = find_images(args.images)
-    videos = [path for path in images if is_video(path)]
-    if videos and args.panorama:
-        raise ValueError(f"{videos[0]}: --panorama takes images: extract the video's frames")
+
+def find_images(paths: list[Path]) -> list[Path]:
+    """The images among the paths, and those in the folders among them. Says what is left out."""
+    images = []
+    for path in paths:
+        if not path.exists():
+            raise FileNotFoundError(f"{path}: no such image or folder")
+        images += list_photographs(path, once=False) if path.is_dir() else [path]
+    if not images:
+        raise ValueError(f"{paths[0]}: no image in it, of {', '.join(IMAGES)}")
+    return images
+
+
+def shrink(image: np.ndarray, longest: int | None, most: float = math.inf) -> np.ndarray:
+    """Shrink to this longest side and `most` pixels; 0: any side, None: LARGEST pixels."""
+    size = _shrunk_size(image.shape[1], image.shape[0], longest, most)
+    if size == image.shape[1::-1]:
+        return image
+    return cv2.resize(image, size, interpolation=cv2.INTER_AREA)
+
+
+def _shrunk_size(
+    width: int, height: int, longest: int | None, most: float = math.inf
+) -> tuple[int, int]:
+    if longest is None:
+        most = min(most, LARGEST)
+    factor = min(1, math.sqrt(most / (height * width)), (longest or math.inf) / max(height, width))
+    return max(1, round(width * factor)), max(1, round(height * factor))
+
+
+def without_hidden(out: dict, visible: np.ndarray) -> dict:
+    """The results of an image, unknown where that is transparent. visible: (H, W) bool."""
+    if visible.all():
+        return out
+    out["mask"] = out["mask"] & visible
+    for name in out.keys() & {"depth", "distance", "points"}:
+        out[name][~visible] = np.inf
+    return out
+
+
+# ------------------------------------------------------------------------------ check
+
+
+def _check_inputs(args: argparse.Namespace) -> list[_Work]:
+    paths = find_images(args.images)
+    named = zip(paths, result_names(paths), strict=True)
+    inputs = [_Work(path, name, is_video(path)) for path, name in named]
+    for work in inputs:
+        if work.is_video and args.panorama:
+            raise ValueError(f"{work.path}: --panorama takes images: extract the video's frames")
     if args.glb:
-        _require_trimesh()
+        require_trimesh()
+    return inputs
+
+
+def _check_outputs(args: argparse.Namespace, inputs: list[_Work]) -> None:
+    """Give each input its `outputs`, and refuse files that are in the way."""
+    files = [work.path for work in inputs]
+    weights = args.onnx or find_weights(file_of(args.checkpoint))
+    job = job_of(args, [weights, *files])
+    frames_job = job_of(args, [weights, *files], ignored=["maps"])  # --no_maps keeps the frames
+    results = Outputs(args.out, "moge/infer.py", files, args.overwrite)
+    for work in inputs:
+        work.outputs = [(results, item_of(args, work.name, work.is_video, job))]
+        work.frames = _frames_item(args.out, work.name, frames_job)
+        if work.is_video and args.maps:
+            work.outputs.insert(0, (results, work.frames))
+    results.check(item for work in inputs for _, item in work.outputs)
+    if args.labels:
+        labels = Outputs(args.labels, "moge/infer.py", files, args.overwrite, "--labels")
+        items = {work: labels_item(args, work.name, job) for work in inputs if not work.is_video}
+        scene = args.labels / "scene.json"
+        is_own = lambda: [scene.name] * (scene.read_text(encoding="utf-8") == _NO_UNIT)
+        labels.check([Item(scene.name, [scene.name], (), is_own), *items.values()])
+        for work, item in items.items():
+            work.outputs.insert(0, (labels, item))
+
+
+def _frames_item(out: Path, name: str, job: str) -> Item:
+    pattern = f"{glob.escape(name)}/{FRAMES}"
+
+    def unrecorded() -> list[str]:
+        is_result = (out / name / "fov.json").exists()
+        return [f"{name}/depth/{file.name}" for file in out.glob(pattern)] if is_result else []
+
+    return Item(f"{name}/depth", (), [pattern], unrecorded, job=job)
+
+
+def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
+    """Say how much room large results take, and refuse those that do not fit on the disk."""
+    images = frames = 0  # pixels
+    for work in inputs:
+        with suppress(ValueError):  # a damaged video is named when it is read
+            if work.is_video:
+                video = VideoReader(work.path, square_pixels=True)
+                frames += video.count() * math.prod(_shrunk_size(*video.size[::-1], args.resize))
+            elif size := shown_size(work.path):
+                images += math.prod(_shrunk_size(*size, args.resize))
+    least = args.maps * (4 * frames + (16 if args.panorama else 28) * images)
+    likely = least + 0.05 * frames + (4 + 24 * args.ply + 40 * args.glb) * images
+    if dist.is_main() and (frames or likely > 1e9):
+        print(f"the results will take about {likely / 1e9:.2g} GB in {args.out}", flush=True)
+    results, _ = inputs[0].outputs[-1]
+    items = [item for work in inputs for outputs, item in work.outputs if outputs is results]
+    results.check_space(items, least, likely, "use --no_maps, --no_ply or a smaller --resize")
+
+
+def _open_model(args: argparse.Namespace, device: torch.device, inputs: list[_Work]) -> MoGe:
     model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device)
     if args.version not in (None, model.version):
         raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
-    if dist.is_main():
-        _tell_unused(args, model, device, len(videos))
-    options = model_options(args, device)
+    if all(work.is_video for work in inputs) and getattr(model, "normal_head", None):
+        model.normal_head = None  # a video's results have no normals
+    return model
+
+
+def _unused_options(args: argparse.Namespace, model: MoGe) -> dict[str, str]:
+    unused = {"--show": "there is no viewer; open pointcloud.ply or mesh.glb (--glb) in MeshLab"}
+    if args.panorama:
+        unused["--fov_x"] = "a panorama covers 360 degrees"
+        if not args.glb:
+            unused["--threshold"] = "for a panorama it applies to the mesh of --glb only"
+    if args.num_tokens:
+        unused["--resolution_level"] = "--num_tokens sets the resolution"
+    if isinstance(model, OnnxMoGe) and model.file.about["size"]:
+        unused |= dict.fromkeys(("--resolution_level", "--num_tokens"), "the ONNX file fixes it")
+    return unused
+
+
+# ------------------------------------------------------------------------------ the steps
+
+
+def _run(
+    args: argparse.Namespace, model: MoGe, options: dict, most: float, inputs: list[_Work]
+) -> Iterator[_Work]:
+    """Yield each input when its results are written: the images, and then the videos.
+    most: pixels of a result.
+    """
+    images = [work for work in inputs if not work.is_video]
     unit = " m" if getattr(model, "scale_head", None) is not None else ""  # else up to scale
-    failed, scenes = [], {}
-    named = list(zip(images, result_names(images), strict=True))
-    for path, name in tqdm(named[dist.rank() :: dist.world_size()], unit="image"):
-        folder = args.out / name
-        with noting(failed, remedy=f"lower --resize for {path}, for example to 1000"):
-            fitting = max(free_memory(device) / MEMORY, 500 * 500)
-            if path in videos:
-                infer = partial(model.infer, **options)
-                resize = partial(shrink, longest=args.resize, most=fitting)
-                text = write_video(folder, path, infer, resize, args.fov_x, args.maps)
-                tqdm.write(f"{folder}: {text}")
-                continue
-            photo, visible = read_visible(path)
-            image = shrink(photo, args.resize, fitting)
-            visible = fit_depth(visible, image.shape)
+    if unit and args.labels and (args.labels / "scene.json").exists():
+        remedy = "remove it, unless labels without a unit remain there"
+        print(f"WARNING: {args.labels}/scene.json denies that labels are in metres: {remedy}")
+    for work in images[:SHOWN]:
+        work.is_shown = not args.panorama
+    read = in_threads(partial(_read, args, most), images)
+    predicted = map(partial(_predict, args, model, options), read)
+    written = in_threads(partial(_write, args, unit), predicted, workers=2)
+    with closing(written):
+        yield from progress(written, "infer", len(images), "image")
+    for work in inputs:
+        if work.is_video:
+            yield _run_video(args, partial(model.infer, depth_only=True, **options), most, work)
+
+
+def _read(args: argparse.Namespace, most: float, work: _Work) -> _Work:
+    with work.noting():
+        photo, visible = read_visible(work.path)
+        image = shrink(photo, args.resize, most)
+        if args.panorama and abs(image.shape[1] / image.shape[0] - 2) > 0.02:
+            raise ValueError(f"{work.path}: a panorama is twice as wide as high")
+        work.arrays = {"image": image, "visible": fit_depth(visible, image.shape)}
+        if image is not photo:
+            sizes = [f"{width} x {height}" for height, width, _ in (image.shape, photo.shape)]
+            work.resized = f", resized: {' of '.join(sizes)} pixels"
+            if image.shape[0] * image.shape[1] > 0.99 * most:
+                work.resized += ", as many as fit into memory"
+    return work
+
+
+def _predict(args: argparse.Namespace, model: MoGe, options: dict, work: _Work) -> _Work:
+    if work.faults:
+        return work
+    image = work.arrays["image"]
+    with work.noting():
+        if args.panorama:
+            work.arrays["out"] = infer_panorama(model, image, **options)
+        else:
+            work.arrays["out"] = model.infer(image, fov_x=args.fov_x, **options)
+        if args.labels:
+            out = model.infer(image[:, ::-1].copy(), fov_x=args.fov_x, depth_only=True, **options)
+            work.arrays["mirrored"] = out["depth"][:, ::-1]
+    return work
+
+
+def _write(args: argparse.Namespace, unit: str, work: _Work) -> _Work:
+    """Write an image's results. If it has failed, its earlier results go."""
+    arrays, work.arrays = work.arrays, {}
+    folder = args.out / work.name
+    results, _ = work.outputs[-1]
+    results.remove(work.frames)
+    if not work.faults:
+        with work.noting(), ExitStack() as stack:
+            for outputs, item in work.outputs:
+                stack.enter_context(outputs.writing(item))
+            image, out = arrays["image"], without_hidden(arrays["out"], arrays["visible"])
             if args.panorama:
-                if abs(image.shape[1] / image.shape[0] - 2) > 0.02:
-                    raise ValueError(f"{path}: a panorama is twice as wide as high")
-                out = without_hidden(infer_panorama(model, image, **options), visible)
                 text = write_panorama(folder, image, out, args)
             else:
-                out = model.infer_image(image, fov_x=args.fov_x, **options)
-                out = without_hidden(out, visible)
                 keep = out["mask"] & ~depth_edges(out["depth"], out["mask"], args.threshold)
                 text = write_geometry(folder, image, out, keep, args, unit)
-                if args.labels:
-                    mirrored = model.infer_image(image[:, ::-1].copy(), fov_x=args.fov_x, **options)
-                    sure = keep & consistent(out["depth"], mirrored["depth"][:, ::-1])
-                    tqdm.write(write_labels(args.labels, name, image, out, sure, bool(unit)))
-                if len(scenes) < SHOWN:
-                    scenes[folder.name] = (out["points"][keep], image[keep], [np.eye(4)])
-            if image is not photo:
-                sizes = [f"{width} x {height}" for height, width, _ in (image.shape, photo.shape)]
-                text += f", resized: {' of '.join(sizes)} pixels"
-                if image.shape[0] * image.shape[1] > 0.99 * fitting:
-                    text += ", as many as fit into memory"
-            tqdm.write(f"{folder}: {text}")
-    if args.maps and len(failed) + len(videos) < len(named) and dist.is_main():
+            if work.is_shown:
+                work.arrays["scene"] = (*masked(keep, out["points"], image), [np.eye(4)])
+            if args.labels:
+                sure = keep & consistent(out["depth"], arrays["mirrored"])
+                is_metric = bool(unit)
+                work.lines.append(write_labels(args.labels, work.name, image, out, sure, is_metric))
+            work.lines.append(f"{folder}: {text}{work.resized}")
+    if work.faults:
+        for outputs, item in work.outputs:
+            outputs.remove(item)
+    return work
+
+
+def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Work) -> _Work:
+    """Write a video's results, and reuse the depth files that the same job has left."""
+    folder = args.out / work.name
+    results, item = work.outputs[-1]
+    resume = bool(results.progress(work.frames))
+    if resume:
+        count = sum(1 for _ in folder.glob(FRAMES))
+        tqdm.write(f"{folder}: continuing, with the depth of {count} frames that is there")
+    elif not args.maps:
+        results.remove(work.frames)
+        if results.progress(item) == "begun":
+            tqdm.write(f"{folder}: starting again, as --no_maps has kept no depth")
+    frames = results.writing(work.frames, keep=resume) if args.maps else nullcontext()
+    resize = partial(shrink, longest=args.resize, most=most)
+    note = lambda file: results.note(f"{work.name}/depth/{file.name}")
+    with work.noting(), frames, results.writing(item):
+        text = write_video(folder, work.path, infer, resize, args.fov_x, args.maps, resume, note)
+        work.lines.append(f"{folder}: {text}")
+    return work
+
+
+def _report(args: argparse.Namespace, inputs: list[_Work], scenes: dict[str, tuple]) -> None:
+    if not dist.is_main():
+        return
+    if args.maps and any(work.lines and not work.is_video for work in inputs):
         print("depth.npy: depth, infinite where unknown; depth.png: the same, coded for training")
-    if videos and dist.is_main():
+    if any(work.is_video for work in inputs):
         print("each frame's depth is estimated separately; pi3/infer.py gives consistent geometry")
-    if scenes and dist.is_main():
-        write_points(args.out / "tb", scenes)
+    write_points(args.out / "tb", scenes)
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0])
-    if failed:
-        raise ValueError("; ".join(failed))
 
 
 if __name__ == "__main__":

@@ -11,12 +11,12 @@ from .draw import OPENGL, depth_edges
 _PIXELS = 640 * 480  # of an image in which a depth edge spreads over about 3 x 3 pixels
 
 
-def _require_trimesh() -> None:
+def require_trimesh() -> None:
     if find_spec("trimesh") is None:
         raise ValueError("--glb needs trimesh: pip install -r requirements-meshes.txt")
 
 
-def _write_image_mesh(
+def write_image_mesh(
     path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
 ) -> int:
     """Write the result of `MoGe.infer` with a vertex for each pixel, except where the depth steps
@@ -29,7 +29,7 @@ def _write_image_mesh(
     return _write_glb(path, image, out["points"] * OPENGL, out["mask"] & ~edges)
 
 
-def _write_panorama_mesh(
+def write_panorama_mesh(
     path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
 ) -> int:
     """The same for the result of `infer_panorama`, whose z axis is up. The mesh closes around the
@@ -65,8 +65,10 @@ def _write_glb(path: Path, image: np.ndarray, vertices: np.ndarray, keep: np.nda
     faces = (used.cumsum() - 1)[faces]
     row, column = np.divmod(np.flatnonzero(used), width)
     uv = np.c_[(column + 0.5) / width, 1 - (row + 0.5) / height]  # trimesh's v points up
+    texture = Image.fromarray(image)
+    texture.encoderinfo = {"compress_level": 1}  # for trimesh's PNG: a quarter of the time
     material = PBRMaterial(
-        baseColorTexture=Image.fromarray(image),
+        baseColorTexture=texture,
         metallicFactor=0.0,  # glTF's default is 1, which looks black without an environment map
         roughnessFactor=1.0,
         doubleSided=True,

@@ -60,6 +60,7 @@ class MoGe(nn.Module):
         force_projection: bool = True,
         use_fp16: bool = True,
         dtype: torch.dtype | None = None,
+        depth_only: bool = False,
     ) -> dict:
         """The geometry of an image, an array (H, W, 3) uint8 RGB, as arrays; or, as tensors, of
         images (B, 3, H, W) or of one (3, H, W) with values in 0..1.
@@ -83,8 +84,8 @@ class MoGe(nn.Module):
             out = self(image, num_tokens)
         heads = [out.get(name) for name in ("mask", "normal", "metric_scale")]
         options = (fov_x, force_projection, apply_mask, self.version, self.mask_threshold)
-        result = postprocess(out["points"], *heads, *options)
-        if "normal" not in result:
+        result = postprocess(out["points"], *heads, *options, depth_only)
+        if "normal" not in result and not depth_only:
             side = 3 * math.sqrt(num_tokens / (image.shape[2] * image.shape[3]))  # 3 cells a patch
             size = [max(1, round(side * pixels)) for pixels in image.shape[2:]]
             result["normal"] = smooth_normals(result["points"], size)
@@ -382,6 +383,7 @@ def postprocess(
     apply_mask: bool = True,
     version: str = "v2",
     threshold: float = 0.5,
+    depth_only: bool = False,
 ) -> dict[str, Tensor]:
     """From the network's output to a camera, and to depth and points in it (MoGe, section 3.1).
 
@@ -390,7 +392,7 @@ def postprocess(
     points and depth to infinity, and normals to 0, outside the mask.
 
     Returns "points" (B, H, W, 3), "depth" (B, H, W), "intrinsics" (B, 3, 3), normalised, "mask"
-    (B, H, W) bool, and "normal" (B, H, W, 3) where it was given.
+    (B, H, W) bool, and "normal" (B, H, W, 3) where it was given. depth_only: no points or normals.
     """
     points = points.float()
     aspect = points.shape[2] / points.shape[1]
@@ -407,19 +409,24 @@ def postprocess(
     depth = points[..., 2] + shift[:, None, None]
     if version == "v2":
         mask = mask & (depth > 0)
-    points = torch.cat([points[..., :2], depth[..., None]], -1)
+    scale = 1.0 if metric_scale is None else metric_scale[:, None, None]
+    out = {"depth": depth * scale, "intrinsics": intrinsics, "mask": mask}
+    if apply_mask:
+        out["depth"] = torch.where(mask, out["depth"], torch.inf)
+    if depth_only:
+        return out
+
     if force_projection:
         points = depth_to_points(depth, intrinsics)
+    else:
+        points = torch.cat([points[..., :2], depth[..., None]], -1)
     if metric_scale is not None:
-        depth = depth * metric_scale[:, None, None]
         points = points * metric_scale[:, None, None, None]
-
-    out = {"points": points, "depth": depth, "intrinsics": intrinsics, "mask": mask}
+    out = {"points": points} | out
     if normal is not None:
         out["normal"] = normal.float()
     if apply_mask:
         out["points"] = torch.where(mask[..., None], points, torch.inf)
-        out["depth"] = torch.where(mask, depth, torch.inf)
         if normal is not None:
             out["normal"] = torch.where(mask[..., None], out["normal"], 0.0)
     return out

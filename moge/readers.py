@@ -75,11 +75,16 @@ def unit_of(instance: dict, depth_unit: float | None) -> float | None:
 
 
 def write_instance(
-    folder: str | Path, image: np.ndarray | bytes, depth: np.ndarray, intrinsics: np.ndarray, **meta
+    folder: str | Path,
+    image: np.ndarray | bytes,
+    depth: np.ndarray,
+    intrinsics: np.ndarray,
+    png_level: int = 7,
+    **meta,
 ) -> None:
     """image: pixels, or the bytes of a JPEG file; meta: further keys of meta.json."""
     folder = Path(folder)
-    write_depth(folder / "depth.png", depth)
+    write_depth(folder / "depth.png", depth, png_level)
     if isinstance(image, bytes):
         (folder / "image.jpg").write_bytes(image)
     else:
