@@ -12,6 +12,7 @@ alpha where the sampled normals differ from their background, and OUT/<name>/gri
 
 import argparse
 import sys
+from collections.abc import Iterator
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -20,77 +21,65 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.infer", __file__)
 
-import numpy as np
 import torch
-from PIL import Image
 from torch import Tensor
+from tqdm import tqdm
 
 from common import config, data, dist
-from common.draw import sheet
-from common.files.faults import noting
+from common.files.faults import in_one_line, noting
+from common.files.outputs import Outputs, add_overwrite
 from common.images import write_image
+from common.inference import interruptible, progress
 from common.zoo import hub
 from common.zoo.messages import advise
 
 from .augment import background_color
 from .dataset import PRED_TYPES
-from .draw import to_uint8
 from .eval import add_network_options, open_networks
-from .mesh import reconstruct
-from .mesh._files import require_packages, write_mesh
-from .mesh._turntable import draw_turntable
-from .metrics import foreground
-from .model import sampler
+from .mesh._files import require_packages
+from .model import UNet, sampler
 from .nets.camera import VIEWS, camera_angles, camera_vectors, published_angles, view_names
-from .readers import FILES, list_pictures, read_input
-from .weights import NETWORKS, QUALITY
+from .readers import list_pictures, read_input
+from .results import add_mesh, grid, item_of, write_views
+from .weights import NETWORKS, QUALITY, Networks
 
 
-def write_views(
-    folder: Path,
-    images: Tensor,
-    domains: tuple[str, ...],
-    views: tuple[str, ...],
-    background: float,
-    published: bool,
-) -> None:
-    """Write images (D, V, 3, R, R) in [0, 1], normals first if there are any, with alpha.
-    published: in the folders that the published mesh step reads, and also without alpha.
-    """
-    folders = {"normal": {"RGBA": folder}, "color": {"RGBA": folder}}
-    if published:
-        folders = {"normal": {"RGBA": folder, "RGB": folder / "normals"}}
-        folders["color"] = {"RGBA": folder / "masked_colors", "RGB": folder}
-    alpha = 255 * foreground(images[0], background).byte()  # (V, R, R)
-    for d, domain in enumerate(domains):
-        for mode, place in folders[domain].items():
-            place.mkdir(parents=True, exist_ok=True)
-            for v, view in enumerate(views):
-                rgba = torch.cat((to_uint8(images[d, v]), alpha[v][None]))
-                image = Image.fromarray(rgba.permute(1, 2, 0).cpu().numpy())
-                image.convert(mode).save(place / f"{FILES[domain]}_000_{view}.png")
+def main() -> None:
+    args = parse_arguments()
+    device = dist.start(chosen=args.device)
+    if not dist.is_main():  # an image's seed depends on those before it
+        return
 
+    # Check the inputs and the output folder
+    if args.mesh:
+        require_packages()
+    args.background = float(background_color(args.bg_color)[0])
+    files = find_pictures(args.pictures)
+    if not files:
+        raise ValueError("no images: name some, or a folder")
+    outputs = _check_outputs(args, args.out, {} if args.published else files)
 
-def grid(
-    condition: Tensor, images: Tensor, domains: tuple[str, ...], views: tuple[str, ...]
-) -> np.ndarray:
-    """The input picture (3, R, R) in [-1, 1] and the views (D, V, 3, R, R) in [0, 1], by name."""
-    first = [("input", condition / 2 + 0.5), (" ", torch.ones_like(condition))]  # of each row
-    pictures = {}
-    for domain, row, (title, picture) in zip(domains, images, first, strict=False):
-        pictures[title] = picture
-        for view, image in zip(views, row, strict=True):
-            pictures[f"{domain}, {view}"] = image
-    cells = {name: to_uint8(x).permute(1, 2, 0).cpu().numpy() for name, x in pictures.items()}
-    return sheet(cells, columns=1 + len(views))
+    networks, args.size, dtype = open_networks(args, device)
+    _complete_options(args, networks.unet)
+    if args.published:  # the folder's name depends on the network
+        folder = args.out / f"cropsize-{args.crop_size}-cfg{args.guidance:.1f}"
+        outputs = _check_outputs(args, folder, files)
 
+    # Read, predict and write
+    failed, without_mesh = [], []
+    with interruptible("the same command starts again"):
+        batches = _read(args, networks, files, outputs, failed)
+        predicted = _predict(args, networks, device, dtype, batches)
+        for name, condition, images in progress(predicted, "infer", len(files), "image"):
+            _write(args, outputs, name, condition, images, without_mesh)
 
-def _add_mesh(folder: Path, device: torch.device) -> None:
-    """Write the mesh of the views in a folder, and an image of it, beside them."""
-    mesh = reconstruct(folder, device)
-    write_mesh(folder / "mesh.ply", mesh)
-    write_image(folder / "turntable.png", draw_turntable(mesh))
-    print(f"{folder}: mesh.ply with {len(mesh.faces)} triangles, and turntable.png", flush=True)
+    if len(failed) == len(files):
+        raise ValueError(failed[0])
+    advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
+    faults = {"images left out": failed, "meshes left out": without_mesh}
+    lines = [f"{len(it)} {what}: {in_one_line(it)}" for what, it in faults.items() if it]
+    if lines:
+        raise ValueError("; ".join(lines))
 
 
 def find_pictures(paths: list[Path]) -> dict[str, Path]:
@@ -129,61 +118,94 @@ def parse_arguments() -> argparse.Namespace:
     add("--guidance", type=float, help="default: that of the weights, or 3")
     words = "also reconstruct a mesh from the views; needs requirements-meshes.txt"
     add("--mesh", action="store_true", help=words)
+    add_overwrite(parser)
     return parser.parse_args()
 
 
-def main() -> None:
-    args = parse_arguments()
-    if args.mesh:
-        require_packages()
-    device = dist.start(chosen=args.device)
-    (unet, frozen), size, dtype = open_networks(args, device)
+def _check_outputs(args: argparse.Namespace, folder: Path, files: dict[str, Path]) -> Outputs:
+    """Refuse files that are in the way of the results of these images."""
+    outputs = Outputs(folder, "mvdiff/infer.py", files.values(), args.overwrite)
+    items = [item_of(folder, name, args.mesh) for name in files]
+    outputs.check(items)
+    outputs.check_space(items, 0, (2e6 + 1e7 * args.mesh) * len(files), "name fewer images")
+    return outputs
+
+
+def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
+    """Fill in the defaults that the weights give."""
     usual = None if args.published else unet.object_size
-    crop_size = args.crop_size or usual or round(0.75 * size)
-    background = float(background_color(args.bg_color)[0])
-    views = view_names(unet.num_views)
-    if args.mesh and views != VIEWS:
-        cause = f"this model has {len(views)} of the six cameras that a mesh needs"
+    args.crop_size = args.crop_size or usual or round(0.75 * args.size)
+    args.guidance = unet.guidance if args.guidance is None else args.guidance
+    args.steps = args.steps or unet.steps
+    args.views = view_names(unet.num_views)
+    if args.mesh and args.views != VIEWS:
+        cause = f"this model has {len(args.views)} of the six cameras that a mesh needs"
         raise ValueError(f"{args.unet or args.checkpoint}: {cause}: use another, or omit --mesh")
+
+
+def _read(
+    args: argparse.Namespace,
+    networks: Networks,
+    files: dict[str, Path],
+    outputs: Outputs,
+    failed: list[str],
+) -> Iterator[dict]:
+    """Batches of the images. failed: gets a line for each that cannot be read, whose earlier
+    results go.
+    """
+    views = args.views
     angles = published_angles(len(views)) if args.published else camera_angles("front", views)
-    domains = PRED_TYPES[args.domain]
-    camera = camera_vectors(angles, domains)
-    form = (size, frozen.image_encoder.image_size, background, crop_size)
+    camera = camera_vectors(angles, PRED_TYPES[args.domain])
+    form = (args.size, networks.frozen.image_encoder.image_size, args.background, args.crop_size)
     preparation = (args.assume_foreground, args.published, args.crop_inclusive)
-    guidance = unet.guidance if args.guidance is None else args.guidance
-    generate = sampler(unet, frozen, args.steps or unet.steps, guidance, args.eta, dtype)
-    out = args.out
-    if args.published:
-        out = out / f"cropsize-{crop_size}-cfg{guidance:.1f}"
-    written, failed, without_mesh = 0, [], []
-    files = list(find_pictures(args.pictures).items())
-    for start in range(0, len(files), args.batch):
+    names = list(files)
+    for start in range(0, len(names), args.batch):
         samples = []
-        for name, file in files[start : start + args.batch]:
+        for number, name in enumerate(names[start : start + args.batch], start):
+            before = len(failed)
             with noting(failed):
-                picture = read_input(file, *form, *preparation)
-                about = {"camera": camera, "seed": args.seed + written, "name": name}
-                samples.append(picture | about)
-                written += 1
-        if not samples:
-            continue
-        batch = data.to_device(data.stack(samples), device)
-        for i, images in enumerate(generate(batch)):
-            folder = out / batch["name"][i]
-            write_views(folder, images, domains, views, background, args.published)
-            write_image(folder / "grid.png", grid(batch["condition"][i], images, domains, views))
-            count = len(domains) * len(views)
-            print(f"{folder}: {count} views of {size} x {size}, and grid.png", flush=True)
-            if args.mesh:
-                with noting(without_mesh):
-                    _add_mesh(folder, device)
-    if not written:
-        raise ValueError(failed[0] if failed else "no images: name some, or a folder")
-    advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
-    faults = {"images left out": failed, "meshes left out": without_mesh}
-    lines = [f"{len(found)} {what}: {'; '.join(found)}" for what, found in faults.items() if found]
-    if lines:
-        raise ValueError("; ".join(lines))
+                about = {"camera": camera, "seed": args.seed + number - before, "name": name}
+                samples.append(read_input(files[name], *form, *preparation) | about)
+            if len(failed) > before:
+                outputs.remove(item_of(outputs.folder, name, args.mesh))
+        if samples:
+            yield data.stack(samples)
+
+
+def _predict(
+    args: argparse.Namespace,
+    networks: Networks,
+    device: torch.device,
+    dtype: torch.dtype | None,
+    batches: Iterator[dict],
+) -> Iterator[tuple[str, Tensor, Tensor]]:
+    """The name, the input (3, R, R) and the views (D, V, 3, R, R) of each image."""
+    generate = sampler(*networks, args.steps, args.guidance, args.eta, dtype)
+    for batch in batches:
+        batch = data.to_device(batch, device)
+        yield from zip(batch["name"], batch["condition"], generate(batch), strict=True)
+
+
+def _write(
+    args: argparse.Namespace,
+    outputs: Outputs,
+    name: str,
+    condition: Tensor,
+    images: Tensor,
+    without_mesh: list[str],
+) -> None:
+    folder = outputs.folder / name
+    domains, views = PRED_TYPES[args.domain], args.views
+    with outputs.writing(item_of(outputs.folder, name, args.mesh)):
+        write_views(folder, images, domains, views, args.background, args.published)
+        write_image(folder / "grid.png", grid(condition, images, domains, views))
+        count = len(domains) * len(views)
+        tqdm.write(f"{folder}: {count} views of {args.size} x {args.size}, and grid.png")
+        if args.mesh:
+            with noting(without_mesh):
+                add_mesh(folder, images.device)
+    if not args.mesh and (folder / "mesh.ply").exists():
+        tqdm.write(f"WARNING: {folder / 'mesh.ply'} is not made from these views, and stays")
 
 
 if __name__ == "__main__":

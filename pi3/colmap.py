@@ -2,12 +2,10 @@
 
 images/                                    full size and upright, with alpha and ASCII names
 sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
-files.json                                 the files above, which a later call may replace
 
 COLMAP's poses are world-to-camera, and its pixel centres lie at halves.
 """
 
-import json
 import os
 import shutil
 import struct
@@ -21,9 +19,12 @@ import numpy as np
 from PIL import ExifTags, Image
 from scipy.spatial.transform import Rotation
 
-from common.files.disk import blame, write_bytes
+from common.files.disk import write_bytes
 from common.files.images import read_alpha, read_image
+from common.files.outputs import Item
+from common.files.storage import read_json
 from common.images import write_image
+from common.inference import progress
 
 from .nets.geometry import window
 
@@ -93,22 +94,14 @@ def _ascii_names(names: list[str]) -> dict[str, str]:
     return found
 
 
-def earlier_files(folder: Path, inputs: Iterable[Path]) -> list[Path]:
-    """The files of an earlier export. ValueError if other files or inputs are in their folders."""
-    for path in inputs:
-        if path.resolve().is_relative_to((folder / "images").resolve()):
-            raise ValueError(f"{path} would be overwritten: choose another folder for --out")
-    record = folder / "files.json"
-    written = set()
-    if record.exists():
-        with blame(record, f"damaged: remove {folder}"):
-            written = {folder / name for name in json.loads(record.read_text(encoding="utf-8"))}
-    found = [*folder.glob("images/[!.]*"), *folder.glob("sparse/0/[!.]*")]
-    for path in found:
-        if path not in written:
-            remedy = "remove it, or choose another folder for --out"
-            raise ValueError(f"{path} was not written by --colmap: {remedy}")
-    return found
+def project_item(folder: Path) -> Item:
+    """The files of a project, for `Outputs`. Any other image or model there would be mixed in."""
+
+    def unrecorded() -> list[str]:
+        """Earlier versions listed their files in files.json."""
+        return ["files.json", *read_json(folder / "files.json")]
+
+    return Item("project", (), ["images/[!.]*", "sparse/0/[!.]*"], unrecorded)
 
 
 def write_project(
@@ -119,7 +112,7 @@ def write_project(
     colours: np.ndarray,
     most: int,
 ) -> str:
-    """Write the project in place of an earlier one, and return a line about it.
+    """Write the project, and return a line about it.
 
     images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of cameras.npz. colours:
     (N, h, w, 3) uint8, for its depth maps. most: the largest number of points.
@@ -140,10 +133,8 @@ def write_project(
         _pack_points(points, colours.reshape(-1, 3)[chosen], observations),
     )
 
-    for path in earlier_files(folder, []):
-        path.unlink()
     names = [f"images/{view.name}" for view in views]
-    write_bytes(folder / "files.json", json.dumps([*names, *_MODEL]).encode())
+    images = progress(images, "write the project", len(views), "image")
     for name, (image, file) in zip(names, images, strict=True):
         _write_upright(folder / name, image, file)
     for name, records in zip(_MODEL, contents, strict=True):
@@ -155,6 +146,8 @@ def write_project(
     if renamed:
         line += f"; {len(renamed)} renamed, as splatting tools need ASCII names: {renamed[0]}"
         line += ", ..." * (len(renamed) > 1)
+    for smaller in sorted(folder.glob("images_[0-9]*")):  # as nerfstudio and gsplat make them
+        line += f"\nWARNING: {smaller} was made from an earlier project: remove it if images differ"
     return line
 
 
