@@ -1,0 +1,500 @@
+"""Every command keeps the rule of common/files/outputs.py. A new script or subcommand fails
+`test_every_command_is_listed` until it is in one of the tables here.
+"""
+
+import json
+import re
+import shutil
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+import open_scenes
+import pi3_downloads
+import pytest
+import runs
+import stereo_trees
+from runs import ROOT
+from videos import make_video, moving
+
+from common import dist
+from common.files import storage
+from common.images import read_image, write_image
+
+RELEASED = ROOT / "tests" / "released"
+sys.path.append(str(RELEASED))
+import surface
+
+SMALL = "--checkpoint small"
+MOGE = f"{SMALL} --num_tokens 16 --fov_x 60"
+STEREO = f"stereo/infer.py {{in}}/left {{in}}/right {SMALL} --iters 1 --scale 1"
+PI3 = f"{SMALL} --pixel_limit 1200"
+VIEW = "{data}/mvdiff/000/00000/rgb_000_front.png"
+# Commands that write into the folder {out}. {in} holds inputs with the names that {data} uses, too.
+FOLDERS = [
+    f"lbm/infer.py {{in}}/clip/frames {SMALL} --grid 2 --csv --out {{out}}",
+    f"lbm/infer.py {{in}}/0000.mp4 {SMALL} --grid 2 --no_video --out {{other}} --labels {{out}}",
+    "lbm/tools/data.py convert {in}/clip {out} --frames 2 --stride 1",
+    "lbm/tools/data.py prepare {data}/lbm/movi_f --out {out}",
+    "lbm/tools/data.py pack {data}/lbm/movi_f {out}",
+    "lbm/tools/collage.py {out} --photos {in}/left --clips 1 --frames 2 --height 32 --width 32",
+    f"{STEREO} --format png --intrinsics {{in}}/K.txt --out {{out}}",
+    f"{STEREO} --out {{other}} --labels {{out}}",
+    "stereo/tools/data.py convert {data}/stereo/train {out}",
+    "stereo/tools/data.py textures {out} --pairs 1",
+    "stereo/tools/data.py pack {data}/stereo/train {out}",
+    "stereo/tools/collage.py {out} --photos {in}/left --pairs 1 --height 32 --width 64",
+    f"stereo/eval.py --data {{data}}/stereo/train {SMALL} --iters 1 --limit 1 --no_check"
+    " --exclude {out}/.index.txt --exclude_above -1",
+    f"moge/infer.py {{in}}/left {MOGE} --glb --out {{out}}",
+    f"moge/infer.py {{in}}/left {MOGE} --out {{other}} --labels {{out}}",
+    f"moge/infer.py {{in}}/0000.mp4 {MOGE} --out {{out}}",
+    f"moge/infer.py {{in}}/left/0.png {SMALL} --num_tokens 16 --panorama --out {{out}}",
+    "moge/tools/data.py convert {data}/pi3 {out}",
+    "moge/tools/data.py pack {data}/moge {out}",
+    "moge/tools/convert_rgbd.py {in}/train -o {out}",
+    "moge/vis_data.py {data}/moge --ply -o {out}",
+    f"moge/eval.py --data {{data}}/moge {SMALL} --num_tokens 16 --limit 1 --no_check"
+    " --out {other}/a.json --pictures {out}",
+    f"moge/eval.py --data {{data}}/moge {SMALL} --num_tokens 16 --limit 1 --no_check"
+    " --out {out}.json --dump_gt --dump_pred",
+    f"pi3/infer.py {{in}}/left {PI3} --colmap --out {{out}}",
+    f"pi3/infer.py {{in}}/0000.mp4 {PI3} --interval 1 --out {{out}}",
+    "pi3/tools/data.py convert {data}/pi3/scene0000_00 {out}",
+    "pi3/tools/data.py pack {data}/pi3 {out}",
+    f"pi3/eval.py --data {{data}}/pi3 {SMALL} --width 56 --metrics poses --no_check"
+    " --pictures {out}",
+    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --out {{out}}",
+    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --published --out {{out}}",
+    "mvdiff/tools/data.py convert {in}/turntable {out} --resolution 16",
+    "mvdiff/tools/data.py prepare {data}/mvdiff --resolution 16 --out {out}",
+    "mvdiff/tools/data.py pack {data}/mvdiff {out}",
+    "mvdiff/tools/convert.py -i small -o {out}",
+    f"mvdiff/eval.py --data {{data}}/mvdiff {SMALL} --steps 1 --limit 1 --guidance 1 --no_check"
+    " --pictures 1 --picture_dir {out}",
+]
+SLOW_FOLDERS = ["mvdiff/tools/make_tiny.py --data {data}/mvdiff --minutes 0.001 --out {out}"]
+# These have a rule of their own for {out}, and are only aimed at data
+TRAIN = "steps=1 max_steps=1 batch_size=1 workers=0 validate_every=0 vis_every=0 data.check=false"
+SETS = {"lbm": "lbm/movi_f", "stereo": "stereo/train", "moge": "moge", "pi3": "pi3"}
+SETS["mvdiff"] = "mvdiff"
+OWN_RULE = [
+    *(f"{name}/train.py --config {{in}}/{name}.yaml {TRAIN} workspace={{out}}" for name in SETS),
+    *(f"{name}/plain.py {{data}}/{SETS[name]} {{out}} --tiny --steps 0" for name in SETS),
+    *(f"{name}/tools/data.py index {{out}}" for name in SETS),
+    *(f"synth/__main__.py {name} {{out}} --scenes 1" for name in (*SETS, "rooms")),
+    "mvdiff/tools/data.py cache {out} --config {in}/mvdiff.yaml data.check=false",
+]
+# Commands that write the one file {file}, and what they read: {weights}, or all below {data}/...
+FILES = {
+    **{f"{name}/eval.py --data {{read}} {SMALL} --out {{file}}": SETS[name] for name in SETS},
+    **{f"{name}/tools/data.py check {{read}} --out {{file}}": SETS[name] for name in SETS},
+    **{f"{name}/tools/data.py check {{read}} --exclude {{file}}": SETS[name] for name in SETS},
+    f"pi3/tools/benchmark.py --data {{read}} {SMALL} --frames a.json --out {{file}}": "pi3",
+    "mvdiff/tools/mesh.py {read} --out a.ply --turntable {file}": "mvdiff/000/00000",
+    "stereo/tools/data.py recode {file} {file}": "stereo/train/left/disparity",
+}
+WEIGHTS = [
+    *(f"{name}/eval.py --data {{data}}/{SETS[name]} --checkpoint {{read}} --out {{file}}" for name in SETS),
+    *(f"{name}/export.py --checkpoint {{read}} --out {{file}}" for name in list(SETS)[:4]),
+    *(f"{name}/tools/convert.py -i {{read}} -o {{file}}" for name in list(SETS)[:4]),
+    *(f"{name}/tools/convert.py -i {{read}} -o {{file}} --lora_only" for name in SETS),
+]  # fmt: skip
+# Scripts of earlier versions, which call one of the above
+FORWARDING = ("dataset.py", "codec.py", "textures.py", "weights.py")
+
+
+def name_of(command: str) -> str:
+    script, first, *_ = command.split()
+    return f"{script} {first}" if script.endswith(("/data.py", "__main__.py")) else script
+
+
+def label(command: str) -> str:
+    return f"{name_of(command)} {' '.join(re.findall(r'--(?:labels|pan|pub|dump_g)|mp4', command))}"
+
+
+def test_every_command_is_listed():
+    found = set()
+    for folder in (*SETS, "synth"):
+        for path in (ROOT / folder).rglob("*.py"):
+            if '__name__ == "__main__"' in path.read_text() and path.name not in FORWARDING:
+                script = path.relative_to(ROOT).as_posix()
+                has_commands = path.name in ("data.py", "__main__.py")
+                commands = set(surface.options_of(str(path))) - {""} if has_commands else set()
+                found |= {f"{script} {name}" for name in commands} or {script}
+    found.discard("synth/__init__.py")
+    assert found == set(map(name_of, [*FOLDERS, *SLOW_FOLDERS, *OWN_RULE, *FILES, *WEIGHTS]))
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory) -> Path:
+    """in/ and data/, the inputs; layouts/NAME/, a data set in each supported layout."""
+    home = tmp_path_factory.mktemp("commands")
+    data = shutil.copytree(RELEASED / "data", home / "data")
+    write_inputs(home / "in", data)
+    layouts = home / "layouts"
+    for name, root in SETS.items():
+        shutil.copytree(data / root, layouts / name)
+    inner = {"moge-instances": "moge/train", "pi3-sequence": "pi3/scene0000_00"}
+    inner |= {"mvdiff-objects": "mvdiff/000", "stereo-images": "stereo/train/left/disparity"}
+    for name, root in inner.items():
+        shutil.copytree(data / root, layouts / name)
+    shutil.copytree(home / "in/clip", layouts / "lbm-own")
+    stereo_trees.put(layouts / "lbm-tapvid/tapvid_davis.pkl", b"\x80\x04}\x8c\x01a}s.")
+    storage.pack(data / "moge", layouts / "any-packed")
+    shutil.rmtree(layouts / "any-packed/.written")
+    for form, (_, files) in stereo_trees.forms(*stereo_trees.random_pair(0)).items():
+        for path, content in files.items():
+            stereo_trees.put(layouts / f"public-stereo-{form}" / path, content)
+    for name, write in pi3_downloads.WRITERS.items():
+        write(layouts / f"public-{name}")
+    views = open_scenes.render_scene(2)
+    open_scenes.write_wai(layouts / "public-wai/yard", views)
+    open_scenes.write_omega(layouts / "public-omega/yard", views)
+    return home
+
+
+def write_inputs(folder: Path, data: Path) -> None:
+    frames = moving(8, 32, 64)
+    names = ["0", "0000"]
+    for name, frame in zip(names, frames, strict=False):
+        write_image(folder / f"left/{name}.png", frame)
+        write_image(folder / f"right/{name}.png", np.roll(frame, -3, 1))
+        write_image(folder / f"clip/frames/{name}.png", frame)
+        write_image(folder / f"train/color/{name}.png", frame)
+        stereo_trees.put(folder / f"train/depth/{name}.npy", np.float32(frame[..., 0] / 99 + 1))
+    (folder / "train/intrinsics.txt").write_text("60 60 31.5 15.5\n")
+    (folder / "K.txt").write_text("60 0 31.5 0 60 15.5 0 0 1\n0.1\n")
+    tracks = np.random.default_rng(0).uniform(5, 25, (2, 8, 2))
+    images = [f"{name}.png" for name in names]
+    np.savez(
+        folder / "clip/tracks.npz", frames=images, tracks=tracks, visible=np.ones((2, 8), bool)
+    )
+    make_video(folder / "0000.mp4", frames[:2])
+    view = Path(VIEW.format(data=data))
+    shutil.copy(view, folder / "00000.png")
+    (folder / "turntable/00000").mkdir(parents=True)
+    for number in range(8):
+        shutil.copy(view, folder / f"turntable/00000/{number}.png")
+    for name, root in SETS.items():
+        text = (ROOT / name / "configs/tiny.yaml").read_text()
+        root = name if name in ("lbm", "stereo") else root
+        (folder / f"{name}.yaml").write_text(text.replace(f"data/tiny/{name}", str(data / root)))
+
+
+@pytest.fixture
+def start(home, tmp_path, capsys, monkeypatch):
+    """start(command, **paths) runs it in this process, and returns its exit code and output."""
+    monkeypatch.chdir(tmp_path)
+
+    def start(command: str, *more: str, **paths: Path) -> tuple[int, str]:
+        paths = {"in": home / "in", "data": home / "data", "other": tmp_path / "other"} | paths
+        script, *words = command.format_map(paths).split()
+        capsys.readouterr()
+        if script.endswith(("plain.py", "__main__.py")):
+            code = runs.call(lambda: run_file(ROOT / script), *words, *more)
+        else:
+            main = import_module(script.removesuffix(".py").replace("/", ".")).main
+            code = runs.call(lambda: dist.run(main), *words, *more)
+        return code, "".join(capsys.readouterr()) + str(code)
+
+    return start
+
+
+def run_file(path: Path) -> None:
+    if path.name == "__main__.py":
+        return import_module("synth.__main__").main()
+    import_module(f"{path.parent.name}.plain").main()
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    files = [path for path in folder.rglob("*") if path.is_file() and ".written" not in path.parts]
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
+
+
+def one_of_each_kind(names) -> list[str]:
+    return list(
+        {re.sub(r"\d+|_(front|back|left|right)", "", name): name for name in names}.values()
+    )
+
+
+def recorded(folder: Path) -> set[str]:
+    names = set()
+    for record in folder.rglob(".written/*.json"):
+        below = record.parents[1].relative_to(folder)
+        names |= {(below / name).as_posix() for name in json.loads(record.read_text())["files"]}
+    return names
+
+
+# Lists that a command adds to, and files with a fixed content or a name that nobody else uses
+SHARED = re.compile(r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [*FOLDERS, *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS)],
+    ids=label,
+)
+def test_a_command_replaces_its_own_files_only(command, start, tmp_path):
+    out = tmp_path / "first"
+    code, output = start(command, out=out)
+    written = files_in(out)
+    assert code in (0, 1) and written, output  # 1: the data check doubts such made-up data
+    own = recorded(out)
+    assert own and all(SHARED.fullmatch(name) for name in written.keys() - own)
+
+    out = shutil.copytree(out, tmp_path / "copy", copy_function=shutil.copyfile)
+    if " pack " in command:  # a complete one is never replaced
+        (out / "shards.json").unlink()
+        own.discard("shards.json")
+    for name in one_of_each_kind(name for name in own if not name.startswith("tb/")):
+        (out / name).write_bytes(b"the user's")
+        before = files_in(out)
+        code, output = start(command, out=out)
+        assert code == 2 and f"{out / name} was not written by" in output, (name, output)
+        assert "weights:" not in output or "mvdiff" in command  # before the network is loaded
+        assert files_in(out) == before
+        (out / name).write_bytes(written[name])
+    (out / name).write_bytes(b"the user's")
+    (out / "notes.md").write_text("stays")
+    code, output = start(command, "--overwrite", out=out)
+    assert code in (0, 1) and (out / name).read_bytes() != b"the user's", output
+    assert (out / "notes.md").read_text() == "stays"
+
+
+def aim_at(layouts: list[Path], command: str, start, tmp_path: Path) -> None:
+    for layout in layouts:
+        out = shutil.copytree(layout, tmp_path / layout.name)
+        _, output = start(command, out=out)
+        after = files_in(out)
+        for name, content in files_in(layout).items():
+            if re.fullmatch(r"\.(index|train|val)\.txt", name):  # moge's convert adds to these
+                assert set(content.split()) <= set(after[name].split()), (layout.name, output)
+            else:
+                assert after.get(name) == content, (layout.name, name, output)
+        shutil.rmtree(out)
+
+
+@pytest.mark.parametrize("command", FOLDERS, ids=label)
+def test_data_of_its_own_system_stay(command, start, home, tmp_path):
+    system = command.partition("/")[0]
+    layouts = [*home.glob(f"layouts/{system}*"), *home.glob("layouts/pi3-*")]
+    if "eval.py" not in command:
+        aim_at(sorted(set(layouts)), command, start, tmp_path)
+    else:
+        aim_at([home / "layouts/moge"], command, start, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [*FOLDERS, *SLOW_FOLDERS, *OWN_RULE], ids=label)
+def test_data_of_every_layout_stay(command, start, home, tmp_path):
+    aim_at(sorted(home.glob("layouts/*")), command, start, tmp_path)
+
+
+@pytest.mark.parametrize("command", FILES, ids=lambda it: f"{name_of(it)} {it.split()[-2]}")
+def test_no_file_of_the_data_is_an_output(command, start, home, tmp_path):
+    read = shutil.copytree(home / "data" / FILES[command], tmp_path / "data")
+    before = files_in(read)
+    names = [name for name in before if name.endswith(".png") or "mesh.py" not in command]
+    for name in one_of_each_kind(name for name in names if before[name]):
+        code, output = start(command, read=read, file=read / name)
+        assert code == 2 and "would be overwritten, but is an input" in output, (name, output)
+    assert files_in(read) == before
+
+
+@pytest.mark.parametrize("command", WEIGHTS, ids=lambda it: f"{name_of(it)} {it.split()[-1]}")
+def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start, tmp_path):
+    system = command.partition("/")[0]
+    shutil.unpack_archive(RELEASED / "5285555" / system / "stored.tar.xz", tmp_path)
+    run = tmp_path / "run"
+    exported = Path(shutil.copy(run / "checkpoint/00000002.pt", tmp_path / "exported.pt"))
+    before = files_in(tmp_path)
+    for file in (exported, *run.glob("checkpoint/*")):
+        code, output = start(command, read=exported, file=file)
+        assert code == 2 and re.search("is an input|is a run's checkpoint", output), output
+    assert files_in(tmp_path) == before
+
+
+@pytest.mark.parametrize("system", SETS)
+def test_folders_of_a_released_version_are_written_again(system, start, tmp_path):
+    """They have no record. The files of options that are left out then go."""
+    stored = RELEASED / "5285555" / system
+    home = tmp_path / "home"
+    shutil.unpack_archive(stored / "results.tar.xz", home)
+    for command in (stored / "results.txt").read_text().splitlines():
+        if system == "lbm":  # that version refused its own labels, too
+            command = command.removesuffix(" --labels {home}/labels")
+        code, output = start(command.replace(" --csv", "").replace(" --glb", ""), home=home)
+        assert code in (0, 1), output
+    assert not [*home.rglob("tracks.csv"), *home.rglob("mesh.glb"), *home.rglob("files.json")]
+    assert len(list(home.glob("out/tb/events*"))) == (system in ("stereo", "moge", "pi3"))
+
+
+# ------------------------------------------------------------------------------ nothing stale
+
+
+def data_in(folder: Path) -> dict[str, bytes]:
+    return {name: content for name, content in files_in(folder).items() if ".index/" not in name}
+
+
+def write_clip(folder: Path, count: int, offset: float = 0) -> None:
+    for number, frame in enumerate(moving(count, 32, 48)):
+        write_image(folder / f"frames/{number}.png", frame)
+    tracks = np.full((count, 4, 2), 10.0 + offset)
+    names = [f"{number}.png" for number in range(count)]
+    np.savez(folder / "tracks.npz", frames=names, tracks=tracks, visible=np.ones((count, 4), bool))
+
+
+def write_rooms(folder: Path) -> None:
+    for room in "ab":
+        for number, frame in enumerate(moving(8, 32, 48)):
+            write_image(folder / f"{room}/color/{number}.png", frame)
+            depth = np.float32(frame[..., 0] / 99 + 1)
+            stereo_trees.put(folder / f"{room}/depth/{number}.npy", depth)
+            pose = np.eye(4) + 0.1 * number * np.eye(4, k=3)
+            pi3_downloads.put(folder / f"{room}/pose/{number}.txt", pi3_downloads.words(pose))
+        (folder / room / "intrinsics.txt").write_text("50 50 23.5 15.5\n")
+
+
+OPTIONS = {
+    "lbm/tools/data.py convert {source}/clip {out} --frames 3": ["--stride 2", "--val 1", "--stride 3"],
+    "lbm/tools/data.py prepare {data}/lbm/movi_f --out {out}": ["", "--quality 90", ""],
+    "moge/tools/data.py convert {source}/rooms {out}": ["", "--stride 2 --val 2", "--stride 3"],
+    "pi3/tools/data.py convert {source}/rooms {out}": ["", "--stride 2 --val 1", "--stride 3"],
+    "pi3/tools/data.py convert {source}/rooms/a {out}": ["--val 1", "--stride 2"],
+    "stereo/tools/data.py convert {data}/stereo/train {out}": ["", "--val 1", ""],
+    "mvdiff/tools/data.py prepare {data}/mvdiff --out {out}": ["--resolution 16", "--resolution 8"],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("command", OPTIONS, ids=name_of)
+def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
+    write_clip(tmp_path / "clip", 12)
+    write_rooms(tmp_path / "rooms")
+    for number, options in enumerate(OPTIONS[command]):
+        for out in (tmp_path / "again", tmp_path / str(number)):
+            code, output = start(f"{command} {options}", source=tmp_path, out=out)
+            assert code in (0, 1), output
+        assert data_in(tmp_path / "again") == data_in(out) != {}
+        folders = [{it.name for it in root.glob("[!.]*/*")} for root in (tmp_path / "again", out)]
+        assert folders[0] == folders[1]
+
+
+@pytest.mark.parametrize(
+    "command", [each for each in OPTIONS if "rooms/a" not in each], ids=name_of
+)
+def test_a_second_source_with_the_same_names_is_refused(command, start, home, tmp_path):
+    for source in (tmp_path / "one", tmp_path / "two"):
+        shutil.copytree(home / "data", source)
+        write_clip(source / "clip", 12)
+        write_rooms(source / "rooms")
+        before = files_in(tmp_path / "out")
+        code, output = start(command, source=source, data=source, out=tmp_path / "out")
+    assert code == 2 and f"was made from {tmp_path / 'one'}" in output, output
+    assert files_in(tmp_path / "out") == before
+
+
+def test_no_video_is_both_trained_on_and_held_out(start, tmp_path):
+    from lbm.readers import load_pickle
+
+    for name, options in {"a": "", "b": "--val 1", "c": ""}.items():
+        write_clip(tmp_path / name, 6)
+        start(f"lbm/tools/data.py convert {name} out --frames 2 {options}")
+        held_out = list(load_pickle(tmp_path / "out/tapvid_davis.pkl"))
+        assert held_out == (["a"] if name == "a" else ["b_end"])
+    assert {path.name[0] for path in (tmp_path / "out/kubric").iterdir()} == set("abc")
+
+
+def test_prepare_follows_the_originals_and_keeps_the_only_copy(start, tmp_path):
+    from lbm.readers import load_frames, load_tracks
+
+    write_clip(tmp_path / "clip", 2)
+    start("lbm/tools/data.py convert clip out --frames 2")
+    folder = tmp_path / "out/kubric/clip_0000"
+    prepare = "lbm/tools/data.py prepare out/kubric"
+    assert start(prepare)[0] == 0
+    np.save(
+        folder / "clip_0000.npy", {"coords": np.full((4, 2, 2), 7), "visibility": np.zeros((4, 2))}
+    )
+    write_image(folder / "frames/001.png", np.full((32, 48, 3), 9, np.uint8))
+    assert start(prepare)[0] == 0
+    assert load_tracks(folder)[0].mean() == 7 and load_frames(folder, 2)[1].mean() == 9
+    shutil.rmtree(folder / "frames")
+    (folder / "clip_0000.npy").unlink()
+    before = files_in(folder)
+    for options in ("", "--quality 90 --overwrite"):
+        assert start(f"{prepare} {options}")[0] == 0
+        assert before.items() <= files_in(folder).items()
+
+
+def test_a_curated_index_stays(start, home, tmp_path):
+    root = shutil.copytree(home / "data/moge", tmp_path / "set")
+    index = root / ".index.txt"
+    index.write_text("train/0001\n")
+    code, output = start("moge/tools/data.py index set")
+    assert code == 2 and "--overwrite" in output and index.read_text() == "train/0001\n"
+    assert start("moge/tools/data.py index set --overwrite")[0] == 0
+    shutil.copytree(root / "train/0000", root / "train/0002")  # with the times of the original
+    assert start("moge/tools/data.py index set")[0] == 0 and len(index.read_text().split()) == 3
+
+
+def test_check_writes_into_its_data_set_again(start, home, tmp_path):
+    shutil.copytree(home / "data/stereo/train", tmp_path / "set")
+    for _ in range(2):
+        command = (
+            "stereo/tools/data.py check set --out set/look.png --exclude set/bad.txt --workers 1"
+        )
+        assert start(command)[0] in (0, 1)
+        assert (
+            start(f"stereo/eval.py --data set {SMALL} --iters 1 --no_check --out set/a.json")[0]
+            == 0
+        )
+    assert read_image(tmp_path / "set/look.png").any()
+
+
+@pytest.mark.parametrize("system", SETS)
+@pytest.mark.parametrize(
+    "other", ["checkpoint/00000002.pt", "unet/a.safetensors model.safetensors"]
+)
+def test_plain_refuses_weights_that_would_hide_its_own(system, other, start, tmp_path):
+    for name in other.split():
+        stereo_trees.put(tmp_path / "out" / name, b"weights")
+    code, output = start(f"{system}/plain.py {{data}}/{SETS[system]} out --tiny --steps 1")
+    assert code and "would hide the new weights" in output
+
+
+def test_an_export_that_hides_a_run_is_named(start, tmp_path):
+    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path)
+    assert start("pi3/tools/convert.py -i run -o run/model.safetensors")[0] == 0
+    _, output = start("pi3/tools/convert.py -i run -o again.safetensors")
+    assert "loading model.safetensors, not the weights trained there" in output
+    shutil.unpack_archive(RELEASED / "5285555/mvdiff/stored.tar.xz", tmp_path / "mvdiff")
+    code, output = start("mvdiff/tools/convert.py -i small -o mvdiff/run")
+    assert code == 2 and "holds a run's checkpoints" in output
+
+
+def test_old_views_and_meshes_go(start, tmp_path):
+    command = f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --out out"
+    with pytest.MonkeyPatch.context() as patch:
+        mesh = lambda folder, _: (folder / "mesh.ply").write_text("of the first views")
+        patch.setattr("mvdiff.infer.add_mesh", mesh)
+        assert start(command, "--mesh")[0] == 0 and (tmp_path / "out/00000/mesh.ply").exists()
+    assert start(command, "--domain", "color")[0] == 0
+    assert {name.partition("_")[0] for name in files_in(tmp_path / "out/00000")} == {
+        "rgb",
+        "grid.png",
+    }
+
+
+def test_a_trainings_curves_stay_in_tensorboard(start, tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+    from torch.utils.tensorboard import SummaryWriter
+
+    with SummaryWriter(tmp_path / "out/tb") as board:
+        board.add_scalar("loss", 1.0, 5)
+    for _ in range(2):
+        assert start(f"pi3/infer.py {{in}}/left {PI3} --out out")[0] == 0
+    events = EventAccumulator(str(tmp_path / "out/tb")).Reload()
+    assert [event.step for event in events.Scalars("loss")] == [5]
+    assert len(events.Tensors("scene_VERTEX")) == 1
