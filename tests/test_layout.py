@@ -109,6 +109,40 @@ def test_forwarding_files_are_only_for_old_programs():
         assert own_imports(module, tree) & forwarders() == allowed.get(module, set()), module
 
 
+def private_imports(module: str, tree: ast.Module, known: set[str]) -> set[str]:
+    """Names with an underscore that a module takes from the `known` ones, by `from a import _b`
+    or as `a._b`. An inner module may have such a name itself.
+    """
+    bound, used = {}, set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            bound |= {alias.asname or alias.name: alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            above = module.split(".")[: -node.level] if node.level else []
+            base = ".".join([*above, *filter(None, [node.module])])
+            bound |= {alias.asname or alias.name: f"{base}.{alias.name}" for alias in node.names}
+            used |= {(base, alias.name) for alias in node.names}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            used.add((bound.get(ast.unparse(node.value)), node.attr))
+    own = {(base, name) for base, name in used if {base, f"{base}.__init__"} & known}
+    return {f"{base}.{name}" for base, name in own if re.match("_[^_]", name)} - known
+
+
+def test_no_file_imports_a_private_name_of_another():
+    trees = dict(modules())
+    for name in (*FOLDERS, "common"):
+        for path in (ROOT / name).glob("**/compat/*.py"):
+            parts = (path.parent.parent / path.stem).relative_to(ROOT).parts
+            trees.setdefault(".".join(parts), ast.parse(path.read_text()))
+    for module, tree in trees.items():
+        assert not private_imports(module, tree, set(trees)), module
+
+    code = "from .b import _x, y; from . import _c, b; import a.b as d; b._y, d._z, os._exit"
+    found = private_imports("a.main", ast.parse(code), {"a.__init__", "a.b", "a._c"})
+    assert found == {"a.b._x", "a.b._y", "a.b._z"}
+
+
 def test_no_module_answers_to_every_name():
     """A module's __getattr__ would hide typos from type checkers."""
     for module, tree in modules().items():

@@ -19,7 +19,7 @@ def test_the_watchdog_waits_for_the_first_step(name, tmp_path, tmp_path_factory,
         raise SystemExit(3)
 
     monkeypatch.setattr(watch, "at", lambda *mark: marks.append(mark))
-    monkeypatch.setattr(Logger, "start", end)
+    monkeypatch.setattr(Logger, "begin", end)
     options = {"data.check": "true", "workers": 0}
     runs.script(*system.words(data, tmp_path, system.validate, options), code=3)
     assert marks == []
