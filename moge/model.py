@@ -9,6 +9,7 @@ are named as in the published weights.
 """
 
 import math
+from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 
 import numpy as np
@@ -176,7 +177,9 @@ class MoGeV1(MoGe):
         """What `forward` returns, in any size, of resized images."""
         x = (x - self.image_mean) / self.image_std
         layers = self.backbone.get_intermediate_layers(x, self.intermediate_layers, reshape=True)
-        points, mask = self.head(layers, canvas)
+        dtype = next(self.head.parameters()).dtype
+        with _without_bf16(x.device.type):
+            points, mask = self.head([layer.to(dtype) for layer in layers], canvas)
         points = remap_points(enlarge(points, size), self.remap_output)
         return {"points": points, "mask": enlarge(mask, size)[..., 0]}
 
@@ -293,17 +296,20 @@ class MoGeV2(MoGe):
         rows, columns = grid
         aspect = size[1] / size[0]
         features, class_token = self.encoder(x)
+        features = features.to(next(self.neck.parameters()).dtype)
         scales = [2**level for level in range(len(self.neck.res_blocks))]
         pyramid = [uv_planes(features, (rows * s, columns * s), aspect) for s in scales]
         pyramid[0] = torch.cat([features, pyramid[0]], 1)
-        if x.is_cpu:  # 5 % of a step there; not measured on a GPU
+        if x.is_cpu and not torch.is_grad_enabled():
+            # On an AMD EPYC with AVX2, inference takes 0.8 times as long, but training 1.5 times
             pyramid = [level.contiguous(memory_format=torch.channels_last) for level in pyramid]
-        pyramid = self.neck(pyramid)
 
         out = {}
-        if self.points_head is not None:
-            points = enlarge(self.points_head(pyramid)[-1], size)
-            out["points"] = remap_points(points, self.remap_output)
+        with _without_bf16(x.device.type):
+            pyramid = self.neck(pyramid)
+            if self.points_head is not None:
+                points = enlarge(self.points_head(pyramid)[-1], size)
+                out["points"] = remap_points(points, self.remap_output)
         if self.normal_head is not None:
             out["normal"] = F.normalize(enlarge(self.normal_head(pyramid)[-1], size), dim=-1)
         if self.mask_head is not None:
@@ -312,6 +318,19 @@ class MoGeV2(MoGe):
         if self.scale_head is not None:
             out["metric_scale"] = self.scale_head(class_token)[:, 0].float().exp()
         return out
+
+
+def _without_bf16(device: str) -> AbstractContextManager:
+    """Turns autocast off if it is to bf16, for the layers that decode points.
+
+    At 1000 pixels a rounding step of bf16 is as large as the distance between neighbouring points,
+    and turns their normals by 20 degrees. fp16 has three more bits, and stays on. It cannot replace
+    float32 here: a run in bf16 has no loss scale, so gradients in fp16 would underflow.
+    """
+    is_on = device != "meta" and torch.is_autocast_enabled(device)
+    if is_on and torch.get_autocast_dtype(device) == torch.bfloat16:
+        return torch.autocast(device, enabled=False)
+    return nullcontext()
 
 
 def kind_and_arguments(section: dict) -> tuple[type[MoGe], dict]:
