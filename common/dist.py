@@ -189,7 +189,7 @@ def parallel(model: nn.Module, device: torch.device, bf16_gradients: bool = Fals
     # 1x1 convolutions have two layouts, and DDP warns of it
     warnings.filterwarnings("ignore", message="Grad strides do not match")
     devices = [device] if device.type == "cuda" else None
-    gather(None)  # wait here for ranks that still load weights: NCCL's start has its own time-out
+    reduce(torch.zeros(1))  # wait for ranks that still load weights: NCCL's start has a time-out
     with watch.waiting():
         net = DistributedDataParallel(model, devices, gradient_as_bucket_view=True)
     if bf16_gradients:

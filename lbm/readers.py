@@ -266,6 +266,7 @@ def tapvid(
     A sample has video (T, 256, 256, 3) uint8 RGB, tracks (T, N, 2) float32 pixels, visible and
     known (T, N) bool and queries (N, 3) float32 as (t, y, x), as in the files; N may be 0.
     """
+    _check_query_mode(query_mode)
     videos = elements(find_files(root, dataset), sort=dataset == "davis")
     yield from _samples(root, islice(videos, rank, limit, world), query_mode)
 
@@ -278,6 +279,7 @@ def tapvid_share(
     """
     if world == 1:
         return 0, tapvid(root, dataset, query_mode, limit=limit)
+    _check_query_mode(query_mode)
     ends = np.cumsum([len(names) for names in list_videos(root, dataset)]).tolist()
     count = ends[-1] if limit is None else min(limit, ends[-1])
     first, stop = count * rank // world, count * (rank + 1) // world
@@ -291,11 +293,14 @@ def tapvid_share(
     return first, _samples(root, videos(), query_mode)
 
 
+def _check_query_mode(query_mode: str) -> None:
+    if query_mode not in ("first", "strided"):
+        raise ValueError(f"query_mode is '{query_mode}', it must be 'first' or 'strided'")
+
+
 def _samples(
     root: str | Path, videos: Iterator[tuple[str, dict]], query_mode: str
 ) -> Iterator[tuple[str, dict[str, np.ndarray]]]:
-    if query_mode not in ("first", "strided"):
-        raise ValueError(f"query_mode is '{query_mode}', it must be 'first' or 'strided'")
     for name, element in videos:
         with storage.blame(root, f"video '{name}' has a wrong layout"):
             sample = make_sample(element, query_mode)

@@ -339,7 +339,8 @@ def test_evaluation_shares_the_images_out(images, straight, tmp_path):
     mine = content["results"][images.name][straight.name]
     assert mine["fov_x.mae"] > 0
     assert mine["points_affine_invariant.rel"] <= mine["points_scale_invariant.rel"] + 0.05
-    assert len([*(tmp_path / "pictures").iterdir()]) == 2
+    written = sorted(path.suffix or path.name for path in (tmp_path / "pictures").iterdir())
+    assert written == [".jpg", ".jpg", ".written"]
 
 
 def test_evaluation_of_several_sets_and_a_baseline_of_ones_own(images, tmp_path, capsys):

@@ -408,7 +408,7 @@ def test_one_bad_frame_or_capture_does_not_stop_the_others(frames, tmp_path, cap
     output = capsys.readouterr().out
     assert "1 frames left out, the first: " in output and "a/keyframes/images/1.jpg" in output
     assert "b: 0 frames with a pose, an image and depth, 2 are needed; the others: " in output
-    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["a", "c"]
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [".written", "a", "c"]
     assert len(RGBDFolder(tmp_path / "out").numbers(0)) == 3
 
 
