@@ -25,10 +25,12 @@ import os
 import pickle
 import re
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib.util import spec_from_file_location
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -118,13 +120,13 @@ class Samples(Dataset):
         for inner in ("movi_f", "kubric"):  # as synth and tools/data.py convert write them
             if (root / inner).is_dir() and not any(root.glob("*/frames")):
                 root = root / inner
-        self.folders = sorted(path.parent for path in root.glob("*/frames"))
-        if not self.folders:
+        self.folders = list_folders(root)  # which are looked into when they are drawn
+        first = next((folder for folder in self.folders if (folder / "frames").is_dir()), None)
+        if first is None:
             raise ValueError(f"{root}: no NAME/frames/ in it: lbm/README.md shows the layout")
-        for folder in self.folders:
-            if not (folder / f"{folder.name}.npy").is_file():
-                remedy = "lbm/tools/data.py convert writes it from tracks.npz"
-                raise ValueError(f"{folder}: no {folder.name}.npy in it: {remedy}")
+        if not (first / f"{first.name}.npy").is_file():
+            remedy = "lbm/tools/data.py convert writes it from tracks.npz"
+            raise ValueError(f"{first}: no {first.name}.npy in it: {remedy}")
         self.size = size
         self.frames = frames
         self.points = points
@@ -139,11 +141,19 @@ class Samples(Dataset):
     def __getitem__(self, index: int) -> dict[str, np.ndarray]:
         return self.load(index, np.random.default_rng())
 
+    def usable(self, index: int) -> Path:
+        """This folder, or else the next one that holds a video."""
+        for at in chain(range(index, len(self)), range(index)):
+            if (self.folders[at] / "frames").is_dir():
+                return self.folders[at]
+            warnings.warn(f"{self.folders[at]} is left out: no frames/ in it", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """A random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible" and
         "known" (T, N), "queries" (N, 3) as (frame, x, y), "valid" (N,): the point is ever visible.
         """
-        folder = self.folders[index]
+        folder = self.usable(index)
         tracks, visible, known = read_tracks(folder / f"{folder.name}.npy")
         files = list_images(folder / "frames")
         if len(files) != len(tracks):
@@ -222,6 +232,14 @@ class ArrayUnpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
+def list_folders(folder: Path) -> list[Path]:
+    """The folders in a folder, sorted, without a file call for each of them."""
+    if not folder.is_dir():
+        return []
+    with os.scandir(folder) as entries:
+        return sorted(Path(it) for it in entries if it.is_dir() and not it.name.startswith("."))
+
+
 def list_images(folder: Path) -> list[Path]:
     """The images of a folder by the numbers in their names: 2 before 10, time stamps too."""
     files = [file for file in sorted(folder.glob("[!.]*")) if file.suffix.lower() in IMAGES]
@@ -251,7 +269,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
         try:
             batch.append(samples.load(item, rng))
         except (OSError, ValueError) as error:
-            raise ValueError(f"{samples.folders[item]}: {error}") from error
+            raise ValueError(f"{samples.usable(item)}: {error}") from error
     return default_collate(batch)
 
 

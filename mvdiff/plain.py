@@ -24,10 +24,12 @@ import json
 import math
 import os
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib.util import spec_from_file_location
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -147,10 +149,16 @@ class Samples(Dataset):
     """
 
     def __init__(self, root: Path, size: int, augment: bool = False):
-        fronts = [*root.glob("*/*/rgb_000_front.*"), *root.glob("*/rgb_000_front.*")]
-        self.suffixes = {path.parent: path.suffix for path in sorted(fronts)}
-        self.folders = list(self.suffixes)
-        if not self.folders:
+        self.suffixes: dict[Path, str] = {}  # of the objects that were looked into
+        self.folders = list_folders(root)
+        # The first object shows the layout. The others are looked into when they are drawn
+        for folder in self.folders:
+            if self.suffix(folder):
+                break
+            if any(map(self.suffix, list_folders(folder))):
+                self.folders = [inner for part in self.folders for inner in list_folders(part)]
+                break
+        else:
             remedy = "mvdiff/README.md shows the layout"
             raise ValueError(f"{root}: no PART/NAME/rgb_000_front.png in it: {remedy}")
         self.size = size
@@ -165,13 +173,28 @@ class Samples(Dataset):
     def __getitem__(self, index: int) -> dict[str, np.ndarray]:
         return self.load(index, np.random.default_rng(), DOMAINS)
 
+    def suffix(self, folder: Path) -> str:
+        """That of an object's images; "" if a folder holds no object."""
+        if folder not in self.suffixes:
+            fronts = sorted(folder.glob("rgb_000_front.*"))
+            self.suffixes[folder] = fronts[-1].suffix if fronts else ""
+        return self.suffixes[folder]
+
+    def usable(self, index: int) -> Path:
+        """This folder, or else the next one that holds an object."""
+        for at in chain(range(index, len(self)), range(index)):
+            if self.suffix(self.folders[at]):
+                return self.folders[at]
+            warnings.warn(f"{self.folders[at]} is left out: no rgb_000_front.png", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+
     def load(
         self, index: int, rng: np.random.Generator, domains: tuple[str, ...]
     ) -> dict[str, np.ndarray]:
         """An object in D domains, "normal" or "color": "pictures" (D, 6, 3, S, S) and the input
         image "condition" (3, S, S), both in [-1, 1], and "camera" (D, 6, 10).
         """
-        folder = self.folders[index]
+        folder = self.usable(index)
         background = float(rng.choice([1, 0, -1])) if self.augment else 1.0
         read = partial(self.read, folder, background=background)
         return {
@@ -182,7 +205,7 @@ class Samples(Dataset):
 
     def read(self, folder: Path, domain: str, view: str, background: float) -> np.ndarray:
         """A view (3, S, S) in [-1, 1], on a background. Normals are in the front camera's axes."""
-        ending = f"000_{view}{self.suffixes[folder]}"
+        ending = f"000_{view}{self.suffix(folder)}"
         path = folder / f"{'rgb' if domain == 'color' else 'normals'}_{ending}"
         if not path.is_file():
             raise ValueError(f"no {path.name}: render six views of both kinds, or use train.py")
@@ -196,6 +219,14 @@ class Samples(Dataset):
         if domain == "normal":
             values = values @ normal_rotations("front", (view,))[0].T
         return (alpha * values + (1 - alpha) * background).transpose(2, 0, 1)
+
+
+def list_folders(folder: Path) -> list[Path]:
+    """The folders in a folder, sorted, without a file call for each of them."""
+    if not folder.is_dir():
+        return []
+    with os.scandir(folder) as entries:
+        return sorted(Path(it) for it in entries if it.is_dir() and not it.name.startswith("."))
 
 
 def read_square(path: Path, mode: str, size: int) -> np.ndarray:
@@ -217,7 +248,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
         try:
             batch.append(samples.load(item, rng, domains))
         except (OSError, ValueError) as error:
-            raise ValueError(f"{samples.folders[item]}: {error}") from error
+            raise ValueError(f"{samples.usable(item)}: {error}") from error
     return default_collate(batch)
 
 

@@ -30,6 +30,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib.util import spec_from_file_location
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -132,6 +133,19 @@ MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
 # ------------------------------------------------------------------------------ data
 
 
+class ImageLists:
+    """The images of each folder, listed when they are asked for: ScanNet has 2.5 million."""
+
+    def __init__(self, folders: list[Path]):
+        self.folders = folders
+
+    def __len__(self) -> int:
+        return len(self.folders)
+
+    def __getitem__(self, index: int) -> list[Path]:
+        return list_images(self.folders[index])
+
+
 class Samples(Dataset):
     """Sequences of images with depth and cameras, in TartanAir's layout or in this one:
 
@@ -140,7 +154,8 @@ class Samples(Dataset):
     NAME/pose/X.txt        4x4 or 3x4, camera to world, OpenCV's axes
     NAME/intrinsics.txt    or intrinsics/X.txt: 3x3 or fx fy cx cy, in pixels of the image
 
-    Pixel centres are at whole numbers. Frames without depth or a finite pose are left out.
+    Pixel centres are at whole numbers. Frames are checked when they are drawn: those without depth
+    or a finite pose are left out.
     """
 
     def __init__(
@@ -151,20 +166,14 @@ class Samples(Dataset):
         augment: bool = False,
         windows: dict[str, tuple[int, float]] = PUBLISHED["windows"],
     ):
-        self.folders: list[Path] = []
-        self.files: list[list[Path]] = []  # the usable images of each
-        self.left_out: list[Path] = []
-        patterns = ("color", "*/color", "*/*/*/P*/image_left")
-        for images in sorted(path for pattern in patterns for path in root.glob(pattern)):
-            files = list_images(images)
-            usable = [file for file in files if images.name != "color" or is_usable(file)]
-            if len(usable) < 2:
-                usable = []
-            else:
-                self.folders.append(images.parent)
-                self.files.append(usable)
-            self.left_out += sorted(set(files) - set(usable))
-        if not self.folders:
+        images = [root / "color"] if (root / "color").is_dir() else []
+        for folder in root.glob("*"):
+            is_own = (folder / "color").is_dir()
+            images += [folder / "color"] if is_own else folder.glob("*/*/P*/image_left")
+        self.files = ImageLists(sorted(images))
+        self.folders = [folder.parent for folder in self.files.folders]
+        self.left_out: list[Path] = []  # the first frame that was found unusable
+        if not any(self.has_two_frames(index) for index in range(len(self))):
             fault = "no NAME/color/ with two frames that have depth and a finite pose"
             raise ValueError(f"{root}: {fault}: pi3/tools/data.py convert writes this layout")
         self.size = size
@@ -173,10 +182,7 @@ class Samples(Dataset):
         self.windows = windows
 
     def __str__(self) -> str:
-        text = f"{len(self)} sequences"
-        if self.left_out:
-            text += f"; {len(self.left_out)} unusable frames left out, such as {self.left_out[0]}"
-        return text
+        return f"{len(self)} sequences"
 
     def __len__(self) -> int:
         return len(self.folders)
@@ -184,18 +190,48 @@ class Samples(Dataset):
     def __getitem__(self, index: int) -> dict[str, Tensor]:
         return self.load(index, np.random.default_rng(), self.views)
 
-    def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
-        """Random views from a stretch of a sequence, so that they overlap: see `read`, stacked."""
-        files = self.files[index]
+    def accepts(self, file: Path) -> bool:
+        """Whether a frame can be used. Each process warns of the first one that cannot."""
+        if file.parent.name != "color" or is_usable(file):
+            return True
+        if not self.left_out:
+            self.left_out.append(file)
+            what = "frames without depth or a finite pose are left out"
+            warnings.warn(f"{what}, such as {file}: tools/data.py check counts them", stacklevel=1)
+        return False
+
+    def has_two_frames(self, index: int) -> bool:
+        return len(list(islice(filter(self.accepts, self.files[index]), 2))) == 2
+
+    def usable(self, index: int) -> int:
+        """This sequence, or else the next one that has two usable frames."""
+        for at in chain(range(index, len(self)), range(index)):
+            if self.has_two_frames(at):
+                return at
+            warnings.warn(f"{self.folders[at]} is left out: no two usable frames", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+
+    def choose(self, files: list[Path], rng: np.random.Generator, views: int) -> list[Path]:
+        """Random usable frames from a stretch of a sequence, so that they overlap."""
         per_view, whole_share = self.windows[files[0].parent.name]
-        window = min(len(files), per_view * views)
-        if whole_share and rng.random() < whole_share:
-            window = len(files)
-        start = rng.integers(len(files) - window + 1)
+        while True:
+            window = min(len(files), per_view * views)
+            if whole_share and rng.random() < whole_share:
+                window = len(files)
+            start = rng.integers(len(files) - window + 1)
+            chosen = [files[start + at] for at in rng.choice(window, views, replace=window < views)]
+            unusable = {file for file in chosen if not self.accepts(file)}
+            if not unusable:
+                return chosen
+            files = [file for file in files if file not in unusable]
+
+    def load(self, index: int, rng: np.random.Generator, views: int) -> dict[str, Tensor]:
+        """Random views of a sequence: see `read`, stacked."""
+        index = self.usable(index)
         frames = []
-        for offset in rng.choice(window, views, replace=window < views):
+        for file in self.choose(self.files[index], rng, views):
             zoom = rng.uniform(1, 1.15) if self.augment else 1
-            frame = self.read(self.folders[index], files[start + offset], zoom)
+            frame = self.read(self.folders[index], file, zoom)
             if self.augment:
                 frame["images"] = jitter_colors(frame["images"], rng)
             frames.append(frame)
@@ -343,7 +379,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
         try:
             batch.append(samples.load(item, rng, views))
         except (OSError, ValueError) as error:
-            raise ValueError(f"{samples.folders[item]}: {error}") from error
+            raise ValueError(f"{samples.folders[samples.usable(item)]}: {error}") from error
     return default_collate(batch)
 
 

@@ -514,6 +514,7 @@ def test_views_of_pi3_are_as_far_apart_as_in_train(layout, choose, tmp_path):
     write_sequence(tmp_path, ["0", "1"])
     samples = PLAIN["pi3"].Samples(tmp_path, (28, 28))
     samples.files = [[Path(layout, str(number)) for number in range(1600)]]
+    samples.accepts = lambda file: True
     samples.read = lambda folder, file, zoom: {"number": int(file.name)}
     rng = np.random.default_rng(0)
     ours = [np.ptp(samples.load(0, rng, 8)["number"].numpy()) for _ in range(300)]
@@ -1000,8 +1001,10 @@ def test_sequences_as_the_readme_allows_them(names, tmp_path):
         path = folder / f"depth/{name}{suffix}"
         np.save(path, metres) if suffix == ".npy" else Image.fromarray(metres).save(path)
     samples = PLAIN["pi3"].Samples(tmp_path, (48, 64), 4)
-    assert [file.stem for file in samples.files[0]] == names
-    assert f"1 unusable frames left out, such as {folder}/color/200.jpg" in str(samples)
+    assert [file.stem for file in samples.files[0]] == [*names, "200"]
+    with pytest.warns(UserWarning, match="left out, such as .*200.jpg") as warned:
+        drawn = [samples.choose(samples.files[0], np.random.default_rng(n), 4) for n in range(9)]
+    assert len(warned) == 1 and all({file.stem for file in it} == set(names) for it in drawn)
     sample = samples[0]
     assert sample["intrinsics"].tolist() == 4 * [[[50, 0, 31.5], [0, 52, 23.5], [0, 0, 1]]]
     assert (sample["depth"][..., :32] == 0).all() and (sample["depth"][..., 32:] == 2).all()
@@ -1023,6 +1026,19 @@ def test_other_sequences_are_refused(file, text, words, tmp_path):
     (tmp_path / "a" / file).write_text(text)
     line = refusal("pi3", tmp_path, tmp_path / "out", "--tiny", "--steps", 1)
     assert words in line and str(tmp_path / "a") in line
+
+
+@pytest.mark.parametrize(("name", "stray"), [("pi3", "0/color"), ("lbm", "0"), ("mvdiff", "000/0")])
+def test_a_folder_without_a_sample_is_named_and_replaced(name, stray, own):
+    root = own(name) / {"lbm": "movi_f"}.get(name, "")
+    options = {"lbm": [(32, 32), 2, 4], "mvdiff": [16]}.get(name, [(32, 32)])
+    more = {"pi3": [2], "mvdiff": [("color",)]}.get(name, [])
+    first = lambda: PLAIN[name].Samples(root, *options).load(0, np.random.default_rng(0), *more)
+    expected = first()
+    (root / stray).mkdir(parents=True)
+    with pytest.warns(UserWarning, match="0 is left out"):
+        found = first()
+    assert all(np.array_equal(found[key], expected[key]) for key in expected)
 
 
 @pytest.mark.parametrize("files", ["RGBA and masks", "RGBA", "RGB and masks"])
