@@ -65,7 +65,8 @@ def check(
     fault = outside(clip)
     if not fault and has_evidence and given.share < verdict.BAD and given.along < 0.12:
         fault = "the tracks hardly follow the image"
-    return Finding("", along, fault)
+    cut_short = f" in the first {LENGTH} frames" if len(frames) > LENGTH else ""
+    return Finding("", along, fault, figures=cut_short)
 
 
 def better_reading(clip: Clip, given: Fit) -> tuple[str, Fit]:
@@ -264,7 +265,9 @@ def outside(clip: Clip) -> str:
 
 def describe(found: Iterable[Finding]) -> str:
     """How well the tracks of some clips follow the picture."""
+    found = list(found)
     along = [finding.fit for finding in found if not math.isnan(finding.fit)]
+    where = max((finding.figures for finding in found), default="")
     if not along:
-        return "cannot tell whether the tracks follow the image: too little moves"
-    return f"patches correlate at {np.mean(along):.2f} along the tracks"
+        return f"cannot tell whether the tracks follow the image: too little moves{where}"
+    return f"patches correlate at {np.mean(along):.2f} along the tracks{where}"

@@ -150,7 +150,8 @@ class KubricDataset(EpochDataset):
         """
         findings = verdict.sample(len(self), partial(self.examine, quick=True), count).values()
         way_out = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
-        return "; ".join([agreement.describe(findings), *verdict.decide(findings, way_out)])
+        figures = agreement.describe(findings) + verdict.extent(len(findings), len(self))
+        return "; ".join([figures, *verdict.decide(findings, way_out)])
 
     def examine(self, items: list[int], quick: bool = False) -> list[verdict.Finding]:
         """`follow` for these sequences. quick: `glance` for all but the first."""

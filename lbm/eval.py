@@ -35,7 +35,7 @@ from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
-from .readers import MEMORY_SIZE, elements, find_files, make_sample, tapvid
+from .readers import MEMORY_SIZE, elements, find_files, list_videos, make_sample, tapvid_share
 from .weights import DEFAULTS, file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -104,12 +104,13 @@ def check(root: str, dataset: str, remedy: str) -> str:
     is_converted = any(isinstance(video, dict) and "known" in video for _, video in videos)
     is_published = not is_converted and (dataset != "davis" or file.name == "tapvid_davis.pkl")
     warned = verdict.decide(findings, "" if is_published else remedy)
-    return "; ".join([agreement.describe(findings), *warned])
+    checked = f"{len(findings)} of the {len(videos)} videos in {file.name} checked"
+    return "; ".join([f"{agreement.describe(findings)} ({checked})", *warned])
 
 
 def count_videos(root: str, dataset: str) -> int:
-    """The videos of a set. Its pickles have no index, so all of them are read for this."""
-    return sum(1 for _ in elements(find_files(root, dataset), sort=False))
+    """The videos of a set. All ranks call this alike."""
+    return sum(map(len, list_videos(root, dataset)))
 
 
 def score(
@@ -126,14 +127,14 @@ def score(
     """
     rows, pictures = [], {}
     frames, seconds = 0, 0.0
-    videos = tapvid(root, dataset, query_mode, dist.rank(), dist.world_size(), limit)
+    first, videos = tapvid_share(root, dataset, query_mode, dist.rank(), dist.world_size(), limit)
     for name, sample in tqdm(videos, desc=f"evaluate {dataset}", unit="video", disable=not bar):
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
         points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
         seconds += time.perf_counter() - start
         frames += len(sample["video"])
-        place = len(rows) * dist.world_size() + dist.rank()
+        place = first + len(rows)
         if place < drawn:
             pictures[place] = held_out_row(sample, points, visible)
         truth = (sample[key] for key in ("tracks", "visible", "queries"))

@@ -37,7 +37,8 @@ def check_set(
     """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`."""
     some = partial(examine, root, names, depth, unit)
     findings = verdict.sample(len(names), some, RUNS, RUN).values()
-    return "; ".join([figures_of(findings), *verdict.decide(findings, way_out)])
+    figures = figures_of(findings) + verdict.extent(len(findings), len(names))
+    return "; ".join([figures, *verdict.decide(findings, way_out)])
 
 
 def figures_of(findings: Iterable[Finding]) -> str:

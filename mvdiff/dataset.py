@@ -142,7 +142,8 @@ class MultiViewDataset(EpochDataset):
         """
         drawn = verdict.sample(len(self), self.examine, count)
         way_out = override and f"`python mvdiff/tools/data.py check` draws it; {override}"
-        parts = [f"{self.source.root}: {len(self)} objects, {self.describe(drawn)}"]
+        objects = f"{len(self)} objects{verdict.extent(len(drawn), len(self))}"
+        parts = [f"{self.source.root}: {objects}, {self.describe(drawn)}"]
         return "; ".join(parts + verdict.decide(drawn.values(), way_out))
 
     def describe(self, findings: dict[int, Finding]) -> str:

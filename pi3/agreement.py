@@ -276,7 +276,7 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
         shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
         other = "images" if alone == len(reader) else "depth"
         result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else UNSURE
-        lines.append(f"{reader.root}: {result}")
+        lines.append(f"{reader.root}: {result}{verdict.extent(len(findings), len(reader))}")
     return lines
 
 

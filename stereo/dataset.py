@@ -20,6 +20,7 @@ from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger
+from common.sets import verdict
 
 from . import augment
 from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit
@@ -92,6 +93,8 @@ class StereoSet:
         text += f", disparities as {' or '.join(dict.fromkeys(pair.codec for pair in some))}"
         if "flipping" in self.augment and not all(map(self.can_flip, some)):
             text += "; no flips of those without any of the right view (flip_from_warp)"
+        if len(some) < len(self.pairs):
+            text += f" (judging by {len(some)} of them)"
         if self.incomplete:
             text += f"; WARNING: {len(self.incomplete)} left out, first {self.incomplete[0]}"
         return text
@@ -99,7 +102,7 @@ class StereoSet:
     def check(self, max_disparity: float) -> str:
         """`check_pairs` as one line, which also warns of disparities that are too large."""
         shares, largest, faults = check_pairs(self.pairs, anyway="data.check false trains anyway")
-        lines = [f"{self.name}: {mean_fit(shares)}"]
+        lines = [f"{self.name}: {mean_fit(shares)}{verdict.extent(len(shares), len(self.pairs))}"]
         if max(largest, default=0) >= max_disparity:
             ignored = f"those from {max_disparity:g} px on are ignored (model.max_disp)"
             lines.append(f"WARNING: they go up to {max(largest):.0f} px, and {ignored}")

@@ -54,13 +54,18 @@ class Pairs(Sequence):
         pair = below(self.root, Pair(name, *json.loads(files)))
         return pair._replace(x_offset=self.x_offset)
 
-    def stored(self) -> Iterator[Pair]:
-        """All pairs with paths below the root, as listed: several times faster than by number."""
+    def left_images(self) -> Iterator[str]:
+        """The path of each left image, several times faster than from the pairs."""
         counts = np.zeros(len(self.lines), bool)
         counts[self.rows] = True
+        root = str(self.root)
         for line in compress(self.lines, counts):
-            _, name, files = line.split("\t")
-            yield Pair(name, *json.loads(files))
+            files = line.rpartition("\t")[2]
+            yield f"{root}/{json.loads(files)[0]}"
+
+    def overlaps(self, other: "Pairs") -> bool:
+        """Whether one root lies in the other, so that both may have the same files."""
+        return self.root.is_relative_to(other.root) or other.root.is_relative_to(self.root)
 
     def incomplete(self) -> list[str]:
         """What is missing, a line for each pair that is left out for it."""
@@ -192,7 +197,8 @@ MIDDLEBURY = {1500: "value", 750: "div:2", 375: "div:4", 1110: "value", 555: "di
 def with_codes(root: Path, pairs: list[Pair]) -> list[Pair]:
     """The pairs, with codecs that fit their images where the layout's is `match`."""
     unknown = [pair for pair in pairs if pair.codec == "match"]
-    codecs = Counter(filter(None, (matched_codec(below(root, it)) for it in spread(unknown, 8))))
+    some = spread(unknown, 8)
+    codecs = Counter(filter(None, (matched_codec(below(root, it)) for it in some)))
     if unknown and not codecs:
         first = below(root, unknown[0])
         left, right, values = read_files(first)
@@ -201,6 +207,8 @@ def with_codes(root: Path, pairs: list[Pair]) -> list[Pair]:
             reason = check(left, right, values).fault or f"{unclear}: set `codec`, such as div:4"
             raise ValueError(f"{first.disparity}: {reason}")
         codecs["value"] = 1
+    if len(codecs) == 1 and len(some) < len(unknown):
+        print(f"{root}: codec {min(codecs)} for {len(unknown)} pairs, judging by {len(some)}")
     own = lambda pair: matched_codec(below(root, pair)) if len(codecs) > 1 else ""
     matched = lambda pair: pair._replace(codec=own(pair) or codecs.most_common(1)[0][0])
     return [matched(pair) if pair.codec == "match" else pair for pair in pairs]

@@ -3,6 +3,7 @@ are counted in file calls and bytes, at two sizes.
 """
 
 import gzip
+import importlib
 import json
 import os
 import pickle
@@ -11,6 +12,7 @@ import tracemalloc
 
 import numpy as np
 import pytest
+from systems import NAMES, tiny_data
 
 from common.files import index, lines
 from common.files.disk import write_bytes
@@ -19,7 +21,9 @@ from lbm import readers as lbm_readers
 from moge.readers import read_index
 from mvdiff.readers import list_objects
 from pi3.readers import open_reader
+from stereo.dataset import StereoSet
 from stereo.readers import list_pairs
+from stereo.tools.data import textured_pair, write_pair
 
 POSE = b"1 0 0 0\n0 1 0 0\n0 0 1 0\n0 0 0 1\n"
 FRAME = {"transform_matrix": [], "depth": "0.exr", "fl_x": 9, "fl_y": 9, "cx": 4, "cy": 4}
@@ -176,6 +180,27 @@ def test_a_layout_is_recognised_behind_any_number_of_other_folders(tmp_path):
     assert list(list_objects(tmp_path / "mvdiff")) == ["7007000"]
 
 
+@pytest.mark.parametrize(
+    ("system", "files", "options"),
+    [
+        ("pi3", ["a/color/{}.jpg", "a/depth/{}.png", "a/pose/{}.txt"], [(28, 28)]),
+        ("mvdiff", ["000/{}/rgb_000_front.png"], [16]),
+        ("mvdiff", ["{}/rgb_000_front.png"], [16]),
+        ("lbm", ["{0}/frames/0.png", "{0}/{0}.npy"], [(32, 32), 2, 4]),
+    ],
+)
+def test_plain_starts_without_looking_at_each_sample(system, files, options, tmp_path):
+    samples = importlib.import_module(f"{system}.plain").Samples
+    calls = []
+    for size in (3, 30):
+        for number in range(size):
+            for name in files:
+                write_bytes(tmp_path / name.format(number), POSE)
+        assert len(samples(tmp_path, *options)) == (1 if system == "pi3" else size)
+        calls.append(file_calls(lambda: samples(tmp_path, *options)))
+    assert 0 < calls[0] == calls[1] < 40
+
+
 # ------------------------------------------------------------------------------ long lists
 
 
@@ -252,7 +277,40 @@ def test_a_rank_reads_only_the_pickles_of_its_videos(files, limit, tmp_path, mon
 
 @pytest.mark.parametrize("count", [0, 3, 1000])
 def test_workers_read_every_scene_in_order(count):
-    read = lambda item: (item, os.getpid())
-    found = list(survey.read_all(count, read, survey.Scope(workers=2), "scene"))
-    assert [item for item, _ in found] == list(range(count))
+    def read(item):
+        if item == 1:
+            raise ValueError("damaged")
+        return None if item == 2 else (item, os.getpid())
+
+    found, unusable = survey.read_all(count, read, survey.Scope(workers=2), "scene")
+    assert [item for item, _ in found] == [item for item in range(count) if item not in (1, 2)]
+    assert unusable == ({1: "damaged"} if count else {})
     assert os.getpid() not in {process for _, process in found}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_check_reads_on_its_workers(name, tmp_path, tmp_path_factory, monkeypatch):
+    class Reached(Exception):
+        pass
+
+    def read_all(count, read, scope, unit):
+        read(0)
+        raise Reached(scope.workers)
+
+    monkeypatch.setattr(survey, "read_all", read_all)
+    root = tiny_data(tmp_path_factory, name) / {"lbm": "movi_f"}.get(name, "")
+    words = ["check", root, "--workers", 3, "--out", tmp_path / "check.png"]
+    words += ["data.frames=2"] if name == "lbm" else []
+    monkeypatch.setattr(sys, "argv", ["data.py", *map(str, words)])
+    with pytest.raises(Reached, match="3"):
+        importlib.import_module(f"{name}.tools.data").main()
+
+
+def test_a_check_of_some_pairs_says_how_many(tmp_path):
+    rng = np.random.default_rng(0)
+    for number in range(10):
+        left, right, disparity = textured_pair(rng)
+        write_pair(tmp_path, f"{number}", [left, right], [disparity])
+    assert "fit the images (8 of 10 checked)" in StereoSet(str(tmp_path)).check(100)
+    pairs = list_pairs(tmp_path, exclude=["3"])
+    assert list(pairs.left_images()) == [pair.left for pair in pairs] and len(pairs) == 9

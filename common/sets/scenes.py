@@ -44,7 +44,10 @@ class Scenes(Reader):
         others = []  # which hold scenes, or may become one
         for _ in range(3):
             scenes = [folder for folder in folders if storage.is_file(folder / self.file)]
-            others += sorted(set(folders) - set(scenes))
+            beside = sorted(set(folders) - set(scenes))
+            others += beside
+            if scenes and beside:
+                print(f"{len(beside)} folders without {self.file} left out, first {beside[0]}")
             if scenes:
                 break
             folders = [folder / name for folder in folders for name in storage.list_folders(folder)]

@@ -7,6 +7,7 @@ import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from itertools import chain
 from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -67,14 +68,29 @@ def examine(
     return collect(_map(some, parts, scope), count)
 
 
-def read_all(count: int, read: Callable[[int], T], scope: Scope, unit: str) -> Iterator[T]:
-    """read(0), read(1), ... of all `count` scenes, in order, computed by the scope's workers."""
+def read_all(
+    count: int, read: Callable[[int], T | None], scope: Scope, unit: str
+) -> tuple[list[T], dict[int, str]]:
+    """Call read(number) for all `count` scenes, on the scope's workers. Returns its results in
+    order, without None, and {number: its OSError or ValueError}.
+    """
+
+    def attempt(item: int) -> tuple[T | None, str | None]:
+        try:
+            return read(item), None
+        except (OSError, ValueError) as error:
+            return None, str(error)
+
     together = min(max(count // (4 * (scope.workers or cores())), 1), 64)
     parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
-    with tqdm(total=count, desc="check", unit=unit) as bar:
-        for part in _map(lambda items: [read(item) for item in items], parts, scope):
-            yield from part
-            bar.update(len(part))
+    outcomes = chain.from_iterable(_map(lambda items: list(map(attempt, items)), parts, scope))
+    results, unusable = [], {}
+    for item, (result, error) in enumerate(tqdm(outcomes, "check", count, unit=unit)):
+        if error is not None:
+            unusable[item] = error
+        elif result is not None:
+            results.append(result)
+    return results, unusable
 
 
 def _map(

@@ -90,6 +90,11 @@ def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> 
     return findings
 
 
+def extent(checked: int, count: int) -> str:
+    """Words to append to a result that is not of all `count` scenes."""
+    return f" ({checked} of {count} checked)" if checked < count else ""
+
+
 def are_alike(one: Finding, other: Finding) -> bool:
     """Whether two scenes have the same fault and remedy. Fitted numbers may differ by a tenth."""
     texts = [one.describe(), other.describe()]

@@ -53,27 +53,28 @@ def check(
     """Read all sequences, test the tracks of those in `scope`, draw twelve. Returns the faults."""
     if not cv2.haveImageWriter(str(out)):
         raise ValueError(f"{out}: OpenCV cannot write this format: use .png or .jpg")
-    unusable, drawn = {}, []
     wanted = set(dataset.names[:: -(-len(dataset) // 12)])
-    for item, name in enumerate(tqdm(dataset.names, desc="check", unit="seq")):
+
+    def read(item: int) -> np.ndarray | None:
+        name = dataset.names[item]
         folder = dataset.root / name
-        try:
-            coords, hidden, _ = load_tracks(folder)
-            load_frames(folder, coords.shape[1])
-            dataset.starts(folder, hidden)
-            if name not in wanted:
-                continue
-            sample = dataset.sample(name, np.random.default_rng(0))
-            half = len(sample["video"]) // 2 + 1
-            points = sample["valid"] & (np.arange(dataset.points) < 100)
-            tracks, visible = (sample[key][:half, points] for key in ("tracks", "visible"))
-            drawn.append(draw_tracks(sample["video"][:half], tracks, visible)[-1])
-        except (OSError, ValueError) as error:
-            unusable[item] = str(error)
+        coords, hidden, _ = load_tracks(folder)
+        load_frames(folder, coords.shape[1])
+        dataset.starts(folder, hidden)
+        if name not in wanted:
+            return None
+        sample = dataset.sample(name, np.random.default_rng(0))
+        half = len(sample["video"]) // 2 + 1
+        points = sample["valid"] & (np.arange(dataset.points) < 100)
+        tracks, visible = (sample[key][:half, points] for key in ("tracks", "visible"))
+        return draw_tracks(sample["video"][:half], tracks, visible)[-1]
+
+    drawn, unusable = survey.read_all(len(dataset), read, scope, "seq")
     findings = survey.examine(len(dataset), dataset.examine, scope)
     if drawn:
         write_image(out, contact_sheet(drawn))
-        print(f"{agreement.describe(findings.values())}, see {out}")
+        extent = verdict.extent(len(findings), len(dataset))
+        print(f"{agreement.describe(findings.values())}{extent}, see {out}")
     return survey.report(findings, unusable, scope, lambda item: dataset.names[item])
 
 

@@ -34,7 +34,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.data", __file__)
 
 import numpy as np
-from tqdm import tqdm
 
 from common import config, dist
 from common.draw import contact_sheet
@@ -65,21 +64,21 @@ def check(
     """
     names = read_index(root, index)
     drawn = set(names[:: math.ceil(len(names) / 12)])
-    unusable, pictures = {}, []
-    for item, name in enumerate(tqdm(names, "check", unit="instance")):
-        try:
-            instance = read_instance(safe_join(root, name), depth)
-            check_instance(instance, name)
-            if name in drawn:
-                pictures += instance_row(instance, name)
-        except (OSError, ValueError) as error:
-            unusable[item] = str(error)
+
+    def read(item: int) -> list[np.ndarray] | None:
+        name = names[item]
+        instance = read_instance(safe_join(root, name), depth)
+        check_instance(instance, name)
+        return instance_row(instance, name) if name in drawn else None
+
+    rows, unusable = survey.read_all(len(names), read, scope, "instance")
+    pictures = [picture for row in rows for picture in row]
     if pictures:
         write_image(out, contact_sheet(pictures, columns=6, height=240))
     examine = partial(agreement.examine, root, names, depth, depth_unit)
     findings = survey.examine(len(names), examine, scope, agreement.RUN, together=32)
     bad = survey.report(findings, unusable, scope, names.__getitem__)
-    figures = agreement.figures_of(findings.values())
+    figures = agreement.figures_of(findings.values()) + verdict.extent(len(findings), len(names))
     print("\n".join([figures, *bad, f"{len(names)} instances, {len(bad)} problems"]))
     return bad
 
@@ -88,7 +87,7 @@ def check_converted(out: Path, names: list[str]) -> list[str]:
     """Test the depth of some new instances and print the result. Returns a proven fault."""
     examine = partial(agreement.examine, out, names, "depth.png", None)  # the unit was looked at
     findings = verdict.sample(len(names), examine, agreement.RUNS, agreement.RUN).values()
-    print(agreement.figures_of(findings))
+    print(agreement.figures_of(findings) + verdict.extent(len(findings), len(names)))
     proven = verdict.after_converting(findings)
     for line in proven:
         print(line)

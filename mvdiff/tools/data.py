@@ -15,7 +15,7 @@ import json
 import sys
 import tempfile
 from importlib.util import spec_from_file_location
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -53,17 +53,18 @@ def check(
     dataset: MultiViewDataset, picture: str | Path, shown: int = 8, scope: survey.Scope = survey.ALL
 ) -> list[str]:
     """Read all objects; return a line for each that is unreadable or does not fit, draw others."""
-    unusable, rows = {}, []
-    for item, name in enumerate(tqdm(dataset.names, "check", unit="object")):
-        try:
-            sample = dataset.load(name, np.random.default_rng(0))
-            if len(rows) < shown:
-                pictures = compose(data.stack([sample]), clean_normals=True)
-                condition = pictures["condition"][0] / 2 + 0.5
-                rows.append(draw_object(condition, pictures["targets"][0] / 2 + 0.5))
-        except (OSError, ValueError) as error:
-            unusable[item] = str(error)
+    load = lambda item: dataset.load(dataset.names[item], np.random.default_rng(0))
+
+    def read(item: int) -> None:
+        load(item)
+
+    _, unusable = survey.read_all(len(dataset), read, scope, "object")
     findings = survey.examine(len(dataset), dataset.examine, scope, together=16)
+    rows = []
+    for item in islice((item for item in range(len(dataset)) if item not in unusable), shown):
+        pictures = compose(data.stack([load(item)]), clean_normals=True)
+        condition = pictures["condition"][0] / 2 + 0.5
+        rows.append(draw_object(condition, pictures["targets"][0] / 2 + 0.5))
     if rows:
         write_image(picture, np.concatenate(rows))
         print(f"{dataset.describe(findings)}; see {picture}")

@@ -74,13 +74,14 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     raise FileNotFoundError(f"{capture} is a capture: {command} makes a sequence of it")
 
 
-def check(reader: Reader, stride: int = 1) -> list[str]:
+def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> list[str]:
     """Read every so-manieth frame of every sequence as training would. A line for each fault."""
     samples = Mixture([reader], [1.0], augment=False)
-    rng = np.random.default_rng(0)
-    problems = []
-    nearest, farthest = np.inf, 0.0
-    for item in tqdm(range(len(reader)), desc="check", unit="sequence"):
+
+    def read(item: int) -> tuple[list[str], float, float]:
+        rng = np.random.default_rng(0)
+        problems = []
+        nearest, farthest = np.inf, 0.0
         frames = reader.numbers(item)
         if len(frames) < 2:
             problems.append(f"{reader.sequences[item]}: {len(frames)} usable frames, 2 are needed")
@@ -89,6 +90,12 @@ def check(reader: Reader, stride: int = 1) -> list[str]:
                 depth = samples.view(reader, item, number, SIZE, False, rng)["depth"]
                 nearest = min(nearest, depth[depth > 0].min(initial=np.inf))
                 farthest = max(farthest, depth.max())
+        return problems, nearest, farthest
+
+    found, unusable = survey.read_all(len(reader), read, scope, "sequence")
+    problems = [*unusable.values(), *(line for lines, _, _ in found for line in lines)]
+    nearest = min((near for _, near, _ in found), default=np.inf)
+    farthest = max((far for _, _, far in found), default=0.0)
     if farthest:
         whole = f"whole numbers read as {unit(reader.depth_scale)}"
         print(f"{reader.root}: depth from {nearest:.3g} to {farthest:.3g} m, {whole}")
@@ -173,6 +180,8 @@ def find_captures(source: Path) -> dict[str, Path]:
             " Record3D (metadata.json, rgb), ARKitScenes, TUM's format (rgb, depth,"
             " groundtruth.txt), nor color, depth and pose in it or in a folder of it"
         )
+    if waiting:
+        print(f"{len(waiting)} folders five levels below were not searched, first {waiting[0]}")
     counts = Counter(folder.resolve().name for folder in found)
     named = {}
     for folder in found:
@@ -323,7 +332,7 @@ def _check_all(readers: Iterable[Reader], args: argparse.Namespace) -> list[str]
     for reader in readers:
         if reader.left_out:
             print(reader.left_out)
-        problems += check(reader, args.stride)
+        problems += check(reader, args.stride, scope)
         faults, pairs = check_agreement(reader, args.samples, scope)
         scope = scope._replace(exclude=None)  # the list is of the first split, which is trained on
         problems += faults
@@ -388,6 +397,7 @@ def main() -> None:
         return
     if args.invalid_list:
         print("--invalid_list has no effect any more: frames without a pose are found and left out")
+    index.forget(args.root)  # frames may have been added or repaired in their places
     readers = find_readers(args.root, form)
     with check_files.writing(args):
         problems = _check_all(readers.values(), args)

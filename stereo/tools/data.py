@@ -36,7 +36,7 @@ from common.files.faults import noting
 from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
-from common.sets import check_files, survey
+from common.sets import check_files, survey, verdict
 from common.sets.held_out import split
 
 from ..draw import draw_disparity, move_right
@@ -51,26 +51,28 @@ def check(
 ) -> list[str]:
     """Read all pairs, compare those in `scope` with their images, draw some. Returns the faults."""
     drawn = {pair.name for pair in spread(pairs, 12)}
-    unusable, pictures = {}, []
-    for item, pair in enumerate(tqdm(pairs, desc="check", unit="pair")):
-        try:
-            left, right = read_views(pair)
-            truth = read_truth(pair)
-            check_size(pair, truth, left)
-            if (truth > 0).mean() < 0.001:
-                raise ValueError(f"{pair.disparity}: hardly any pixel has a disparity")
-            if pair.name in drawn:
-                row = [left, move_right(right, truth), draw_disparity(truth)]
-                pictures.append(contact_sheet(row, columns=3, height=240))
-        except (ValueError, OSError) as error:
-            unusable[item] = str(error)
+
+    def read(item: int) -> np.ndarray | None:
+        pair = pairs[item]
+        left, right = read_views(pair)
+        truth = read_truth(pair)
+        check_size(pair, truth, left)
+        if (truth > 0).mean() < 0.001:
+            raise ValueError(f"{pair.disparity}: hardly any pixel has a disparity")
+        if pair.name not in drawn:
+            return None
+        row = [left, move_right(right, truth), draw_disparity(truth)]
+        return contact_sheet(row, columns=3, height=240)
+
+    pictures, unusable = survey.read_all(len(pairs), read, scope, "pair")
     findings = survey.examine(len(pairs), partial(examine_pairs, pairs), scope)
     if pictures:
         write_image(out, contact_sheet(pictures))
     codecs = " or ".join(dict.fromkeys(pair.codec for pair in pairs))
     shares = [finding.fit for finding in findings.values()]
     faults = [finding.fault for finding in findings.values()]
-    print(f"{mean_fit(shares)}, read as {codecs}; see {out}{differing(faults)}")
+    fit = mean_fit(shares) + verdict.extent(len(findings), len(pairs))
+    print(f"{fit}, read as {codecs}; see {out}{differing(faults)}")
     return survey.report(findings, unusable, scope, lambda item: pairs[item].name)
 
 
