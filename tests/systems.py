@@ -1,7 +1,7 @@
 """The five trainers in their tiniest form: the data, the command line, and what each calls the
 things that a drill turns.
 
-A run of 6 steps of 2 samples a step takes a few CPU seconds. Options come in a dictionary of dotted
+A run of 6 steps of 2 samples each takes a few CPU seconds. Options come in a dictionary of dotted
 keys, so that a drill can put its own over them.
 """
 
@@ -30,7 +30,7 @@ class System:
     """name.synth: options of the generator. data: keys that hold paths below the generated folder.
 
     options: the tiny network and recipe. validate: what switches validation on, after every second
-    step. one, two: 2 samples a step on one rank and on two. samples: glob of what one training
+    step. one, two: a total batch of 2 on one rank and on two. samples: glob of what one training
     sample is made from; images: glob of the training pictures. rate, wider: overrides that change
     the learning rate, and the architecture. init: key for weights to start from.
     """

@@ -16,7 +16,7 @@ from bench.plan import steps_of
 from bench.recipes import RECIPES, read_config, recipe_words
 from common import dist, schedule
 
-# {recipe: (GPUs, samples a step on all of them, steps, computes in 16 bits, weight decay)}
+# {recipe: (GPUs, total batch size, steps, computes in 16 bits, weight decay)}
 PUBLISHED = {
     "lbm": (4, 16, 103_050, True, 1e-5),  # clips; 150 epochs of 687 steps
     "stereo": (32, 128, 200_000, True, 0.0),
@@ -123,11 +123,11 @@ def test_the_command_of_the_readme_is_the_recipe_of_the_table(name):
     assert is_half == (name != "moge-v1")
 
     table = table_of(system)
-    rows = ["start weights", "data", "samples a step", "steps", "optimizer", "precision"]
+    rows = ["start weights", "data", "total batch size", "steps", "optimizer", "precision"]
     assert list(table) == rows
     assert all(len(cells) == 3 and all(cells) for cells in table.values())
     stage = [key for key in RECIPES if RECIPES[key].system == system].index(name)
-    for row, number in (("samples a step", samples), ("steps", round(steps, -3))):
+    for row, number in (("total batch size", samples), ("steps", round(steps, -3))):
         published, _, ours = table[row]
         for cell in (published, ours):  # stages are separated by semicolons
             assert re.search(r"\d[\d,]*\d", cell.split(";")[stage])[0] == f"{number:,}", cell

@@ -61,7 +61,7 @@ class Outcome:
     action: str = ""
     first_step: int = 0
     first_weight: float = 0.0
-    stride: int = 0  # samples a step
+    stride: int = 0  # total batch size
     # Of each step that was made, by its number from 1
     weights: dict[int, float] = field(default_factory=dict)
     rates: dict[int, float] = field(default_factory=dict)
