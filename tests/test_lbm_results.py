@@ -13,6 +13,7 @@ from common.images import read_image, read_video, write_image
 from lbm import backward, baselines, infer
 from lbm.labels import write_labels
 from lbm.tools.data import read_own
+from lbm.video import Backwards
 from lbm.weights import load_model
 
 FRAMES = [read_image(path)[:96, :128] for path in sorted((ROOT / "demo/clip").iterdir())[:4]]
@@ -79,7 +80,7 @@ def test_a_video_is_read_backwards_in_parts_even_if_seeking_misses(miss, tmp_pat
 
     monkeypatch.setattr(VideoReader, "seek", missing)
     monkeypatch.setattr(backward, "free_memory", lambda: 4 * 8 * FRAMES[0].nbytes)
-    found = list(infer._Backwards(infer.Video(path), 27))
+    found = list(Backwards(infer.Video(path), 27))
     assert np.array_equal(found, list(read_video(path))[26::-1]) and starts == [19, 11, 3, 0]
 
 
@@ -87,7 +88,7 @@ def test_a_damaged_frame_is_replaced_alike_in_both_directions(words, tmp_path):
     (tmp_path / "frames/2.png").write_bytes(b"cut")
     video = infer.Video(tmp_path / "frames")
     forward = list(video)
-    assert np.array_equal(list(infer._Backwards(video, 4)), forward[::-1])
+    assert np.array_equal(list(Backwards(video, 4)), forward[::-1])
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_a_mesh_is_torn_at_edges_and_textured_in_the_axes_of_gltf(tmp_path):
     depth[:, 8:] = 2
     depth[0, 0] = np.inf
     image = np.random.default_rng(0).integers(0, 255, (12, 16, 3), np.uint8)
-    count = mesh._write_image_mesh(tmp_path / "a.glb", image, geometry_of(depth), 0.04)
+    count = mesh.write_image_mesh(tmp_path / "a.glb", image, geometry_of(depth), 0.04)
     found = trimesh.load(tmp_path / "a.glb", force="mesh", process=False)
     assert count == len(found.faces) == 2 * 2 * 6 * 11 - 1
     assert not np.ptp(found.triangles[..., 2], axis=1).any()
@@ -51,7 +51,7 @@ def test_a_mesh_is_torn_at_edges_and_textured_in_the_axes_of_gltf(tmp_path):
     assert about["materials"][0]["pbrMetallicRoughness"]["metallicFactor"] == 0
 
     nothing = geometry_of(np.full((12, 16), np.inf, np.float32))
-    assert mesh._write_image_mesh(tmp_path / "a.glb", image, nothing, 0.04) == 0
+    assert mesh.write_image_mesh(tmp_path / "a.glb", image, nothing, 0.04) == 0
     assert not (tmp_path / "a.glb").exists()
 
 
@@ -59,14 +59,14 @@ def test_an_edge_that_is_enlarged_with_the_image_still_tears(tmp_path, monkeypat
     monkeypatch.setattr(mesh, "_PIXELS", 10 * 10)
     row = np.interp(np.arange(30), [10, 20], [2, 2.3])  # 1.5 % from pixel to pixel
     out = geometry_of(np.float32(np.tile(row, (30, 1))))
-    mesh._write_image_mesh(tmp_path / "a.glb", np.zeros((30, 30, 3), np.uint8), out, 0.04)
+    mesh.write_image_mesh(tmp_path / "a.glb", np.zeros((30, 30, 3), np.uint8), out, 0.04)
     assert trimesh.load(tmp_path / "a.glb", force="mesh").body_count == 2
 
 
 def test_the_mesh_of_a_panorama_closes_and_faces_inwards(tmp_path):
     out = {"distance": np.ones((8, 16), np.float32), "mask": np.ones((8, 16), bool)}
     out["points"] = panorama_directions(16, 8)
-    mesh._write_panorama_mesh(tmp_path / "a.glb", np.zeros((8, 16, 3), np.uint8), out, 0.04)
+    mesh.write_panorama_mesh(tmp_path / "a.glb", np.zeros((8, 16, 3), np.uint8), out, 0.04)
     found = trimesh.load(tmp_path / "a.glb", force="mesh", process=False)
     assert len(found.faces) == 2 * 7 * 16
     assert (np.vecdot(found.face_normals, found.triangles_center) < 0).all()

@@ -266,7 +266,7 @@ def test_the_truth_of_a_rendered_object(rendered, tmp_path):
         ("--truth {}/none.ply", "no such mesh file"),
         ("--truth {}/damaged.ply", "cannot be read as a mesh"),
         ("--truth {}/points.ply", "no triangles"),
-        ("--truth {}/mesh.ply", "would overwrite the ground truth"),
+        ("--truth {}/mesh.ply", "would be overwritten, but is an input"),
         ("--truth {}/slab.ply --truth_up y", "only for rendered objects"),
     ],
 )
@@ -274,6 +274,7 @@ def test_wrong_options_are_refused_before_the_fit(options, words, views, tmp_pat
     (tmp_path / "damaged.ply").write_text("text")
     trimesh.PointCloud(SLAB.vertices).export(tmp_path / "points.ply")
     SLAB.export(tmp_path / "slab.ply")
+    SLAB.export(tmp_path / "mesh.ply")
     options = options.format(tmp_path).split()
     output = script(TOOL, views, "--out", tmp_path / "mesh.ply", *options, code=2)
     assert len(output.splitlines()) == 1 and words in output

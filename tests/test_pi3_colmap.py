@@ -14,6 +14,7 @@ from videos import make_video
 from common.images import read_image, read_video, write_image
 from pi3 import infer
 from pi3.nets.geometry import inference_size, transform, unproject, window
+from pi3.results import world_normals
 from synth.pi3 import views
 
 SHELF = sorted((ROOT / "demo/shelf/color").iterdir())
@@ -199,7 +200,7 @@ def test_normals_are_those_of_the_surface_in_the_world():
     pose = np.float32([[0, -1, 0, 5], [1, 0, 0, 6], [0, 0, 1, 7], [0, 0, 0, 1]])[None]
     keep = np.ones((1, 6, 8), bool)
     keep[0, 0, 1] = keep[0, 1, 0] = False  # the corner has no neighbours
-    normals = infer._normals({"local_points": local, "camera_poses": pose}, keep)
+    normals = world_normals(local[0], keep[0], pose[0])
     np.testing.assert_allclose(normals[1:] * 2**0.5, [[0, 1, -1]] * 45, atol=1e-5)
     np.testing.assert_allclose(normals[0] * 6**0.5, [-1, 1, -2], atol=1e-5)
 

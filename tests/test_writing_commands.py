@@ -15,6 +15,7 @@ import pi3_downloads
 import pytest
 import runs
 import stereo_trees
+import torch
 from runs import ROOT
 from videos import make_video, moving
 
@@ -63,7 +64,7 @@ FOLDERS = [
     f"pi3/infer.py {{in}}/0000.mp4 {PI3} --interval 1 --out {{out}}",
     "pi3/tools/data.py convert {data}/pi3/scene0000_00 {out}",
     "pi3/tools/data.py pack {data}/pi3 {out}",
-    f"pi3/eval.py --data {{data}}/pi3 {SMALL} --width 56 --metrics poses --no_check"
+    f"pi3/eval.py --data {{data}}/pi3 {SMALL} --width 56 --metrics pose --no_check"
     " --pictures {out}",
     f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --out {{out}}",
     f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1 --published --out {{out}}",
@@ -480,11 +481,11 @@ def test_old_views_and_meshes_go(start, tmp_path):
         mesh = lambda folder, _: (folder / "mesh.ply").write_text("of the first views")
         patch.setattr("mvdiff.infer.add_mesh", mesh)
         assert start(command, "--mesh")[0] == 0 and (tmp_path / "out/00000/mesh.ply").exists()
-    assert start(command, "--domain", "color")[0] == 0
-    assert {name.partition("_")[0] for name in files_in(tmp_path / "out/00000")} == {
-        "rgb",
-        "grid.png",
-    }
+        colours = lambda batch: torch.zeros(1, 1, 6, *batch["condition"].shape[1:])
+        patch.setattr("mvdiff.infer.sampler", lambda *_: colours)  # of a model of one domain
+        assert start(command, "--domain", "color")[0] == 0
+    kinds = {name.partition("_")[0] for name in files_in(tmp_path / "out/00000")}
+    assert kinds == {"rgb", "grid.png"}
 
 
 def test_a_trainings_curves_stay_in_tensorboard(start, tmp_path):

@@ -6,6 +6,7 @@ python mvdiff/tools/convert.py -i released --lora mine.safetensors -o merged
 """
 
 import sys
+from contextlib import suppress
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -30,8 +31,10 @@ def main() -> None:
     if find_checkpoint(args.output):  # which --checkpoint would load instead
         raise ValueError(f"{args.output} holds a run's checkpoints: choose another folder")
     roots = folders_of(args.input)
-    parts = [part_folder(root, part) for part, root in roots.items()]
-    inputs = [args.lora, *(file for folder in parts for file in folder.glob("*"))]
+    inputs = [args.lora, args.input if Path(args.input).is_file() else None]
+    for part, root in roots.items():
+        with suppress(FileNotFoundError):  # a file of weights has no such folder
+            inputs += part_folder(root, part).glob("*")
     outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
     item = pipeline_item(args.output)
     outputs.check([item])
