@@ -374,6 +374,15 @@ def test_a_file_that_differs_is_removed(tmp_path):
     assert not list((tmp_path / "out").iterdir())
 
 
+def test_a_file_that_differs_does_not_replace_an_earlier_one(tmp_path):
+    earlier = {"x.onnx": b"with weights in x.onnx.data", "x.onnx.data": b"weights"}
+    for name, content in earlier.items():
+        (tmp_path / name).write_bytes(content)
+    with pytest.raises(SystemExit, match=r"x\.onnx is not written"):
+        write(Traced(), tmp_path / "x.onnx")
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == earlier
+
+
 def test_a_free_axis_that_the_code_fixes_is_an_error(tmp_path):
     with pytest.raises(Exception, match="specialized it to be a constant"):
         write(Fixed(), tmp_path / "x.onnx")

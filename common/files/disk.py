@@ -1,6 +1,7 @@
 """Files on a local disk: atomic writes, text encodings, errors that name the file. No torch."""
 
 import codecs
+import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -9,6 +10,14 @@ from functools import cache
 from pathlib import Path
 
 from .. import system
+
+_FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)]
+_FULL.append(" requested and ")  # numpy.save: "N requested and M written"
+
+
+def is_full(error: Exception) -> bool:
+    """Whether an error says that a disk or a quota is full. Libraries often drop its number."""
+    return isinstance(error, OSError) and any(words in str(error) for words in _FULL)
 
 
 def read_file(path: str | Path) -> bytes:

@@ -1,15 +1,11 @@
 """Files that cannot be used, among many that can."""
 
-import errno
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from ..errors import Failure
 from ..memory import is_exhausted
+from .disk import is_full
 
-_FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)]
-_FULL.append(" requested and ")  # numpy.save: "N requested and M written"
 _LISTED = 5  # faults in a one-line error
 
 
@@ -22,12 +18,9 @@ def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None
         yield
     except Exception as error:
         reason = str(error)
-        if isinstance(error, OSError) and any(words in reason for words in _FULL):
-            remedy = "free some space, or choose another folder"
-            raise Failure(f"{name or 'a result'} cannot be written: {reason}: {remedy}") from None
         if remedy and is_exhausted(error):
             reason = f"out of memory: {remedy}"
-        elif not isinstance(error, OSError | ValueError):
+        elif is_full(error) or not isinstance(error, OSError | ValueError):
             raise
         faults.append(f"{name}: {reason}" if name else reason)
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import system
-from .disk import safe_join, write_whole
+from .disk import is_full, safe_join, write_whole
 
 RECORDS = ".written"
 _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
@@ -113,6 +113,15 @@ class Outputs:
         """Remove the item's earlier files, and record those that the block writes. keep: remove
         nothing, as the block continues the files or replaces them itself.
         """
+        try:
+            yield from self._recording(item, keep)
+        except OSError as error:
+            if not is_full(error):
+                raise
+            remedy = f"free some space, or choose another {self._option}"
+            raise OSError(f"{self.folder} cannot be written ({error}): {remedy}") from None
+
+    def _recording(self, item: Item, keep: bool) -> Iterator[None]:
         earlier = self._replaced(item)
         names = [*item.files, *earlier]
         if keep:

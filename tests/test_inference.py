@@ -1,0 +1,498 @@
+"""The infer.py scripts on long jobs: threads, interruptions, memory, disk space and progress."""
+
+import errno
+import itertools
+import os
+import shutil
+import signal
+import threading
+import time
+import tracemalloc
+from argparse import Namespace
+from pathlib import Path
+
+import cv2
+import forks
+import numpy as np
+import pytest
+import torch
+from runs import run, script
+from scipy.spatial import cKDTree
+from videos import make_video, moving
+
+from common import inference
+from common.files import storage
+from common.files.faults import in_one_line
+from common.files.video import VideoReader
+from common.images import read_image, read_video, write_image
+from common.overlap import ahead, in_threads
+from lbm.draw import Drawing, colours
+from lbm.model import LBM, Tracks
+from moge.model import MoGe
+from moge.weights import load_model as load_moge
+from pi3 import parts
+from stereo import eval as stereo_eval
+from stereo.formats import agreement
+from stereo.results import _has_neighbours
+
+SMALL = ["--checkpoint", "small"]
+SLOW = pytest.mark.slow
+FRAMES = moving(12, 32, 64)
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory) -> Path:
+    home = tmp_path_factory.mktemp("inputs")
+    for number, frame in enumerate(FRAMES[:8]):
+        write_image(home / f"left/{number}.png", frame)
+        write_image(home / f"right/{number}.png", np.roll(frame, -3, 1))
+    make_video(home / "clip.mp4", FRAMES)
+    cv2.imwrite(str(home / "object.png"), np.dstack([FRAMES[0], np.eye(32, 64, dtype="u1") * 255]))
+    return home
+
+
+def command(name: str, home: Path, out: Path) -> list:
+    moge = ["--num_tokens", 16, "--fov_x", 60]
+    words = {
+        "lbm": [home / "clip.mp4", "--grid", 2],
+        "stereo": [home / "left", home / "right", "--iters", 1, "--scale", 1],
+        "moge": [home / "left", *moge],
+        "moge-video": [home / "clip.mp4", *moge],
+        "pi3": [home / "left", "--pixel_limit", 1200],
+        "mvdiff": [home / "object.png", "--steps", 1],
+    }
+    return [f"{name.partition('-')[0]}/infer.py", *words[name], *SMALL, "--out", out]
+
+
+def results_in(folder: Path) -> dict[str, bytes]:
+    files = [path for path in folder.rglob("*.*") if path.is_file()]
+    files = [path for path in files if not {".written", "tb"} & set(path.parts)]
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
+
+
+@pytest.fixture
+def network(monkeypatch):
+    """Counts the calls of moge's and stereo's networks; call `fails` gets a Ctrl-C."""
+    state = Namespace(calls=0, fails=None)
+
+    def watched(function):
+        def call(*args, **options):
+            state.calls += 1
+            if state.calls == state.fails:
+                raise KeyboardInterrupt
+            return function(*args, **options)
+
+        return call
+
+    monkeypatch.setattr(MoGe, "infer", watched(MoGe.infer))
+    monkeypatch.setattr(stereo_eval, "match", watched(stereo_eval.match))
+    return state
+
+
+# ------------------------------------------------------------------------------ threads
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_threads_keep_the_order_and_read_only_a_few_items_ahead(workers):
+    read = []
+
+    def slow_at_first(number):
+        time.sleep(0.02 * (number % 4 == 0))
+        return number**2
+
+    items = (read.append(number) or number for number in range(20))
+    for number, result in enumerate(in_threads(slow_at_first, items, workers)):
+        assert result == number**2 and len(read) <= number + workers + 2
+    assert number == 19
+
+
+def test_threads_work_while_the_caller_does():
+    all_three = threading.Barrier(3, timeout=20)
+
+    def read():
+        yield from "ab"
+        all_three.wait()
+        yield "c"
+
+    def predict(item):
+        if item == "b":
+            all_three.wait()
+        return item
+
+    def write(item):
+        if item == "a":
+            all_three.wait()
+        return item
+
+    # The reader is at c, the caller at b and the writer at a, or the barrier breaks
+    assert list(in_threads(write, map(predict, ahead(read())))) == list("abc")
+
+
+@pytest.mark.parametrize("where", ["function", "items", "ahead"])
+def test_an_error_comes_after_the_results_before_it(where):
+    inverse = lambda number: 6 // (3 - number)
+    results = {
+        "function": in_threads(inverse, range(9), 2),
+        "items": in_threads(int, map(inverse, range(9)), 2),
+        "ahead": ahead(map(inverse, range(9))),
+    }[where]
+    threads = threading.active_count()
+    assert list(itertools.islice(results, 3)) == [2, 3, 6]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+    assert threading.active_count() == threads
+
+
+@pytest.mark.parametrize("name", ["lbm", "moge-video"])
+def test_an_error_in_a_thread_ends_in_one_line(name, home, tmp_path, monkeypatch):
+    def write(*_):
+        assert threading.current_thread() is not threading.main_thread()
+        raise OSError("the encoder has failed")
+
+    monkeypatch.setattr("common.files.video.Mp4Writer.write", write)
+    output = script(*command(name, home, tmp_path), code=2)
+    assert output.splitlines()[-1] == "error: the encoder has failed" and "Traceback" not in output
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda it: it.name)
+def test_a_signal_ends_a_long_video_and_keeps_its_frames(number, home, tmp_path):
+    make_video(tmp_path / "clip.mp4", FRAMES * 100, options={"preset": "ultrafast"})
+    words = command("moge-video", tmp_path, tmp_path / "out")
+    process = forks.start(*words, output=tmp_path / "log")
+    while not (tmp_path / "out/clip/depth/000003.npy").exists():
+        assert process.running(wait=0.01), process.output()
+    os.kill(process.pid, number)
+    assert process.end(130).splitlines()[-1] == "interrupted: the same command continues"
+    assert 3 < len(list(tmp_path.glob("out/clip/depth/*.npy"))) < 600
+
+
+# ------------------------------------------------------------------------------ continuing
+
+
+@pytest.mark.parametrize(("name", "calls"), [("moge", 8), ("stereo", 8), ("moge-video", 20)])
+def test_the_same_command_continues_and_then_computes_anew(name, calls, home, tmp_path, network):
+    """8 of a video's calls find the colour range."""
+    words = command(name, home, tmp_path)
+    network.fails = calls - 2
+    assert "interrupted: the same command continues" in script(*words, code=130)
+    done = [*tmp_path.glob("*/depth.npy"), *tmp_path.glob("*.pfm"), *tmp_path.glob("*/depth/*")]
+    network.fails, network.calls = None, 0
+    assert "continuing" in script(*words)
+    assert len(done) >= 2 and network.calls == calls - len(done)
+    continued = results_in(tmp_path)
+    network.calls = 0
+    assert "continuing" not in script(*words)
+    assert network.calls == calls and results_in(tmp_path) == continued
+
+
+@pytest.mark.parametrize("name", ["moge", pytest.param("stereo", marks=SLOW), "moge-video"])
+@pytest.mark.parametrize("change", ["option", "input", "weights"])
+def test_another_job_does_not_continue(name, change, home, tmp_path, network):
+    home = shutil.copytree(home, tmp_path / "in")
+    weights = shutil.copy(f"{name.partition('-')[0]}/small.safetensors", home)
+    words = [*command(name, home, tmp_path / "out"), "--checkpoint", weights]
+    calls = 20 if name == "moge-video" else 8
+    network.fails = calls - 2
+    script(*words, code=130)
+    network.fails, network.calls = None, 0
+    if change == "option":
+        words += ["--iters", 2] if name == "stereo" else ["--fov_x", 70]
+    for file in {"input": ["left/0.png", "clip.mp4"], "weights": [weights]}.get(change, []):
+        os.utime(home / file, (0, 0))
+    assert "continuing" not in script(*words) and network.calls == calls
+
+
+def test_no_maps_keeps_the_frames_of_an_interrupted_video(home, tmp_path, network):
+    words = command("moge-video", home, tmp_path)
+    network.fails = 18
+    script(*words, code=130)
+    frames = results_in(tmp_path / "clip/depth")
+    script(*words, "--no_maps")
+    assert results_in(tmp_path / "clip/depth") == frames and len(frames) >= 7
+
+
+def test_a_frame_that_a_kill_has_cut_short_is_computed_again(home, tmp_path, network):
+    words = command("moge-video", home, tmp_path / "first")
+    save = np.save
+
+    def save_and_copy(path, *args):
+        save(path, *args)
+        if path.name == "000005.npy":  # the state that a kill would leave
+            shutil.copytree(tmp_path / "first", tmp_path / "killed")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(np, "save", save_and_copy)
+        script(*words)
+    os.truncate(tmp_path / "killed/clip/depth/000005.npy", 200)
+    network.calls = 0
+    script(*words, "--out", tmp_path / "killed")
+    assert network.calls == 8 + 7
+    assert results_in(tmp_path / "killed") == results_in(tmp_path / "first")
+
+
+def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
+    words = command("lbm", home, tmp_path)
+    script(*words)
+    whole = dict(np.load(tmp_path / "tracks.npz"))
+    follow = LBM.follow
+
+    def interrupted(*args):
+        yield from itertools.islice(follow(*args), 5)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(LBM, "follow", interrupted)
+    assert "stopped after 5 of 12 frames" in script(*words, code=130)
+    part = np.load(tmp_path / "tracks.npz")
+    assert part["unfinished"] and "unfinished" not in whole
+    for key in ("tracks", "visible", "uncertainty", "times"):
+        assert np.array_equal(part[key], whole[key][:5])
+    assert list(results_in(tmp_path)) == ["tracks.npz"]  # the drawings were of the first call
+
+
+@pytest.mark.parametrize("name", ["stereo", "moge", "lbm"])
+def test_two_ranks_write_what_one_does(name, home, tmp_path):
+    run(*command(name, home, tmp_path / "one"))
+    run(*command(name, home, tmp_path / "two"), ranks=2)
+    one, two = results_in(tmp_path / "one"), results_in(tmp_path / "two")
+    assert one.keys() == two.keys()
+    assert all(one[file] == two[file] for file in one if not file.endswith(".npz"))
+
+
+# ------------------------------------------------------------------------------ refusals
+
+SYSTEMS = ["lbm", "stereo", "moge", "moge-video", "pi3", "mvdiff"]
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_a_folder_that_cannot_be_made_is_refused_before_the_network_loads(name, home, tmp_path):
+    (tmp_path / "file").touch()
+    output = script(*command(name, home, tmp_path / "file/out"), code=2)
+    assert "file is a file" in output and len(output.splitlines()) == 1
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_results_that_do_not_fit_on_the_disk(name, home, tmp_path, monkeypatch):
+    """A refusal where their size is known, and a warning where it depends on the compression."""
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Namespace(free=500))
+    words = command(name, home, tmp_path) + ["--csv"] * (name == "lbm")
+    if name in ("pi3", "mvdiff"):
+        assert "WARNING" in (line := script(*words).splitlines()[0]) and "may need" in line
+    else:
+        output = script(*words, code=2)
+        assert "GB or more" in output and "weights:" not in output and not results_in(tmp_path)
+
+
+def test_moge_announces_the_size_of_a_videos_results(home, tmp_path):
+    first = script(*command("moge-video", home, tmp_path)).splitlines()[0]
+    announced = float(first.removeprefix("the results will take about ").split()[0]) * 1e9
+    assert announced == pytest.approx(sum(map(len, results_in(tmp_path).values())), rel=0.1)
+
+
+@pytest.mark.parametrize("name", ["moge", "stereo"])
+def test_a_full_disk_ends_the_job_at_once(name, home, tmp_path, monkeypatch, network):
+    def full(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr("common.files.images.write_bytes", full)
+    last = script(*command(name, home, tmp_path), code=2).splitlines()[-1]
+    assert last.startswith(f"error: {tmp_path} cannot be written") and "free some space" in last
+    assert network.calls <= 4
+
+
+def test_a_long_list_of_faults_is_cut_short(capsys):
+    assert in_one_line(list("abcdefg")) == "a; b; c; d; e; and the 2 listed above"
+    assert capsys.readouterr().out == "f\ng\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "free", "options", "words"),
+    [
+        ("lbm", 1e8, "--grid 1000", "1000000 points in 12 frames need 0.156 GB"),
+        ("lbm", 1e9, "--grid 1000", "a smaller --memory_size"),
+        ("pi3", 1e5, "", "the results of 8 images need"),
+        ("pi3", 3e5, "", "nor may 7: lower --pixel_limit"),
+    ],
+)
+def test_a_job_that_does_not_fit_into_memory_is_refused(
+    name, free, options, words, home, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("common.memory.free_memory", lambda *_: free)
+    assert words in script(*command(name, home, tmp_path), *options.split(), code=2)
+    assert not results_in(tmp_path)
+
+
+# ------------------------------------------------------------------------------ memory
+
+
+def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
+    words = [*command("pi3", home, tmp_path), "--overlap", 2]
+    script(*words, "--chunk", 5)
+    expected = np.load(tmp_path / "cameras.npz")["camera_to_world"]
+    monkeypatch.setattr("common.memory.free_memory", lambda *_: 5.5e9)
+    monkeypatch.setattr(parts, "memory_of", lambda *_: 1e9)
+    assert "using parts of 5, which --chunk sets" in script(*words)
+    assert np.array_equal(np.load(tmp_path / "cameras.npz")["camera_to_world"], expected)
+    assert "WARNING: 7 images together may not fit" in script(*words, "--chunk", 7)
+
+
+def plane(_, images, *__):
+    """The output of a network that sees a wall. It is unknown in black images."""
+    count, height, width, _ = images.shape
+    y, x = np.mgrid[:height, :width].astype(np.float32)
+    points = np.tile(np.dstack([x, y, 50 + 0 * x]), (count, 1, 1, 1))
+    points[~images.any((1, 2, 3))] = np.nan
+    poses = np.tile(np.eye(4, dtype=np.float32), (count, 1, 1))
+    return {"points": points, "local_points": points.copy(), "camera_poses": poses}
+
+
+def test_pi3_warns_of_a_part_that_cannot_be_aligned(monkeypatch, capsys):
+    monkeypatch.setattr(parts, "predict_scene", plane)
+    images = np.ones((10, 8, 8, 3), np.uint8)
+    images[6] = 0
+    assert len(parts.predict_parts(None, images, 4, 1, None)["points"]) == 10
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) == 1 and lines[0].startswith("WARNING: the part from image 6 on")
+
+
+def peak_of(function) -> tuple[int, object]:
+    tracemalloc.start()
+    try:
+        result = function()
+        return tracemalloc.get_traced_memory()[1], result
+    finally:
+        tracemalloc.stop()
+
+
+def test_pi3s_parts_take_little_more_memory_than_their_result(monkeypatch):
+    monkeypatch.setattr(parts, "predict_scene", plane)
+    images = np.ones((400, 32, 32, 3), np.uint8)
+    peak, out = peak_of(lambda: parts.predict_parts(None, images, 10, 2, None, None, False))
+    assert peak < 1.3 * out["local_points"].nbytes
+
+
+@pytest.mark.parametrize("announced", [2000, 70])
+def test_lbms_tracks_take_little_more_memory_than_their_result(announced):
+    queries = np.float32([[0, 1, 1]] * 99 + [[100, 1, 1]])
+
+    def collect():
+        found = Tracks(queries, announced)
+        for t in range(2000):
+            seen = torch.ones(1, 100)
+            found.add({"points": torch.full((1, 100, 2), t), "visible": seen, "uncertainty": seen})
+        return found.result()
+
+    peak, found = peak_of(collect)
+    assert np.array_equal(found["tracks"][:, 0, 0], np.arange(2000))
+    assert np.isnan(found["tracks"][:100, -1]).all() and found["visible"][:, -1].sum() == 1900
+    if announced == 2000:  # else the file was wrong about its length
+        assert peak < 1.1 * sum(values.nbytes for values in found.values())
+
+
+# ------------------------------------------------------------------------------ less work
+
+
+def test_trails_look_as_if_all_pixels_were_blended():
+    class Whole(Drawing):
+        def _blend_trails(self, image, fresh):
+            faded = self.opacity * 0.1 ** (1 / self.trail)
+            self.opacity = np.maximum(faded, fresh / np.float32(255))
+            under = image.astype(np.float32)
+            image[:] = np.rint(under + (self.layer - under) * self.opacity[..., None])
+
+    rng = np.random.default_rng(0)
+    tracks = np.float32([32, 16] + rng.normal(0, 2, (60, 5, 2)).cumsum(0))
+    drawings = [kind((32, 64), colours(np.arange(5.0))) for kind in (Drawing, Whole)]
+    for t, points in enumerate(tracks):
+        visible = rng.random(5) < 0.8
+        assert np.array_equal(*(it.next(FRAMES[t % 12], points, visible) for it in drawings))
+    assert 0 < len(drawings[0].drawn) < 32 * 64 / 2
+
+
+def test_no_video_decodes_once_and_gives_the_same_tracks(home, tmp_path, monkeypatch):
+    words = command("lbm", home, tmp_path)
+    script(*words)
+    tracks = np.load(tmp_path / "tracks.npz")["tracks"]
+    assert len(list(read_video(tmp_path / "tracks.mp4"))) == 12
+    sheet = read_image(tmp_path / "tracks.png")
+    decoded, frames = [], VideoReader.frames
+    counted = lambda *args: (decoded.append(frame) or frame for frame in frames(*args))
+    monkeypatch.setattr(VideoReader, "frames", counted)
+    assert "tracks.mp4 was from an earlier call, and is removed" in script(*words, "--no_video")
+    assert len(decoded) == 12 and sorted(results_in(tmp_path)) == ["tracks.npz", "tracks.png"]
+    assert np.array_equal(np.load(tmp_path / "tracks.npz")["tracks"], tracks)
+    assert read_image(tmp_path / "tracks.png").shape == sheet.shape
+
+
+def test_depth_only_is_the_same_depth():
+    model = load_moge("small")
+    whole, part = (model.infer(FRAMES[0], num_tokens=16, depth_only=it) for it in (False, True))
+    assert list(part) == ["depth", "intrinsics", "mask"] and {"points", "normal"} < set(whole)
+    assert all(np.array_equal(part[name], whole[name]) for name in part)
+
+
+@pytest.mark.parametrize(("options", "pairs"), [(slice(0), 3), (slice(5, 7), 8)])
+def test_sift_runs_in_a_thread_and_with_scale_on_a_few_pairs(
+    options, pairs, home, tmp_path, monkeypatch
+):
+    threads, find = [], agreement.find_points
+    watched = lambda *views: threads.append(threading.current_thread()) or find(*views)
+    monkeypatch.setattr(agreement, "find_points", watched)
+    words = command("stereo", home, tmp_path)
+    del words[options]  # --scale
+    output = script(*words)
+    assert len(threads) == pairs and threading.main_thread() not in threads
+    assert ("3 of the 8 pairs" in output) == (pairs == 3)
+
+
+@pytest.mark.parametrize("count", [0, 5, 30, 600])
+def test_denoising_keeps_the_points_with_enough_neighbours(count):
+    points = np.random.default_rng(0).normal(0, 0.05, (500, 3))
+    within = cKDTree(points).query_ball_point(points, 0.03, return_length=True)
+    assert np.array_equal(_has_neighbours(points, count, 0.03), within > count)
+
+
+def test_a_folder_of_16_bit_images_is_listed_once(tmp_path, monkeypatch):
+    names = ["".join(letters) for letters in itertools.permutations("abcd")]
+    for name in names:
+        cv2.imwrite(str(tmp_path / f"{name}.png"), FRAMES[0].astype(np.uint16) * 16)
+    listed, list_files = [], storage.list_files
+    monkeypatch.setattr(storage, "list_files", lambda *it: listed.append(it) or list_files(*it))
+    assert all(read_image(tmp_path / f"{name}.png").max() > 128 for name in names)
+    assert len(listed) == 1
+
+
+# ------------------------------------------------------------------------------ progress
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "lines"),
+    [
+        ("lbm", "--refine --csv", ["track", "refine", "tracks.csv", "draw"]),
+        ("moge-video", "", ["clip.mp4"]),
+        ("moge", "", ["infer"]),
+        ("stereo", "", ["infer"]),
+        ("pi3", "--chunk 5 --overlap 2", ["read", "predict", "write"]),
+    ],
+)
+def test_a_log_shows_done_total_and_time_left(name, options, lines, home, tmp_path, monkeypatch):
+    monkeypatch.setattr(inference, "_LOG_EVERY", 0)
+    output = script(*command(name, home, tmp_path), *options.split())
+    for title in lines:
+        total = 12 if name in ("lbm", "moge-video") else 2 if title == "predict" else 8
+        found = [line for line in output.splitlines() if line.startswith(f"{title}: ")]
+        assert len(found) == total and found[1].startswith(f"{title}: 2 of {total} ")
+        assert found[-1].endswith(", 00:00 left")
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_on_a_gpu(name, home, tmp_path):
+    output = run(*command(name, home, tmp_path), gpu="h100")
+    assert "no effect" not in output and len(results_in(tmp_path)) >= 3
+
+
+def test_the_benchmark_measures_every_command():
+    lines = run("bench/infer.py", "--items", 6, "--size", 96, 64).splitlines()
+    assert [line.partition(":")[0] for line in lines] == [
+        "lbm", "lbm-no_video", "moge-video", "moge", "stereo",
+    ]  # fmt: skip
+    assert all(line.endswith(" ms each") for line in lines)
