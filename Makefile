@@ -1,5 +1,5 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
-# make test: set up and run all tests. make quick-lbm: those of one folder.
+# make test: set up and run the tests, except the slow ones. make quick-lbm: those of one folder.
 PYTHON ?= python3
 PY = .venv/bin/python
 

@@ -97,7 +97,8 @@ FILES = {
     "stereo/tools/data.py recode {file} {file}": "stereo/train/left/disparity",
 }
 WEIGHTS = [
-    *(f"{name}/eval.py --data {{data}}/{SETS[name]} --checkpoint {{read}} --out {{file}}" for name in SETS),
+    *(f"{it}/eval.py --data {{data}}/{SETS[it]} --checkpoint {{read}} --out {{file}}"
+      for it in SETS),
     *(f"{name}/export.py --checkpoint {{read}} --out {{file}}" for name in list(SETS)[:4]),
     *(f"{name}/tools/convert.py -i {{read}} -o {{file}}" for name in list(SETS)[:4]),
     *(f"{name}/tools/convert.py -i {{read}} -o {{file}} --lora_only" for name in SETS),
@@ -359,7 +360,8 @@ def write_rooms(folder: Path) -> None:
 
 
 OPTIONS = {
-    "lbm/tools/data.py convert {source}/clip {out} --frames 3": ["--stride 2", "--val 1", "--stride 3"],
+    "lbm/tools/data.py convert {source}/clip {out} --frames 3":
+        ["--stride 2", "--val 1", "--stride 3"],
     "lbm/tools/data.py prepare {data}/lbm/movi_f --out {out}": ["", "--quality 90", ""],
     "moge/tools/data.py convert {source}/rooms {out}": ["", "--stride 2 --val 2", "--stride 3"],
     "pi3/tools/data.py convert {source}/rooms {out}": ["", "--stride 2 --val 1", "--stride 3"],

@@ -1,4 +1,4 @@
-"""Keep the folders that the commands of a released version write, for tests/test_outputs.py.
+"""Keep the folders that the commands of a released version write, for test_writing_commands.py.
 
 python tests/released/results.py CHECKOUT VERSION [SYSTEM ...]       after make.py, which see
 
