@@ -120,7 +120,7 @@ class Samples(Dataset):
         for inner in ("movi_f", "kubric"):  # as synth and tools/data.py convert write them
             if (root / inner).is_dir() and not any(root.glob("*/frames")):
                 root = root / inner
-        self.folders = list_folders(root)  # which are looked into when they are drawn
+        self.folders = _list_folders(root)  # which are looked into when they are drawn
         first = next((folder for folder in self.folders if (folder / "frames").is_dir()), None)
         if first is None:
             raise ValueError(f"{root}: no NAME/frames/ in it: lbm/README.md shows the layout")
@@ -143,6 +143,7 @@ class Samples(Dataset):
 
     def usable(self, index: int) -> Path:
         """This folder, or else the next one that holds a video."""
+        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
         for at in chain(range(index, len(self)), range(index)):
             if (self.folders[at] / "frames").is_dir():
                 return self.folders[at]
@@ -232,7 +233,7 @@ class ArrayUnpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-def list_folders(folder: Path) -> list[Path]:
+def _list_folders(folder: Path) -> list[Path]:
     """The folders in a folder, sorted, without a file call for each of them."""
     if not folder.is_dir():
         return []

@@ -150,13 +150,13 @@ class Samples(Dataset):
 
     def __init__(self, root: Path, size: int, augment: bool = False):
         self.suffixes: dict[Path, str] = {}  # of the objects that were looked into
-        self.folders = list_folders(root)
+        self.folders = _list_folders(root)
         # The first object shows the layout. The others are looked into when they are drawn
         for folder in self.folders:
             if self.suffix(folder):
                 break
-            if any(map(self.suffix, list_folders(folder))):
-                self.folders = [inner for part in self.folders for inner in list_folders(part)]
+            if any(map(self.suffix, _list_folders(folder))):
+                self.folders = [inner for part in self.folders for inner in _list_folders(part)]
                 break
         else:
             remedy = "mvdiff/README.md shows the layout"
@@ -182,6 +182,7 @@ class Samples(Dataset):
 
     def usable(self, index: int) -> Path:
         """This folder, or else the next one that holds an object."""
+        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
         for at in chain(range(index, len(self)), range(index)):
             if self.suffix(self.folders[at]):
                 return self.folders[at]
@@ -221,7 +222,7 @@ class Samples(Dataset):
         return (alpha * values + (1 - alpha) * background).transpose(2, 0, 1)
 
 
-def list_folders(folder: Path) -> list[Path]:
+def _list_folders(folder: Path) -> list[Path]:
     """The folders in a folder, sorted, without a file call for each of them."""
     if not folder.is_dir():
         return []

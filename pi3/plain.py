@@ -133,7 +133,7 @@ MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
 # ------------------------------------------------------------------------------ data
 
 
-class ImageLists:
+class _ImageLists:
     """The images of each folder, listed when they are asked for: ScanNet has 2.5 million."""
 
     def __init__(self, folders: list[Path]):
@@ -170,7 +170,7 @@ class Samples(Dataset):
         for folder in root.glob("*"):
             is_own = (folder / "color").is_dir()
             images += [folder / "color"] if is_own else folder.glob("*/*/P*/image_left")
-        self.files = ImageLists(sorted(images))
+        self.files = _ImageLists(sorted(images))
         self.folders = [folder.parent for folder in self.files.folders]
         self.left_out: list[Path] = []  # the first frame that was found unusable
         if not any(self.has_two_frames(index) for index in range(len(self))):
@@ -205,6 +205,7 @@ class Samples(Dataset):
 
     def usable(self, index: int) -> int:
         """This sequence, or else the next one that has two usable frames."""
+        index = range(len(self))[index]  # IndexError past the end, which ends a `for` loop
         for at in chain(range(index, len(self)), range(index)):
             if self.has_two_frames(at):
                 return at
