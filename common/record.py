@@ -46,10 +46,8 @@ class Record:
     name: str = ""  # a digest of its first command and weights
     checkpoint: str = "latest"  # the last starting point that a command has named
     command: dict[str, Any] | None = None  # that command's `Command.options`
-    replaced: dict[str, Any] = field(default_factory=dict)  # its values of options changed since
     weights: dict[str, list] = field(default_factory=dict)  # {option: [its value, a digest]}
     went_back_to: int | None = None  # a step whose checkpoint `keep_last` leaves alone
-    changed_at: int | None = None  # the last step at which a command has begun or extended it
 
     # What it trains
     options: dict[str, Any] = field(default_factory=dict)  # see `training_options`
@@ -59,6 +57,11 @@ class Record:
     samples_a_step: int | None = None  # the total batch size, as asked for
     stride: int | None = None  # and as reached, which depends on the number of GPUs
     shift: int = 0  # step n reads the samples from (n + shift) * stride on
+    scored_on: str = ""  # unused; format 3 has it
+
+    # How later commands have changed it
+    replaced: dict[str, Any] = field(default_factory=dict)  # the first values of changed options
+    changed_at: int | None = None  # the last step at which a command has begun or extended it
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

@@ -64,7 +64,7 @@ class Saved(dict):
         """That of its run; made from the run's folder if an earlier train.py has saved it."""
         stored = self.training.get("record", {})
         if stored.get("options"):
-            return Record(**{key: value for key, value in stored.items() if key != "scored_on"})
+            return Record(**stored)
         record = Record()
         if self.folder:
             record = record_in_folder(self.folder.parent, self.step, self.training)

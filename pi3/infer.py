@@ -151,9 +151,10 @@ def _scene_item(args: Namespace, inputs: list[Path]) -> Item:
 
 def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
     """For programs of released versions: ValueError where a result would replace an input."""
-    beside = [path.name for path in inputs if path.resolve().parent == (out / "depth").resolve()]
-    item = Item("scene", [*PICTURES, *(f"depth/{name}" for name in beside)])
-    Outputs(out, "pi3/infer.py", inputs, overwrite=True).check([item])
+    results = {(out / name).resolve() for name in PICTURES}
+    for path in inputs:
+        if path.resolve() in results or path.resolve().parent == (out / "depth").resolve():
+            raise ValueError(f"{path} would be overwritten: choose another folder for --out")
 
 
 def _open_model(args: Namespace, device: torch.device) -> tuple[Pi3 | OnnxFile, int]:
