@@ -15,7 +15,6 @@ on them, and report at the end what the training has gained.
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -328,9 +327,9 @@ def chosen(count: int, drawn: int) -> list[int]:
 
 
 def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:
-    """Warn of samples that are also trained on. Of many training samples the first ones count."""
+    """Warn of samples that are also trained on."""
     held_out = set(held_out)
-    both = held_out.intersection(islice(training, 20_000))
+    both = held_out.intersection(training)
     if both:
         log.text(
             f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as"

@@ -9,7 +9,7 @@ resume         the same command again
 import math
 import sys
 from importlib.util import spec_from_file_location
-from itertools import islice
+from itertools import chain
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -40,7 +40,7 @@ from .eval import check, table, tell_kernel, validate
 from .graphs import capture_step
 from .loss import total_loss
 from .model import LBM, compile_step
-from .readers import elements, find_files
+from .readers import find_files, list_videos
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")
@@ -179,8 +179,7 @@ def check_held_out(dataset, cfg, log: Logger) -> None:
     text = check(cfg.val.root, cfg.val.dataset, "data.check false uses them anyway")
     log.text(f"validation: {cfg.val.root}, {text}")
     trained = (name.rpartition("_")[0] for name in getattr(dataset, "names", []))
-    videos = elements(find_files(cfg.val.root, cfg.val.dataset), sort=False)
-    warn_if_shared(log, trained, (name for name, _ in islice(videos, 20)))
+    warn_if_shared(log, trained, chain(*list_videos(cfg.val.root, cfg.val.dataset)))
 
 
 def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):

@@ -22,6 +22,7 @@ from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import safe_join
 from common.log import Logger
+from common.sets import verdict
 from common.sets.survey import kept_rows
 
 from .agreement import check_set
@@ -85,10 +86,12 @@ class Source:
             with suppress(OSError, ValueError):  # the training replaces and counts it
                 meta = read_meta(safe_join(self.root, name.decode()) / "meta.json")
                 units.append(unit_of(meta, self.options["depth_unit"]))
+        checked = verdict.extent(len(units), len(self.names))
         if any(units):
-            return f"{self.name}: the depth is metric"
+            return f"{self.name}: the depth is metric{checked}"
+        fault = f"the depth has no unit and does not train the metric scale{checked}"
         remedy = "if it has one, set depth_unit in data.datasets to metres per unit, such as 1"
-        return f"{self.name}: the depth has no unit and does not train the metric scale: {remedy}"
+        return f"{self.name}: {fault}: {remedy}"
 
 
 class MoGeDataset(EpochDataset):

@@ -54,19 +54,6 @@ class Pairs(Sequence):
         pair = below(self.root, Pair(name, *json.loads(files)))
         return pair._replace(x_offset=self.x_offset)
 
-    def left_images(self) -> Iterator[str]:
-        """The path of each left image, several times faster than from the pairs."""
-        counts = np.zeros(len(self.lines), bool)
-        counts[self.rows] = True
-        root = str(self.root)
-        for line in compress(self.lines, counts):
-            files = line.rpartition("\t")[2]
-            yield f"{root}/{json.loads(files)[0]}"
-
-    def overlaps(self, other: "Pairs") -> bool:
-        """Whether one root lies in the other, so that both may have the same files."""
-        return self.root.is_relative_to(other.root) or other.root.is_relative_to(self.root)
-
     def incomplete(self) -> list[str]:
         """What is missing, a line for each pair that is left out for it."""
         faults = []
@@ -177,6 +164,20 @@ def named_rows(lines: Sequence[str], names: str | list[str], option: str) -> set
         some = " or ".join(sorted(unknown)[:3])
         raise ValueError(f"{option}: no pair and no folder is called {some}")
     return rows
+
+
+def left_images(pairs: Sequence[Pair]) -> Iterator[str]:
+    """The path of each left image. Of `Pairs` only the start of each line is parsed."""
+    if not isinstance(pairs, Pairs):
+        yield from (str(pair.left) for pair in pairs)
+        return
+    counts = np.zeros(len(pairs.lines), bool)
+    counts[pairs.rows] = True
+    root = str(pairs.root)
+    decode = json.JSONDecoder().raw_decode
+    for line in compress(pairs.lines, counts):
+        left, _ = decode(line, line.rindex("\t[") + 2)
+        yield f"{root}/{left}"
 
 
 def below(root: str | Path, pair: Pair) -> Pair:

@@ -40,6 +40,7 @@ from .draw import points_of, write_sample
 from .eval import predictor, validate
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
+from .readers import left_images
 from .weights import DEFAULTS, build_model, file_of
 
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
@@ -139,7 +140,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     """What scores the sets that are held out."""
     if not held_out:
         return NoValidation(cfg, state.log)
-    images = lambda sets: (str(pair.left) for source in sets for pair in source.pairs)
+    images = lambda sets: (image for source in sets for image in left_images(source.pairs))
     warn_if_shared(state.log, images(dataset.sets), images(held_out))
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
     measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]

@@ -87,8 +87,7 @@ def read_frame(
         return photo, np.zeros(photo.shape[:2], np.float32), K
     stored = map_matrix(depth) if depth.suffix == ".npy" else read_depth(depth)
     photo, K = read_view(image, camera, stored.shape)
-    may_have_alpha = image.suffix.lower() not in (".jpg", ".jpeg") and has_cut_outs(image.parent)
-    alpha = read_alpha(image, oriented=False) if may_have_alpha else None
+    alpha = read_alpha(image, oriented=False)
     if alpha is not None and alpha.any() and alpha.shape == photo.shape[:2]:
         tell_once(f"{image.parent}: images with alpha: depth is unknown where they are transparent")
         stored = np.where(fit_depth(alpha, stored.shape) > 127, stored, stored.dtype.type(0))
@@ -98,7 +97,7 @@ def read_frame(
 
 @lru_cache(maxsize=4096)
 def has_cut_outs(folder: Path) -> bool:
-    """Whether the first image of a folder has transparent parts."""
+    """Whether the first image of a folder has transparent parts. Kept for released programs."""
     with suppress(OSError, ValueError):  # it is named when it is read
         return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
     return False
