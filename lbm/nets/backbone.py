@@ -1,6 +1,6 @@
 """Frames to features: three stages of ResNet-18 (He et al. 2016), brought to stride 4 and fused."""
 
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import torch
 import torch.nn.functional as F
@@ -94,7 +94,7 @@ class Backbone(nn.Module):
 
     def recompute(self, stage, *inputs: Tensor) -> Tensor:
         """`recompute` of a part of this module."""
-        contexts = lambda: (nullcontext(), fixed_statistics(self))  # of the two passes
+        contexts = lambda: (nullcontext(), _SecondPass(self))  # of the two passes
         options = {"context_fn": contexts, "preserve_rng_state": False}  # nothing is random here
         return recompute(stage, *inputs, on_cpu=self.checkpointing, **options)
 
@@ -117,6 +117,17 @@ def from_torchvision(weights: dict[str, Tensor]) -> dict[str, Tensor]:
         if first in modules:
             renamed[f"{modules[first]}.{rest}"] = value
     return renamed
+
+
+class _SecondPass(ExitStack):
+    """`fixed_statistics`, but reusable: with `retain_graph`, each backward pass enters it."""
+
+    def __init__(self, module: nn.Module):
+        super().__init__()
+        self.module = module
+
+    def __enter__(self):
+        self.enter_context(fixed_statistics(self.module))
 
 
 @contextmanager

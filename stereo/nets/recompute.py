@@ -1,7 +1,7 @@
 """Less memory: computing a part again in the backward pass instead of keeping its insides."""
 
 from collections.abc import Callable
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
@@ -12,8 +12,19 @@ def recompute(part: Callable, *inputs):
     """part(*inputs), of which only the inputs are kept; a module, or without batch norms."""
     modules = part.modules() if isinstance(part, nn.Module) else []
     norms = [module for module in modules if isinstance(module, _BatchNorm)]
-    contexts = lambda: (nullcontext(), fixed_statistics(norms))  # of the two passes
+    contexts = lambda: (nullcontext(), _SecondPass(norms))  # of the two passes
     return checkpoint(part, *inputs, use_reentrant=False, context_fn=contexts)
+
+
+class _SecondPass(ExitStack):
+    """`fixed_statistics`, but reusable: with `retain_graph`, each backward pass enters it."""
+
+    def __init__(self, norms: list[nn.Module]):
+        super().__init__()
+        self.norms = norms
+
+    def __enter__(self):
+        self.enter_context(fixed_statistics(self.norms))
 
 
 @contextmanager
