@@ -1,7 +1,7 @@
 """Estimate whether a training fits a GPU, and how long it takes, without one.
 
 python bench/plan.py lbm --gpu 4090 --gpus 2
-python bench/plan.py moge-v2 --gpu a100-40 amp=bf16
+python bench/plan.py moge-v2 --gpu a100-40 amp=fp16
 python bench/plan.py pi3 --config pi3/configs/train_pi3_highres.yaml batch_size=12
 python bench/plan.py --table                     writes plans.json and the figures in the docs
 
@@ -41,7 +41,7 @@ CLIPS = 11000  # in the training set of LBM, MOVi-F
 SMALLER = {  # what makes a step smaller where a batch of one is too much
     "lbm": "shorter clips, data.frames=12",
     "stereo": "smaller crops, data.image_sizes=[[512,320]]",
-    "moge": "amp=bf16, then smaller images, data.area_range=[250000,500000]",
+    "moge": "amp=fp16, then smaller images, data.area_range=[250000,500000]",
     "pi3": "smaller images, data.resolution=[224,224]; on several GPUs parallel=fsdp before that",
     "mvdiff": "latents computed once, data.cache, then model.num_views=4",
 }

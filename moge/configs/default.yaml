@@ -91,7 +91,7 @@ batch_size: 8                        # images a GPU
 accumulation: 1                      # batches of one optimizer step
 total_batch_size: null               # images of one step on all GPUs together; sets `accumulation` for any number of GPUs
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
-amp: "off"                           # bf16 | fp16 | on (bf16 where the device has it) | off; losses are float32 in any case
+amp: "off"                           # fp16, the fastest | bf16, with points decoded in float32 | on (bf16 where the device has it) | off
 allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
 checkpointing: "on"                  # recompute activations in the backward pass: 6 instead of 14 GiB, for a quarter more time; off | backbone | head;
