@@ -87,7 +87,8 @@ def _stored_network(system: str, size: tuple[int, int]) -> Any:
     points = np.dstack([x, y, depth])
     geometry = {"points": points, "depth": depth, "mask": depth > 0}
     geometry["normal"] = -points / np.linalg.norm(points, axis=-1, keepdims=True)
-    geometry["intrinsics"] = np.float32([[1, 0, 0.5], [0, width / height, 0.5], [0, 0, 1]])
+    camera = [[1, 0, 0.5], [0, width / height, 0.5], [0, 0, 1]]
+    geometry["intrinsics"] = np.array(camera, np.float32)
 
     def follow(_: object, frames: Iterable, queries: torch.Tensor, *__: object) -> Iterator[dict]:
         visible = torch.ones(queries.shape[:2], dtype=torch.bool)

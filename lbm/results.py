@@ -148,7 +148,7 @@ def _draw_frame(
     size = video.display_size
     if size != video.size:
         frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
-    stretch = np.float32(size[::-1]) / np.float32(video.size[::-1])
+    stretch = np.divide(size, video.size, dtype=np.float32)[::-1]
     return drawing.next(frame, tracks * stretch, visible)
 
 

@@ -113,6 +113,7 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     with these options.
     """
     os.setsid()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     file = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(file, 1)
     os.dup2(file, 2)

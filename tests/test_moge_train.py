@@ -310,6 +310,7 @@ def test_inference_writes_instances_of_the_data_format(images, straight, tmp_pat
     (photos / "broken.jpg").unlink()
     monkeypatch.setattr(dist, "rank", lambda: 1)
     monkeypatch.setattr(dist, "world_size", lambda: 2)
+    monkeypatch.setattr(dist, "gather", lambda value: [value] * 2)
     assert call(infer.main, photos, "--checkpoint", straight, "--out", tmp_path / "share") == 0
     assert [path.name for path in (tmp_path / "share").iterdir()] == ["1"]
 

@@ -299,7 +299,7 @@ def test_infer_refuses_a_model_with_other_cameras(tmp_path, monkeypatch):
 
 
 def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
-    monkeypatch.setattr("mvdiff.metrics.foreground", lambda images, _: images[:, 0] > 2)
+    monkeypatch.setattr("mvdiff.results.foreground", lambda images, _: images[:, 0] > 2)
     shutil.copy(ROOT / "demo" / "object.png", tmp_path / "other.png")
     output = script(*INFER, tmp_path, "--mesh", "--image", tmp_path / "other.png", code=2)
     assert "2 meshes left out" in output and output.count("the mask is empty") == 2

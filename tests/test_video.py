@@ -87,7 +87,8 @@ def test_hdr_is_tone_mapped_as_by_opencv(transfer, tmp_path):
 )
 def test_formats_that_some_versions_of_opencv_misread(name, size, settings, tmp_path):
     images = moving(3, *size)
-    path = make_video(tmp_path / name, images, **settings)
+    with ThreadPoolExecutor(1) as pool:  # as root, SVT-AV1 gives its thread real-time priority
+        path = pool.submit(make_video, tmp_path / name, images, **settings).result()
     assert difference(list(read_video(path)), images) < 6
     assert VideoReader(path).fps == 25
 

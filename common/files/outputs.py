@@ -116,7 +116,7 @@ class Outputs:
         try:
             yield from self._recording(item, keep)
         except OSError as error:
-            if not is_full(error):
+            if not is_full(error) or "free some space" in str(error):  # it has its remedy
                 raise
             remedy = f"free some space, or choose another {self._option}"
             raise OSError(f"{self.folder} cannot be written ({error}): {remedy}") from None
