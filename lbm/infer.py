@@ -38,7 +38,8 @@ from common.zoo.messages import NAMES, advise
 from . import baselines
 from .eval import add_model_options, open_model
 from .export import OnnxLBM
-from .model import LBM, Tracks, at_frame, check_points, point_grid, track, track_backward
+from .model import LBM, Tracks, at_frame, check_points, point_grid
+from .model import track, track_backward, track_frames
 from .results import Results, draw  # noqa: F401 - released versions had `draw` here
 from .video import Backwards, Video
 from .weights import NETWORKS, QUALITY
@@ -66,7 +67,7 @@ def main() -> None:
     found = Tracks(queries, video.length)
     with interruptible("the same command starts again"):
         try:
-            _predict(model, args, video, queries, found)
+            _predict(model, args, video, queries, found, results)
         except BaseException as error:
             results.write_unfinished(found.result())
             if isinstance(error, Exception) and is_exhausted(error):
@@ -171,15 +172,26 @@ def _check_memory(model: LBM | OnnxLBM, points: int) -> None:
 
 
 def _predict(
-    model: LBM | OnnxLBM, args: Namespace, video: Video, queries: np.ndarray, found: Tracks
+    model: LBM | OnnxLBM,
+    args: Namespace,
+    video: Video,
+    queries: np.ndarray,
+    found: Tracks,
+    results: Results,
 ) -> None:
     """Track the queries into `found`, refine them, and track them backwards, as asked for."""
     device = model.device
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    autocast = torch.autocast(device.type, dtype, enabled=dtype is not None)
+    if not (args.refine or args.backward or args.no_video):  # no later pass changes the tracks
+        with autocast:
+            images = progress(ahead(video), "track", video.length, "frame")
+            results.draw_tracked(track_frames(model, images, queries, args.spatial_penalty, found))
+        return
 
     def follow(frames: Video | Backwards, points: np.ndarray, into: Tracks | None = None) -> dict:
         into = into or Tracks(points, frames.length)
-        with torch.autocast(device.type, dtype, enabled=dtype is not None):
+        with autocast:
             images = progress(ahead(frames), "track", frames.length, "frame")
             result = track(model, images, points, args.spatial_penalty, into)
         if args.refine:

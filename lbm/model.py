@@ -308,12 +308,31 @@ def track(
     (T, N, 2) in pixels, "visible" (T, N) bool and "uncertainty" (T, N), NaN before the query.
     found: collects them, and so still has them after an interruption.
     """
-    points = torch.from_numpy(queries)[None].to(model.device)
-    images = (torch.from_numpy(frame).to(model.device).permute(2, 0, 1)[None] for frame in frames)
     found = found or Tracks(queries)
-    for out in model.follow(images, points, spatial_penalty):
-        found.add(out)
+    for _ in track_frames(model, frames, queries, spatial_penalty, found):
+        pass
     return found.result()
+
+
+def track_frames(
+    model: LBM,
+    frames: Iterable[np.ndarray],
+    queries: np.ndarray,
+    spatial_penalty: float | None,
+    found: Tracks,
+) -> Iterator[tuple[np.ndarray, dict[str, Tensor]]]:
+    """`track`, frame by frame: yields each with the output of `LBM.follow`, still on the device."""
+    waiting = []
+
+    def images() -> Iterator[Tensor]:
+        for frame in frames:
+            waiting.append(frame)
+            yield torch.from_numpy(frame).to(model.device).permute(2, 0, 1)[None]
+
+    points = torch.from_numpy(queries)[None].to(model.device)
+    for out in model.follow(images(), points, spatial_penalty):
+        found.add(out)
+        yield waiting.pop(0), out
 
 
 def track_backward(

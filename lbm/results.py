@@ -8,6 +8,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+from torch import Tensor
 
 from common.draw import sheet
 from common.files.disk import blame
@@ -23,6 +24,9 @@ from .table import write_csv
 from .video import Video
 
 _SHOWN = 6  # frames in tracks.png
+_UNSURE = 0.5  # uncertainty from which a point is drawn as hidden
+
+_Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
 
 
 class Results:
@@ -38,6 +42,8 @@ class Results:
         files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
         self.item = Item("tracks", files, (), partial(_unrecorded, args.out))
         self.outputs.check([self.item])
+        self.earlier = [name for name in ("tracks.csv", "tracks.mp4") if (args.out / name).exists()]
+        self.is_drawn = False  # by `draw_tracked`
         if args.labels:
             self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
             self.clip = _labels_item(video)
@@ -51,6 +57,22 @@ class Results:
         if args.no_video:  # then the video is not read again
             video.kept = dict.fromkeys(_shown(video.length))
 
+    def draw_tracked(self, tracked: Iterable[tuple[np.ndarray, dict[str, Tensor]]]) -> None:
+        """Write tracks.mp4 and tracks.png while `track_frames` runs."""
+
+        def fetch(step: tuple[int, tuple[np.ndarray, dict[str, Tensor]]]) -> _Tracked:
+            t, (frame, out) = step  # only this thread waits for the GPU
+            found = {name: value[0].cpu().float().numpy() for name, value in out.items()}
+            started = self.queries[:, 0] <= t
+            points = np.where(started[:, None], found["points"], np.nan)
+            is_sure = (found["visible"] > 0) & (found["uncertainty"] < _UNSURE)
+            return frame, points, started & is_sure
+
+        with self.outputs.writing(self.item):
+            frames = in_threads(fetch, enumerate(tracked))
+            _draw_all(self.args.out, self.video, frames, self.video.length, self.queries)
+        self.is_drawn = True
+
     def write(self, found: dict[str, np.ndarray]) -> None:
         """Write all that is asked for. found: the result of `track`."""
         args, video, out = self.args, self.video, self.args.out
@@ -58,21 +80,20 @@ class Results:
         share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
         points = f"{len(self.queries)} points"
         print(f"{points} tracked through {len(tracks)} frames; {share:.0%} visible")
-        earlier = [name for name in ("tracks.csv", "tracks.mp4") if (out / name).exists()]
-        with self.outputs.writing(self.item):
+        with self.outputs.writing(self.item, keep=self.is_drawn):
             arrays = self._write_arrays(found)
             if args.csv:
                 write_csv(out / "tracks.csv", tracks, visible, arrays.get("times"))
                 columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
                 print(f"{out / 'tracks.csv'}: {columns}")
-            is_sure = visible & (uncertainty < 0.5)
+            is_sure = visible & (uncertainty < _UNSURE)
             if args.no_video:
                 _draw_kept(out, video, tracks, is_sure, self.queries)
-                print(out / "tracks.png")
-            else:
+            elif not self.is_drawn:
                 draw(out, video, tracks, is_sure, self.queries)
-                print(f"{out / 'tracks.mp4'}, {out / 'tracks.png'}")
-        for name in earlier:
+        image = out / "tracks.png"
+        print(image if args.no_video else f"{out / 'tracks.mp4'}, {image}")
+        for name in self.earlier:
             if not (out / name).exists():
                 print(f"{out / name} was from an earlier call, and is removed")
         if args.labels:
@@ -107,25 +128,28 @@ def draw(
     out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
 ) -> None:
     """Write the frames with the tracks drawn on them as a video, and six of them as an image."""
+    frames = zip(ahead(video), tracks, visible, strict=False)
+    _draw_all(out, video, progress(frames, "draw", len(tracks), "frame"), len(tracks), queries)
+
+
+def _draw_all(
+    out: Path, video: Video, frames: Iterable[_Tracked], length: int, queries: np.ndarray
+) -> None:
+    """`draw` for about `length` frames. One thread draws, and another encodes."""
     drawing = Drawing(video.display_size, colours(queries[:, 2]))
-    wanted = _shown(len(tracks))
-    shown = {}
+    wanted = _shown(length)
 
-    def drawn() -> Iterable[tuple[int, np.ndarray]]:
-        for t, frame in zip(range(len(tracks)), ahead(video), strict=False):
-            image = _draw_frame(drawing, video, frame, tracks[t], visible[t])
-            if t in wanted:
-                shown[_title(video, t)] = image
-            yield t, image
-
-    def encode(frame: tuple[int, np.ndarray]) -> None:
+    def encode(frame: tuple[int, np.ndarray]) -> tuple[int, np.ndarray]:
         t, image = frame
         writer.write(image, video.times[t] if video.reader else None)
+        return frame
 
-    with Mp4Writer(out / "tracks.mp4", video.display_size, video.fps) as writer:
-        with closing(in_threads(encode, drawn())) as encoded:
-            for _ in progress(encoded, "draw", len(tracks), "frame"):
-                pass
+    with (
+        Mp4Writer(out / "tracks.mp4", video.display_size, video.fps) as writer,
+        closing(in_threads(lambda frame: _draw_frame(drawing, video, *frame), frames)) as drawn,
+        closing(in_threads(encode, enumerate(drawn))) as encoded,
+    ):
+        shown = {_title(video, t): image for t, image in encoded if t in wanted}
     write_image(out / "tracks.png", sheet(shown, columns=3))
 
 

@@ -83,7 +83,7 @@ def write_video(
 
     with (
         Mp4Writer(folder / "depth_vis.mp4", (height, width), video.fps) as writer,
-        closing(in_threads(save, map(predict, ahead(read())))) as saved,
+        closing(in_threads(save, map(predict, ahead(read())), workers=2)) as saved,
         closing(in_threads(encode, saved)) as encoded,
     ):
         times = list(progress(encoded, path.name, count, "frame"))
