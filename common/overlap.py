@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from itertools import islice, repeat
+from threading import Event
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -31,6 +32,7 @@ def in_threads(
     waiting: deque[Future[R]] = deque()
     items = iter(items)
     try:
+        _start_workers(pool, workers)
         while True:
             try:
                 waiting.append(pool.submit(function, next(items)))
@@ -46,6 +48,16 @@ def in_threads(
             yield waiting.popleft().result()
     finally:
         pool.shutdown(cancel_futures=True)
+
+
+def _start_workers(pool: ThreadPoolExecutor, count: int) -> None:
+    """Start them without work: the pool loses track of a thread if Ctrl-C comes while it starts."""
+    started = Event()
+    try:
+        for _ in range(count):
+            pool.submit(started.wait)
+    finally:
+        started.set()
 
 
 def ahead(items: Iterable[T]) -> Generator[T, None, None]:

@@ -106,6 +106,20 @@ def test_threads_keep_the_order_and_read_only_a_few_items_ahead(workers):
     assert number == 19
 
 
+def test_no_call_outlives_a_ctrl_c_at_the_start_of_a_thread(monkeypatch):
+    start, calls = threading.Thread.start, []
+
+    def interrupted(thread):
+        start(thread)
+        time.sleep(0.1)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(threading.Thread, "start", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        list(in_threads(calls.append, [1]))
+    assert calls == []  # the pool would not have waited for it
+
+
 def test_threads_work_while_the_caller_does():
     all_three = threading.Barrier(3, timeout=20)
 
@@ -421,6 +435,20 @@ def test_no_video_decodes_once_and_gives_the_same_tracks(home, tmp_path, monkeyp
     assert len(decoded) == 12 and sorted(results_in(tmp_path)) == ["tracks.npz", "tracks.png"]
     assert np.array_equal(np.load(tmp_path / "tracks.npz")["tracks"], tracks)
     assert read_image(tmp_path / "tracks.png").shape == sheet.shape
+
+
+def test_drawing_while_tracking_gives_the_files_of_a_second_pass(home, tmp_path, monkeypatch):
+    np.save(tmp_path / "points.npy", [[0, 10, 10], [4, 30, 20]])
+    decoded, frames = [], VideoReader.frames
+    counted = lambda *args: (decoded.append(frame) or frame for frame in frames(*args))
+    monkeypatch.setattr(VideoReader, "frames", counted)
+    monkeypatch.setattr("lbm.baselines.refine", lambda *_, **__: None)
+    for option, passes in (("--no-refine", 1), ("--refine", 2)):
+        decoded.clear()
+        words = command("lbm", home, tmp_path / str(passes))
+        script(*words, "--points", tmp_path / "points.npy", option)
+        assert len(decoded) == 12 * passes
+    assert results_in(tmp_path / "1") == results_in(tmp_path / "2")
 
 
 def test_depth_only_is_the_same_depth():

@@ -4,6 +4,8 @@ import re
 import resource
 import subprocess
 import sys
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from pathlib import Path
@@ -295,3 +297,22 @@ def test_reading_and_writing_in_worker_threads(tmp_path):
             written = [writing.submit(writer.write, job.result().image) for job in pending]
         assert not any(job.exception() for job in written)
     assert difference(list(read_video(tmp_path / "b.mp4")), IMAGES) < 8
+
+
+def test_a_video_is_not_finished_while_a_thread_encodes(tmp_path, monkeypatch):
+    """As after a second Ctrl-C, which ends the wait for that thread. FFmpeg would crash."""
+    encode, order, entered = Mp4Writer._encode, [], threading.Event()
+
+    def slowly(writer, frame):
+        entered.set()
+        time.sleep(0.2 if frame else 0)
+        order.append("frame" if frame else "end")
+        encode(writer, frame)
+
+    monkeypatch.setattr(Mp4Writer, "_encode", slowly)
+    with ThreadPoolExecutor(1) as pool, Mp4Writer(tmp_path / "a.mp4", (48, 64), 25) as writer:
+        pool.submit(writer.write, IMAGES[0])
+        entered.wait()
+    assert order == ["frame", "end"]
+    with pytest.raises(ValueError, match="closed"):
+        writer.write(IMAGES[0])

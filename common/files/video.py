@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from fractions import Fraction
 from itertools import chain, dropwhile
 from pathlib import Path
+from threading import Lock
 from types import ModuleType
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -325,6 +326,7 @@ class Mp4Writer:
         self._interval = max(1, round(_TICKS / fps))
         self._ticks: int | None = None  # of the last frame
         self._is_open = True
+        self._lock = Lock()  # FFmpeg crashes if one thread closes the file while another encodes
         factor = min(1, _LONGEST_SIDE / max(size))
         self._size = height, width = [max(1, round(side * factor)) for side in size]
         if factor < 1:
@@ -360,7 +362,9 @@ class Mp4Writer:
         else:
             self._ticks = max(self._ticks + 1, round(time * _TICKS))
         frame.pts = self._ticks
-        with self._reporting():
+        with self._lock, self._reporting():
+            if not self._is_open:
+                raise ValueError(f"{self.path} is closed")
             self._encode(frame)
 
     def __enter__(self) -> Mp4Writer:
@@ -368,8 +372,9 @@ class Mp4Writer:
 
     def __exit__(self, *_: object) -> None:
         """Finish the file. After an error in the block, it holds the frames written until then."""
-        if self._is_open:
-            with self._reporting():
+        with self._lock, self._reporting():
+            if self._is_open:
+                self._is_open = False
                 self._encode(None)
                 self._container.close()
 
