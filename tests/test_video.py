@@ -5,10 +5,10 @@ import resource
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 from pathlib import Path
+from time import sleep
 
 import cv2
 import av
@@ -305,7 +305,7 @@ def test_a_video_is_not_finished_while_a_thread_encodes(tmp_path, monkeypatch):
 
     def slowly(writer, frame):
         entered.set()
-        time.sleep(0.2 if frame else 0)
+        sleep(0.2 if frame else 0)
         order.append("frame" if frame else "end")
         encode(writer, frame)
 

@@ -86,7 +86,11 @@ class Backbone(nn.Module):
         x = frames.float()
         if x.shape[-2:] != self.input_size:
             x = F.interpolate(x, size=self.input_size, mode="bilinear")
-        x = ((x - self.mean) / self.std).to(memory_format=torch.channels_last)
+        x = (x - self.mean) / self.std
+        # On an AMD EPYC with AVX2, channels_last makes training 1.2 times as long at width 256, but
+        # 0.85 times at width 64, and inference 0.8 to 0.9 times
+        is_slower = x.is_cpu and torch.is_grad_enabled() and self.width >= 256
+        x = x.contiguous() if is_slower else x.to(memory_format=torch.channels_last)
         x1 = self.recompute(self.layer1, x)
         x2 = self.recompute(self.layer2, x1) if self.checkpointing else self.layer2(x1)
         x3 = self.recompute(self.layer3, x2) if self.checkpointing else self.layer3(x2)
