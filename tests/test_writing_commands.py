@@ -145,7 +145,6 @@ def home(tmp_path_factory) -> Path:
     shutil.copytree(home / "in/clip", layouts / "lbm-own")
     stereo_trees.put(layouts / "lbm-tapvid/tapvid_davis.pkl", b"\x80\x04}\x8c\x01a}s.")
     storage.pack(data / "moge", layouts / "any-packed")
-    shutil.rmtree(layouts / "any-packed/.written")
     for form, (_, files) in stereo_trees.forms(*stereo_trees.random_pair(0)).items():
         for path, content in files.items():
             stereo_trees.put(layouts / f"public-stereo-{form}" / path, content)
@@ -238,7 +237,8 @@ SHARED = re.compile(r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/
     [*FOLDERS, *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS)],
     ids=label,
 )
-def test_a_command_replaces_its_own_files_only(command, start, tmp_path):
+def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeypatch):
+    monkeypatch.setattr(storage.Outputs, "release", lambda *_: None)  # as if `pack` was interrupted
     out = tmp_path / "first"
     code, output = start(command, out=out)
     written = files_in(out)
@@ -263,6 +263,11 @@ def test_a_command_replaces_its_own_files_only(command, start, tmp_path):
     code, output = start(command, "--overwrite", out=out)
     assert code in (0, 1) and (out / name).read_bytes() != b"the user's", output
     assert (out / "notes.md").read_text() == "stays"
+
+
+def test_a_complete_packed_set_has_no_record(home):
+    names = {path.name for path in (home / "layouts/any-packed").iterdir()}
+    assert names == {"00000.tar", "files.txt", "shards.json"}
 
 
 def aim_at(layouts: list[Path], command: str, start, tmp_path: Path) -> None:

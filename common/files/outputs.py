@@ -145,6 +145,12 @@ class Outputs:
         self._remove_empty_folders(names)
         self._record_of(item).unlink(missing_ok=True)
 
+    def release(self, item: Item) -> None:
+        """Drop the record of an item that is never written again."""
+        self._record_of(item).unlink()
+        with suppress(OSError):  # it has other records
+            (self.folder / RECORDS).rmdir()
+
     def _replaced(self, item: Item) -> list[str]:
         """The files that writing an item replaces or outdates."""
         in_the_way = self._find(item.files, item.patterns)  # first: others record, then write

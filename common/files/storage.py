@@ -135,6 +135,7 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
     outputs.check([item])
     with outputs.writing(item):
         _write_shards(root, files, out)
+    outputs.release(item)  # scripts that upload a packed set expect files only
     print(f"train with {out} instead of {root}, or where you copy that folder to")
 
 
