@@ -312,7 +312,7 @@ def test_inference_writes_instances_of_the_data_format(images, straight, tmp_pat
     monkeypatch.setattr(dist, "world_size", lambda: 2)
     monkeypatch.setattr(dist, "gather", lambda value: [value] * 2)
     assert call(infer.main, photos, "--checkpoint", straight, "--out", tmp_path / "share") == 0
-    assert [path.name for path in (tmp_path / "share").iterdir()] == ["1"]
+    assert sorted(path.name for path in (tmp_path / "share").iterdir()) == [".written", "1"]
 
 
 def test_inference_of_panoramas_and_of_what_it_cannot_use(images, straight, tmp_path):

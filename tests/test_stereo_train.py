@@ -368,9 +368,10 @@ def test_inference_of_one_pair_and_of_shared_folders(
     shutil.rmtree(tmp_path / "out")
     monkeypatch.setattr(dist, "rank", lambda: 1)
     monkeypatch.setattr(dist, "world_size", lambda: 2)
+    monkeypatch.setattr(dist, "gather", lambda value: [value] * 2)
     assert call(infer.main, "--left_file", left, "--right_file", right, *words) == 0
     names = sorted(path.name for path in (tmp_path / "out").iterdir())
-    assert names == ["0001.pfm", "0001_disparity.jpg"]
+    assert names == [".written", "0001.pfm", "0001_disparity.jpg"]
 
 
 def test_inference_refuses_what_it_cannot_use(pairs, straight, tmp_path):
