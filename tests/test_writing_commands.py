@@ -229,7 +229,10 @@ def recorded(folder: Path) -> set[str]:
 
 
 # Lists that a command adds to, and files with a fixed content or a name that nobody else uses
-SHARED = re.compile(r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points")
+SHARED = re.compile(
+    r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points"
+    r"|scheduler/scheduler_config\.json"  # make_tiny.py writes it only if it is missing
+)
 
 
 @pytest.mark.parametrize(

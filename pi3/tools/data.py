@@ -66,7 +66,7 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
         if readers:
             return readers
     try:
-        capture = next(iter(find_captures(root).values()))
+        capture = next(iter(find_captures(Path(root)).values()))
     except ValueError:
         known = "neither TartanAir, ScanNet, CO3Dv2, WAI nor VGGT-Omega, nor sequences with color/"
         raise FileNotFoundError(f"{root}: no such folder, or {known}, depth/ and pose/") from None
