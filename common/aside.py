@@ -37,7 +37,8 @@ def copy(paths: Iterable[Path], earlier: Path) -> None:
     """Copy those that exist. Weights are never changed in place, so a hard link does for them."""
     for path in paths:
         if path.is_dir():
-            shutil.copytree(path, _target(path, earlier))
+            _target(path, earlier).mkdir(exist_ok=True)
+            copy(path.iterdir(), earlier)
         elif path.exists():
             _link_or_copy(path, _target(path, earlier))
 
@@ -132,4 +133,4 @@ def _link_or_copy(path: Path, target: Path) -> None:
             return
         except OSError:  # some file systems have no hard links
             pass
-    shutil.copy(path, target)
+    shutil.copyfile(path, target)  # without its mode: the source may be read-only

@@ -139,11 +139,10 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
     """Write {tag: what `show_points` takes} to a folder for TensorBoard, in place of the points of
     an earlier call, and say how to look. Other logs in the folder stay.
     """
+    if not scenes:
+        return
     outputs = Outputs(folder, "infer.py", overwrite=True)  # nobody else writes such a name
     item = Item("points", (), ["events.out.*.points"], partial(_unrecorded_points, Path(folder)))
-    if not scenes:
-        outputs.remove(item)
-        return
     from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
     with outputs.writing(item), SummaryWriter(folder, filename_suffix=".points") as board:

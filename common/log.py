@@ -3,17 +3,21 @@
 Nothing is written before `begin`: a command that fails early leaves nothing.
 """
 
+import errno
 import functools
 import json
 import os
 import re
 import socket
+import stat
 import sys
+import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import torch
 from torch import Tensor
@@ -29,9 +33,11 @@ from .aside import keep_config  # noqa: F401
 from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
 from .forks import decide_by_config  # noqa: F401
 
+_APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
+
 
 def on_main_rank(write):
-    """A method for the main rank alone. With a full disk the log ends, and not the run."""
+    """A method for the main rank alone. A full disk does not end the run."""
 
     @functools.wraps(write)
     def method(self, *args):
@@ -61,6 +67,9 @@ class Logger:
         self.waited = 0.0  # seconds for data since the last log line
         # (2,) float64 for each name: sum and number of finite entries
         self.window: dict[str, Tensor] = {}
+        # What a full disk has refused is written later: text by file name, and TensorBoard's points
+        self._unwritten: dict[str, str] = {}
+        self._unplotted: list[tuple[str, float, int]] = []
 
     # ------------------------------------------------------------------------------ files
 
@@ -93,8 +102,7 @@ class Logger:
             if not self.failed:
                 self.failed = True
                 line = f"ERROR: cannot log in {self.folder}: {error}; training continues"
-                with suppress(OSError):  # stderr may lie on the same disk
-                    print(line, file=sys.stderr, flush=True)
+                _print(line, sys.stderr)
 
     def take_folder(self) -> None:
         """Lock the workspace against other runs."""
@@ -153,41 +161,72 @@ class Logger:
     def scalars(self, step: int, values: dict[str, float]) -> None:
         """One line of metrics.jsonl and one TensorBoard point for each tag."""
         row = {"step": step} | {tag: float(value) for tag, value in values.items()}
-        for tag in values:
-            self.board.add_scalar(tag, row[tag], step)
-        with open(self.folder / "metrics.jsonl", "a", encoding="utf-8") as file:
-            file.write(json.dumps(row) + "\n")
+        self._unplotted += [(tag, row[tag], step) for tag in values]
+        self._append("metrics.jsonl", json.dumps(row) + "\n")
+        self._plot()
+
+    def _plot(self) -> None:
+        with self._working_board() as board:
+            for point in self._unplotted:
+                board.add_scalar(*point)
+        self._unplotted = []
+
+    @contextmanager
+    def _working_board(self) -> Iterator[Any]:
+        """`board`, flushed after the block. A SummaryWriter never recovers from a failed write, so
+        a new one takes its place once there is room.
+        """
+        try:
+            self.board.flush()
+        except OSError:
+            with tempfile.TemporaryFile(dir=self.folder) as probe:
+                probe.write(bytes(2**16))  # or each attempt would leave an empty event file
+            self.board = type(self.board)(self.folder / "tb")
+        yield self.board
+        self.board.flush()
+
+    def _append(self, name: str, lines: str) -> None:
+        """Append to a file of the workspace. After an OSError the next call writes these, too."""
+        with _APPENDING:
+            self._unwritten[name] = self._unwritten.get(name, "") + lines
+            _append_whole(self.folder / name, self._unwritten[name])
+            del self._unwritten[name]
 
     @on_main_rank
     def image(self, step: int, tag: str, rgb) -> None:
         """rgb: (H, W, 3) uint8, to TensorBoard and vis/step_{step:08d}/{tag}.png."""
         write_image(self.folder / "vis" / f"step_{step:08d}" / f"{tag.replace('/', '_')}.png", rgb)
-        self.board.add_image(tag, rgb, step, dataformats="HWC")
+        with self._working_board() as board:
+            board.add_image(tag, rgb, step, dataformats="HWC")
 
     @on_main_rank
     def points(self, step: int, tag: str, points, colours, poses) -> None:
         """A point cloud and cameras to TensorBoard's 3-D view; see `show_points`."""
-        show_points(self.board, step, tag, points, colours, poses)
+        with self._working_board() as board:
+            show_points(board, step, tag, points, colours, poses)
+
+    @on_main_rank
+    def markdown(self, step: int, tag: str, text: str) -> None:
+        """A text to TensorBoard's TEXT tab."""
+        with self._working_board() as board:
+            board.add_text(tag, text, step)
 
     @on_main_rank
     def text(self, line: str) -> None:
         """One line to the screen, above a progress bar, and to log.txt."""
-        tqdm.write(line, file=sys.stdout)
-        sys.stdout.flush()
+        _print(line, sys.stdout)
         if self.started:
             self.write_line(line)
         else:
             self.early_lines.append(line)
 
     def write_line(self, line: str) -> None:
-        with open(self.folder / "log.txt", "a", encoding="utf-8") as file:
-            file.write(f"{time.strftime('%F %T')} {line}\n")
+        self._append("log.txt", f"{time.strftime('%F %T')} {line}\n")
 
     def warn(self, line: str) -> None:
         """One line from whichever rank has something to report."""
         line = f"rank {dist.rank()}: {line}"
-        tqdm.write(line, file=sys.stdout)
-        sys.stdout.flush()
+        _print(line, sys.stdout)
         with suppress(OSError):
             self.write_line(line)
 
@@ -197,7 +236,10 @@ class Logger:
         if self.bar:
             self.bar.close()
         if self.board:
-            self.board.close()
+            with self.writing():
+                self._append("metrics.jsonl", "")
+                self._plot()
+                self.board.close()
             self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
 
     # ------------------------------------------------------------------------------ means
@@ -287,6 +329,33 @@ class Logger:
         pace = self.printed / (step - self.first_step)
         left = tqdm.format_interval(pace * (self.last_step - step))
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
+
+
+def _print(line: str, stream: TextIO) -> None:
+    """Print above a progress bar, if the stream takes it. Once its terminal or pipe is closed, a
+    stream is sent to the null device: other prints would raise, and Python would exit with 120.
+    """
+    try:
+        tqdm.write(line, file=stream)
+        stream.flush()
+    except OSError as error:
+        with suppress(OSError), open(os.devnull, "wb") as null:
+            closed = os.fstat(stream.fileno())
+            if stat.S_ISREG(closed.st_mode) or error.errno == errno.EAGAIN:  # these may recover
+                return
+            for descriptor in (1, 2):
+                if os.path.samestat(closed, os.fstat(descriptor)):
+                    os.dup2(null.fileno(), descriptor)
+
+
+def _append_whole(path: Path, text: str) -> None:
+    """Append all of a text to a file, or none of it and raise OSError."""
+    content = text.encode(errors="backslashreplace")  # a file's name need not be UTF-8
+    with open(path, "ab", buffering=0) as file:
+        written = file.write(content)
+        if written < len(content):
+            file.truncate(file.tell() - written)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def rates(cfg: dict) -> dict[str, float]:

@@ -280,7 +280,7 @@ class Validation:
             self.log.text(line)
         self.save(verdict)
         text = "\n".join(["```", *table, "```", verdict])
-        self.log.board.add_text("val/result", text, last)
+        self.log.markdown(last, "val/result", text)
         shown = [min(self.progress.scores), self.progress.best or 0, last]
         picture = self.compare(list(dict.fromkeys(shown)))
         if picture is not None:
@@ -309,9 +309,10 @@ class Validation:
         for step in steps:
             number, name = self.place(step)
             path = self.log.folder / "vis" / f"step_{number:08d}" / f"{name.replace('/', '_')}.png"
-            if not path.exists():
+            try:
+                sheets.append(read_image(path))
+            except (OSError, ValueError):  # also if a full disk has cut it short
                 return None
-            sheets.append(read_image(path))
         # With another `val.drawn` there are more rows, or fewer: the first ones are the same
         height = min(map(len, sheets))
         start = (sheets[0].shape[1] + GAP) * self.given // len(self.columns)

@@ -8,7 +8,6 @@ resume         the same command again
 """
 
 import math
-import shutil
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -187,7 +186,7 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
     """
     if run.earlier and pipeline.is_dir():
         aside.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
-        shutil.copytree(pipeline, run.earlier / "pipeline", dirs_exist_ok=True)
+        aside.copy([pipeline], run.earlier)
     elif run.is_first and pipeline.is_dir():
         earlier = aside.next_folder(pipeline.parent)
         aside.copy([pipeline], earlier)
