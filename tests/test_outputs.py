@@ -2,8 +2,10 @@
 command to that rule.
 """
 
+import errno
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -18,9 +20,9 @@ ITEM = Item("a", ["a.txt", "maps/a.txt"])
 def write(folder, item=ITEM, text="result", names=None, **options):
     outputs = Outputs(folder, "test", **options)
     outputs.check([item])
-    with outputs.writing(item):
+    with outputs.staging(item) as stage:
         for name in names or item.files:
-            put(folder / name, text)
+            put(stage / name, text)
     return outputs
 
 
@@ -130,6 +132,30 @@ def test_an_interrupted_command_does_not_claim_what_it_has_not_written(tmp_path)
     put(tmp_path / "maps/a.txt")
     with pytest.raises(InTheWay, match=r"maps.a\.txt"):
         write(tmp_path)
+
+
+def test_what_a_killed_command_has_staged_is_dropped(tmp_path):
+    write(tmp_path)
+    (record,) = tmp_path.glob(".written/*")
+    put(record.with_suffix(".new") / "half.txt")
+    write(tmp_path)
+    assert set(content(tmp_path)) == set(ITEM.files) and [*record.parent.iterdir()] == [record]
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.EXDEV, "another disk")])
+def test_all_new_files_arrive_once_the_first_has(error, tmp_path, monkeypatch):
+    write(tmp_path)
+    replace, errors = os.replace, [error]
+
+    def failing(source, target):
+        if target == tmp_path / "maps/a.txt" and errors:
+            raise errors.pop()
+        replace(source, target)
+
+    monkeypatch.setattr(os, "replace", failing)
+    with suppress(KeyboardInterrupt):
+        write(tmp_path, text="new")
+    assert not errors and content(tmp_path) == dict.fromkeys(ITEM.files, "new")
 
 
 def test_another_source_of_the_same_name_is_refused(tmp_path):

@@ -2,9 +2,11 @@
 
 In a folder: only those that it has recorded as its own, and that nobody has changed since. The
 records are in FOLDER/.written, one for each item, so that several processes can share a folder.
+New files are staged there too, and replace the item's earlier ones once all are complete.
 A single output file: any but an input or a checkpoint, once the new one is complete.
 """
 
+import errno
 import hashlib
 import json
 import os
@@ -14,16 +16,20 @@ import tempfile
 import zipfile
 import zlib
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tqdm import tqdm
+
 from .. import system
 from .disk import is_full, safe_join, write_whole
 
 RECORDS = ".written"
+_STAGE = re.compile(r"[/\\]?\.written[/\\]\w+\.new")
+_EARLIER = "are from an earlier run"
 _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 
@@ -43,13 +49,16 @@ class Item(NamedTuple):
     unrecorded: Callable[[], Iterable[str]] = tuple
     source: str | Path | None = None  # if given, another source of the same name is refused
     job: str = ""  # equal for calls that give the same result: see `Outputs.progress`
+    # {optional file, or folder of such: digest of what it is computed from}. An earlier file that
+    # is not written again stays if its recorded digest starts with this one; with "", always.
+    origins: Mapping[str, str] = {}
 
 
 class Outputs:
-    """The output folder of a command. `check` all items first, then write each in `writing`.
+    """The output folder of a command. `check` all items first, then write each in `staging`.
 
     inputs: files, and folders of them. overwrite: replace other files too, but never an input.
-    option: what a refusal asks to choose another of.
+    option: what a refusal asks to choose another of. say: gets the lines about removed files.
     """
 
     def __init__(
@@ -59,10 +68,13 @@ class Outputs:
         inputs: Iterable[str | Path | None] = (),
         overwrite: bool = False,
         option: str = "folder for --out",
+        say: Callable[[str], None] = tqdm.write,
     ):
         self.folder = Path(folder)
         self.command = command
         self.overwrite = overwrite
+        self.former_jobs: list[str] = []  # the digests that earlier versions gave the same job
+        self._say = say
         self._option = option
         self._inputs = inputs
         self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
@@ -80,7 +92,7 @@ class Outputs:
         """
         free = shutil.disk_usage(_nearest(self.folder)).free
         if likely > free:
-            own = (name for item in items for name in self._own(item))
+            own = (name for item in items for name in self.files_of(item))
             free += sum((self.folder / name).stat().st_size for name in own)
         room = f"{free / 1e9:.3g} GB are free: {remedy}, or choose another {self._option}"
         if least > free:
@@ -101,20 +113,96 @@ class Outputs:
     def progress(self, item: Item) -> str:
         """How far the same job got with an item: "done", "begun", or "" if it has no such files."""
         record = self._read(item)
-        if not item.job or record.get("job") != item.job:
+        if not item.job or record.get("job") not in (item.job, *self.former_jobs):
             return ""
         if not record["done"]:
             return "begun"
         files = record["files"].items()
         return "done" if all(_is_unchanged(self.folder / name, it) for name, it in files) else ""
 
+    def with_earlier(self, item: Item, fault: str) -> str:
+        """The error message of an item, which also says so if it has earlier results."""
+        folders = [os.path.dirname(name) for name in self.files_of(item)]
+        if not folders:
+            return fault
+        return _with_earlier(fault, self.folder / os.path.commonpath(folders))
+
+    @contextmanager
+    def staging(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
+        """Yields an empty folder to write the item into. If the block succeeds, its files move to
+        the output folder and stale ones are removed. Otherwise the earlier files stay as they are.
+
+        faults: a list to which the block adds the parts that it leaves out, such as unreadable
+        frames. ValueError if there are more than last time and earlier files would be lost.
+        """
+        earlier = self._replaced(item)
+        stage = self._record_of(item).with_suffix(".new")
+        try:
+            with self._naming_a_full_disk():
+                shutil.rmtree(stage, ignore_errors=True)  # left by a killed process
+                stage.mkdir(parents=True)
+                yield stage
+                self._commit(item, stage, earlier, faults)
+        except (OSError, ValueError) as error:
+            _reword(error, self.with_earlier(item, unstaged(str(error))))
+            raise
+        finally:
+            shutil.rmtree(stage, ignore_errors=True)
+
+    def _commit(self, item: Item, stage: Path, earlier: list[str], faults: Sequence[str]) -> None:
+        record = self._read(item)
+        new = _find(stage, [*item.files, *item.origins], item.patterns)
+        stale = self._stale(item, set(earlier).difference(new))
+        if stale and len(faults) > record.get("faults", 0) and not self.overwrite:
+            raise ValueError(f"{faults[0]}: repair it, or leave it out with --overwrite")
+        renewed = {_origin_key(item, name) for name in new}
+        origins = {key: origin for key, origin in item.origins.items() if key in renewed}
+        item = item._replace(origins=record.get("origins", {}) | origins)
+        names = sorted({*earlier, *new})
+        self._write(item, dict.fromkeys(names), ())  # if killed, these are its own
+        self._remove_stale(stale)
+        try:
+            _move_files(stage, self.folder)
+        except KeyboardInterrupt:  # never leave old and new files mixed
+            _move_files(stage, self.folder)
+            raise
+        self._write(item, self._fingerprints(names), (), True, len(faults))
+
+    def _stale(self, item: Item, names: Iterable[str]) -> list[str]:
+        """Those of the item's earlier files that do not belong to its new result."""
+        recorded = self._read(item).get("origins", {})
+        stale, unknown = [], []
+        for name in sorted(names):
+            key = _origin_key(item, name)
+            origin = item.origins.get(key)
+            if origin and key not in recorded:  # written by a version that recorded none
+                unknown.append(name)
+            elif origin is None or not recorded.get(key, "").startswith(origin):
+                stale.append(name)
+        if unknown:
+            doubt = "which an earlier run may have computed with other weights or options"
+            self._say(f"WARNING: {self.folder}: kept {_listed(unknown)}, {doubt}")
+        return stale
+
+    def _remove_stale(self, names: list[str]) -> None:
+        self._delete(names)
+        self._remove_empty_folders(names)
+        if names:
+            self._say(f"{self.folder}: removed stale results of an earlier run: {_listed(names)}")
+
     @contextmanager
     def writing(self, item: Item, keep: bool = False) -> Iterator[None]:
-        """Remove the item's earlier files, and record those that the block writes. keep: remove
-        nothing, as the block continues the files or replaces them itself.
+        """Write in place, where no finished result is at risk: remove the item's earlier files, and
+        record those that the block writes. keep: remove nothing, as the block continues the files
+        or replaces them itself.
         """
-        try:
+        with self._naming_a_full_disk():
             yield from self._recording(item, keep)
+
+    @contextmanager
+    def _naming_a_full_disk(self) -> Iterator[None]:
+        try:
+            yield
         except OSError as error:
             if not is_full(error) or "free some space" in str(error):  # it has its remedy
                 raise
@@ -134,16 +222,17 @@ class Outputs:
             yield
             done = True
         finally:
-            files = self._fingerprints(self._find(names, item.patterns), done)
+            files = self._fingerprints(_find(self.folder, names, item.patterns), done)
             self._write(item, files, (), done)
             self._remove_empty_folders(name for name in earlier if name not in files)
 
     def remove(self, item: Item) -> None:
-        """Remove an item's earlier files, where there will be no new ones."""
-        names = [name for name in self._own(item) if not self._is_input(name, is_own=True)]
-        self._delete(names)
-        self._remove_empty_folders(names)
-        self._record_of(item).unlink(missing_ok=True)
+        """Remove the stale files of an item that will get no new ones."""
+        names = [name for name in self.files_of(item) if not self._is_input(name, is_own=True)]
+        stale = self._stale(item, names)
+        self._remove_stale(stale)
+        if len(stale) == len(names):
+            self._record_of(item).unlink(missing_ok=True)
 
     def release(self, item: Item) -> None:
         """Drop the record of an item that is never written again."""
@@ -153,8 +242,9 @@ class Outputs:
 
     def _replaced(self, item: Item) -> list[str]:
         """The files that writing an item replaces or outdates."""
-        in_the_way = self._find(item.files, item.patterns)  # first: others record, then write
-        own = self._own(item)
+        # Files before the record: other processes record first, and then write
+        in_the_way = _find(self.folder, item.files, item.patterns)
+        own = self.files_of(item)
         remedy = f"choose another {self._option}"
         for name in in_the_way:
             path = self.folder / name
@@ -174,11 +264,11 @@ class Outputs:
         stale = own.difference(in_the_way)
         return in_the_way + sorted(name for name in stale if not self._is_input(name, is_own=True))
 
-    def _own(self, item: Item) -> set[str]:
+    def files_of(self, item: Item) -> set[str]:
         """The files of an item that are as this command left them."""
         record = self._read(item)
         if record:
-            files = dict.fromkeys(self._find((), record["patterns"])) | record["files"]
+            files = dict.fromkeys(_find(self.folder, (), record["patterns"])) | record["files"]
         elif item.name in self._adopted:
             files = self._adopted[item.name]
         else:
@@ -202,20 +292,13 @@ class Outputs:
     def _input_ids(self) -> set:
         return {_identity(path) for path in self._inputs if path} - {None}
 
-    def _find(self, names: Iterable[str], patterns: Iterable[str]) -> list[str]:
-        found = {name for name in names if os.path.lexists(self.folder / name)}
-        for pattern in patterns:
-            paths = self.folder.glob(pattern)
-            found.update(path.relative_to(self.folder).as_posix() for path in paths)
-        return sorted(found)
-
     def _fingerprints(self, names: Iterable[str], read: bool = True) -> dict[str, list]:
         """{name: [size, time, checksum]}. read: false where that would take too long."""
         files = {}
         for name in names:
             path = self.folder / name
             noted = self._noted.pop(name, None)
-            with suppress(FileNotFoundError, IsADirectoryError):
+            if path.is_file():
                 status = path.stat()
                 files[name] = [status.st_size, status.st_mtime_ns, None]
                 if noted and noted[:2] == files[name][:2]:
@@ -252,15 +335,75 @@ class Outputs:
             return json.loads(self._record_of(item).read_bytes())
         return {}
 
-    def _write(self, item: Item, files: dict, patterns: Sequence[str], done: bool = False) -> None:
+    def _write(
+        self, item: Item, files: dict, patterns: Sequence[str], done: bool = False, faults: int = 0
+    ) -> None:
         record = {"command": self.command, "item": item.name, "source": self._source_of(item)}
         record |= {"job": item.job, "done": done, "patterns": list(patterns), "files": files}
+        record |= {"origins": dict(item.origins), "faults": faults}
         write_whole(self._record_of(item), [json.dumps(record).encode()])
 
 
 def add_overwrite(parser: ArgumentParser) -> None:
     words = "also replace files that this command did not write; never an input"
     parser.add_argument("--overwrite", action="store_true", help=words)
+
+
+def unstaged(text: str | Path) -> str:
+    """A message or path, with the folder of `Outputs.staging` replaced by the output folder."""
+    return _STAGE.sub(lambda found: "." if found[0].startswith(".") else "", str(text))
+
+
+@contextmanager
+def naming_earlier(result: Path) -> Iterator[None]:
+    """If the block fails before it has replaced this file, the error says that it is an old one."""
+    before = _identity(result)
+    try:
+        yield
+    except (OSError, ValueError, KeyboardInterrupt) as error:
+        if before and _identity(result) == before and not isinstance(error, InTheWay):
+            _reword(error, _with_earlier(str(error), result.parent))
+        raise
+
+
+def _with_earlier(fault: str, folder: Path) -> str:
+    return fault if _EARLIER in fault else f"{fault}; the results in {folder} {_EARLIER}"
+
+
+def _reword(error: BaseException, message: str) -> None:
+    """Change the message of an error that has nothing else. It keeps its type and traceback."""
+    if len(error.args) < 2:
+        error.args = (message,)
+
+
+def _origin_key(item: Item, name: str) -> str:
+    return name if name in item.origins else os.path.dirname(name)
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return ", ".join(names[:5]) + more
+
+
+def _find(folder: Path, names: Iterable[str], patterns: Iterable[str]) -> list[str]:
+    found = {name for name in names if os.path.lexists(folder / name)}
+    for pattern in patterns:
+        found.update(path.relative_to(folder).as_posix() for path in folder.glob(pattern))
+    return sorted(found)
+
+
+def _move_files(source: Path, target: Path) -> None:
+    for folder, _, names in os.walk(source):
+        to = target / os.path.relpath(folder, source)
+        to.mkdir(exist_ok=True)
+        for name in names:
+            try:
+                system.replace(Path(folder, name), to / name)
+            except OSError as error:
+                if error.errno != errno.EXDEV:
+                    raise
+                (to / name).unlink(missing_ok=True)  # `to` is a link to another disk
+                shutil.copyfile(Path(folder, name), to / name)
 
 
 def _is_unchanged(path: Path, fingerprint: list | None) -> bool:
