@@ -4,10 +4,11 @@ import hashlib
 import os
 import signal
 import sys
+import threading
 import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -53,18 +54,45 @@ def progress(items: Iterable[T], title: str, total: int, unit: str) -> Iterator[
 @contextmanager
 def interruptible(line: str) -> Iterator[None]:
     """Ctrl-C, or SIGTERM as a scheduler sends it, ends the block and the script with this line."""
+    if threading.current_thread() is not threading.main_thread():  # only that one gets signals
+        yield
+        return
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
-    except KeyboardInterrupt:
-        print(f"interrupted: {line}", file=sys.stderr, flush=True)
+    except KeyboardInterrupt as error:  # `naming_earlier` may have given it a message
+        print(f"interrupted: {line}{error}", file=sys.stderr, flush=True)
         sys.exit(130)
     finally:
         signal.signal(signal.SIGTERM, before)
 
 
+def about_unfinished(outputs: Iterable[tuple[Outputs, Item]]) -> str:
+    """What to append to the line of `interruptible`, for a job of many inputs."""
+    has_earlier = any(folder.files_of(item) for folder, item in outputs)
+    return "; unfinished inputs keep the results of an earlier run" if has_earlier else ""
+
+
+def digest_of(
+    args: Namespace, files: Iterable[str | Path | None], ignored: Sequence[str] = ()
+) -> str:
+    """A digest of the options, and of input files and weights by their sizes and times. It does
+    not depend on how the paths of these files are spelled.
+    """
+    ignored = ["out", "overwrite", "device", "checkpoint", "onnx", *ignored]
+    options = {name: value for name, value in vars(args).items() if name not in ignored}
+    digest = hashlib.sha256(repr(options).encode())
+    for file in filter(None, files):
+        version: tuple = (str(file),)  # of a URL
+        with suppress(OSError):
+            status = os.stat(file)
+            version = (Path(file).resolve().parts[-2:], status.st_size, status.st_mtime_ns)
+        digest.update(repr(version).encode())
+    return digest.hexdigest()[:16]
+
+
 def job_of(args: Namespace, files: Iterable[str | Path], ignored: Sequence[str] = ()) -> str:
-    """A digest of the options and of the input files and weights, by their sizes and times."""
+    """The digest that earlier versions recorded, one for all inputs: see `Outputs.former_jobs`."""
     ignored = ["out", "overwrite", "device", *ignored]
     options = {name: value for name, value in vars(args).items() if name not in ignored}
     digest = hashlib.sha256(repr(options).encode())
@@ -82,7 +110,7 @@ def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T
     left = [key for key, pairs in outputs.items() if not is_done(pairs)]
     if left and len(left) < len(outputs) and dist.is_main():
         done = f"{len(outputs) - len(left)} of {len(outputs)} {unit}s are done"
-        print(f"continuing an interrupted job: {done}", flush=True)
+        print(f"continuing an earlier job: {done}", flush=True)
     dist.gather(None)  # no rank writes before all have looked
     mine = (left or list(outputs))[dist.rank() :: dist.world_size()]
     if not left:

@@ -6,11 +6,12 @@ python lbm/infer.py --checkpoint lbm.pt frames/ --points points.csv --out tracks
 python lbm/infer.py clip.mp4 --points points.csv --backward --csv --out tracks/
 
 Frames count from 0. The centre of the first pixel is at (0.5, 0.5). After Ctrl-C, tracks.npz has
-the frames that were tracked until then.
+the frames that were tracked until then; beside a finished result, tracks_unfinished.npz has them.
 """
 
 import sys
 from argparse import Namespace
+from contextlib import suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -27,12 +28,13 @@ from common import config, dist
 from common.files.disk import blame
 from common.files.faults import in_one_line
 from common.files.npy import load_npy
-from common.files.outputs import add_overwrite
+from common.files.outputs import add_overwrite, naming_earlier
 from common.files.tables import read_table
-from common.inference import interruptible, progress, tell_unused, unused_amp
+from common.inference import digest_of, interruptible, progress, tell_unused, unused_amp
 from common.memory import free_memory, is_exhausted
 from common.overlap import ahead
 from common.zoo import hub
+from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise
 
 from . import baselines
@@ -42,7 +44,7 @@ from .model import LBM, Tracks, at_frame, check_points, point_grid
 from .model import track, track_backward, track_frames
 from .results import Results, draw  # noqa: F401 - released versions had `draw` here
 from .video import Backwards, Video
-from .weights import NETWORKS, QUALITY
+from .weights import NETWORKS, QUALITY, file_of
 
 _RESULT_BYTES = 13  # of a point in a frame
 _FEWER = "use a smaller --grid or fewer --points"
@@ -54,18 +56,18 @@ def main() -> None:
     if not dist.is_main():  # one video is the work of one process
         return
 
-    # Check the inputs and the output folder; the image of an earlier call may lie among the frames
-    video = Video(args.video, args.max_frames, but=args.out / "tracks.png")
-    queries = _choose_queries(args, video)
-    results = Results(args, video, queries)
-    tell_unused(_unused_options(args, queries) | unused_amp(args, device))
+    with interruptible("the same command starts again"), naming_earlier(args.out / "tracks.npz"):
+        # Check the inputs and the output folder; an earlier tracks.png may lie among the frames
+        video = Video(args.video, args.max_frames, but=args.out / "tracks.png")
+        queries = _choose_queries(args, video)
+        results = Results(args, video, queries, _origin(args, video))
+        tell_unused(_unused_options(args, queries) | unused_amp(args, device))
 
-    model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
-    _check_memory(model, len(queries))
+        model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
+        _check_memory(model, len(queries))
 
-    # Read, predict and write
-    found = Tracks(queries, video.length)
-    with interruptible("the same command starts again"):
+        # Read, predict and write
+        found = Tracks(queries, video.length)
         try:
             _predict(model, args, video, queries, found, results)
         except BaseException as error:
@@ -111,6 +113,16 @@ def _parse_arguments() -> Namespace:
     if args.refine is None:
         args.refine = args.checkpoint == "base" and not args.onnx
     return args
+
+
+def _origin(args: Namespace, video: Video) -> str:
+    """A digest of what the tracks are computed from."""
+    weights = args.onnx
+    with suppress(FileNotFoundError):  # `open_model` says where to get them
+        weights = weights or find_weights(file_of(args.checkpoint))
+    files = [weights, args.config, args.points, *video.files()]
+    paths = ["video", "named", "config", "points"]
+    return digest_of(args, files, ignored=[*paths, "labels", "csv", "no_video"])
 
 
 def _choose_queries(args: Namespace, video: Video) -> np.ndarray:

@@ -2,7 +2,7 @@
 
 from argparse import Namespace
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +12,8 @@ from torch import Tensor
 
 from common.draw import sheet
 from common.files.disk import blame
-from common.files.outputs import Item, Outputs
+from common.files.faults import in_one_line
+from common.files.outputs import Item, Outputs, unstaged
 from common.files.video import Mp4Writer
 from common.images import write_image
 from common.inference import progress
@@ -25,14 +26,19 @@ from .video import Video
 
 _SHOWN = 6  # frames in tracks.png
 _UNSURE = 0.5  # uncertainty from which a point is drawn as hidden
+_UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # beside a finished tracks.npz
 
 _Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
 
 
 class Results:
-    """The files in --out and --labels. Refuses at once what is in the way, or does not fit."""
+    """The files in --out and --labels. Refuses at once what is in the way, or does not fit.
+    origin: a digest of what the tracks are computed from.
+    """
 
-    def __init__(self, args: Namespace, video: Video, queries: np.ndarray) -> None:
+    def __init__(
+        self, args: Namespace, video: Video, queries: np.ndarray, origin: str = ""
+    ) -> None:
         self.args = args
         self.video = video
         self.queries = queries
@@ -40,9 +46,10 @@ class Results:
         self.outputs = Outputs(args.out, "lbm/infer.py", inputs, args.overwrite)
         files = ["tracks.npz", "tracks.png"]
         files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
-        self.item = Item("tracks", files, (), partial(_unrecorded, args.out))
-        self.outputs.check([self.item])
-        self.earlier = [name for name in ("tracks.csv", "tracks.mp4") if (args.out / name).exists()]
+        origins = dict.fromkeys(["tracks.csv", "tracks.mp4"], origin) if origin else {}
+        self.item = Item("tracks", files, (), partial(_unrecorded, args.out), origins=origins)
+        self.outputs.check([self.item, _UNFINISHED])
+        self._staging = ExitStack()  # stays open from `draw_tracked` to `write`
         self.is_drawn = False  # by `draw_tracked`
         if args.labels:
             self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
@@ -68,48 +75,84 @@ class Results:
             is_sure = (found["visible"] > 0) & (found["uncertainty"] < _UNSURE)
             return frame, points, started & is_sure
 
-        with self.outputs.writing(self.item):
+        with ExitStack() as stack:
+            self._stage = stack.enter_context(self.outputs.staging(self.item))
             frames = in_threads(fetch, enumerate(tracked))
-            _draw_all(self.args.out, self.video, frames, self.video.length, self.queries)
+            _draw_all(self._stage, self.video, frames, self.video.length, self.queries)
+            self._staging = stack.pop_all()
         self.is_drawn = True
 
     def write(self, found: dict[str, np.ndarray]) -> None:
         """Write all that is asked for. found: the result of `track`."""
-        args, video, out = self.args, self.video, self.args.out
         tracks, visible, uncertainty = found.values()
         share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
         points = f"{len(self.queries)} points"
         print(f"{points} tracked through {len(tracks)} frames; {share:.0%} visible")
-        with self.outputs.writing(self.item, keep=self.is_drawn):
-            arrays = self._write_arrays(found)
-            if args.csv:
-                write_csv(out / "tracks.csv", tracks, visible, arrays.get("times"))
-                columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
-                print(f"{out / 'tracks.csv'}: {columns}")
-            is_sure = visible & (uncertainty < _UNSURE)
-            if args.no_video:
-                _draw_kept(out, video, tracks, is_sure, self.queries)
-            elif not self.is_drawn:
-                draw(out, video, tracks, is_sure, self.queries)
-        image = out / "tracks.png"
-        print(image if args.no_video else f"{out / 'tracks.mp4'}, {image}")
-        for name in self.earlier:
-            if not (out / name).exists():
-                print(f"{out / name} was from an earlier call, and is removed")
-        if args.labels:
-            with self.labels.writing(self.clip):
-                frames = progress(ahead(video), "labels", len(tracks), "frame")
-                print(write_labels(args.labels / self.clip.name, frames, arrays))
+        try:
+            with self._staging as stack:
+                if not self.is_drawn:
+                    self._stage = stack.enter_context(self.outputs.staging(self.item))
+                self._refuse_new_damage()
+                lines = self._write_files(self._stage, found)
+        except BaseException:
+            self._rescue(found)
+            raise
+        self.outputs.remove(_UNFINISHED)
+        print(unstaged("\n".join(lines)))
 
     def write_unfinished(self, found: dict[str, np.ndarray]) -> None:
-        """Write tracks.npz alone, with the frames that were tracked before an interruption."""
+        """Save the frames that were tracked before an interruption."""
         count = len(found["tracks"])
         if count:
             print(f"stopped after {count} of {self.video.length} frames: saving their tracks")
-            with self.outputs.writing(self.item):
-                self._write_arrays(found | {"unfinished": np.array(True)})
+            self._rescue(found | {"unfinished": np.array(True)})
 
-    def _write_arrays(self, found: dict[str, np.ndarray]) -> dict:
+    def _rescue(self, found: dict[str, np.ndarray]) -> None:
+        """Write the tracks alone; under another name if tracks.npz is a finished result."""
+        item = self.item if self._finished_frames() is None else _UNFINISHED
+        with self.outputs.staging(item) as stage:
+            line = self._write_arrays(stage / item.files[0], found)
+        print(unstaged(line), flush=True)
+
+    def _finished_frames(self) -> set[str] | None:
+        """The images that an earlier, finished tracks.npz has read; None if there is none."""
+        path = self.args.out / "tracks.npz"
+        with suppress(OSError, ValueError), blame(path), np.load(path) as arrays:
+            if "unfinished" not in arrays:
+                return set(arrays.get("frames", ())) - set(arrays.get("damaged", ()))
+        return None
+
+    def _refuse_new_damage(self) -> None:
+        tracked = self._finished_frames() or ()
+        faults = [fault for name, fault in self.video.damaged.items() if name in tracked]
+        if faults and not self.args.overwrite:
+            remedy = "repair it, or accept the frame before it with --overwrite"
+            raise ValueError(f"{in_one_line(faults)}: {remedy}")
+
+    def _write_files(self, out: Path, found: dict[str, np.ndarray]) -> list[str]:
+        """Returns the lines about them."""
+        args, video = self.args, self.video
+        tracks, visible, uncertainty = found.values()
+        lines = [self._write_arrays(out / "tracks.npz", found)]
+        if args.csv:
+            times = np.array(video.times[: len(tracks)]) if video.reader else None
+            write_csv(out / "tracks.csv", tracks, visible, times)
+            columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
+            lines.append(f"{out / 'tracks.csv'}: {columns}")
+        is_sure = visible & (uncertainty < _UNSURE)
+        if args.no_video:
+            _draw_kept(out, video, tracks, is_sure, self.queries)
+        elif not self.is_drawn:
+            draw(out, video, tracks, is_sure, self.queries)
+        image = out / "tracks.png"
+        lines.append(str(image) if args.no_video else f"{out / 'tracks.mp4'}, {image}")
+        if args.labels:
+            with self.labels.staging(self.clip) as stage:
+                frames = progress(ahead(video), "labels", len(tracks), "frame")
+                lines.append(write_labels(stage / self.clip.name, frames, found))
+        return lines
+
+    def _write_arrays(self, path: Path, found: dict[str, np.ndarray]) -> str:
         video, count = self.video, len(found["tracks"])
         arrays: dict = found | {"queries": self.queries, "fps": video.fps, "pixel_center": 0.5}
         if video.reader:
@@ -117,11 +160,11 @@ class Results:
             arrays["pixel_aspect"] = video.reader.pixel_aspect
         else:
             arrays["frames"] = np.array(video.names)[:count]
-        path = self.args.out / "tracks.npz"
+        if video.damaged:
+            arrays["damaged"] = np.array(list(video.damaged))
         np.savez_compressed(path, **arrays)
         content = "visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
-        print(f"{path}: tracks (T, N, 2) px, {content}", flush=True)
-        return arrays
+        return f"{path}: tracks (T, N, 2) px, {content}"
 
 
 def draw(

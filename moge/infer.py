@@ -15,11 +15,12 @@ The same command continues an interrupted folder or video.
 """
 
 import argparse
-import glob
+import itertools
 import math
+import shutil
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import spec_from_file_location
@@ -40,11 +41,12 @@ from common.draw import write_points
 from common.files.depth import fit_depth
 from common.files.faults import in_one_line, noting
 from common.files.images import IMAGES, read_visible, shown_size
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import list_photographs, result_names
 from common.files.ply import masked
 from common.files.video import VideoReader, is_video
-from common.inference import interruptible, job_of, progress, remaining, tell_unused, unused_amp
+from common.inference import about_unfinished, digest_of, interruptible, job_of, progress
+from common.inference import remaining, tell_unused, unused_amp
 from common.memory import free_memory
 from common.overlap import in_threads
 from common.zoo import hub
@@ -59,7 +61,8 @@ from .labels import consistent, write_labels
 from .mesh import require_trimesh
 from .model import MoGe
 from .nets.panorama import infer_panorama
-from .results import FRAMES, item_of, labels_item, write_geometry, write_panorama
+from .results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
+from .results import write_geometry, write_panorama
 from .results import overview  # noqa: F401 - released versions had it here
 from .video import write_video
 from .weights import NETWORKS, QUALITY, file_of
@@ -68,6 +71,8 @@ SHOWN = 8  # images in TensorBoard's 3-D view
 LARGEST = 1920 * 1080  # pixels of the results, where --resize does not tell: 55 bytes each
 MEMORY = 400  # bytes that a pixel of the results takes meanwhile
 _NO_UNIT = '{"metric": false}\n'  # scene.json of labels
+_UNFINISHED = "depth_unfinished"  # a video's new depth files, while depth/ has earlier ones
+_FORMATS = ("labels", "maps", "ply", "glb", "threshold", "show")  # they do not change the depth
 
 
 @dataclass(eq=False)
@@ -78,7 +83,8 @@ class _Work:
     name: str  # of its folder in OUT
     is_video: bool
     outputs: list[tuple[Outputs, Item]] = field(default_factory=list)  # its results come last
-    frames: Item | None = None  # the depth files of a video of this name
+    frames: Item | None = None  # the depth files of a video
+    frame_bytes: int = 0  # of all of them
     lines: list[str] = field(default_factory=list)  # to print
     faults: list[str] = field(default_factory=list)
     arrays: dict = field(default_factory=dict)  # image, visible, out, mirrored; then scene
@@ -107,11 +113,13 @@ def main() -> None:
     mine = remaining({work: work.outputs for work in inputs}, "input")
 
     scenes, failed = {}, []
-    with interruptible("the same command continues"):
+    earlier = about_unfinished(work.outputs[-1] for work in mine)
+    with interruptible(f"the same command continues{earlier}"):
         for done in _run(args, model, options, most, mine):
             for line in done.lines:
-                tqdm.write(line)
-            failed += done.faults
+                tqdm.write(unstaged(line))
+            results, item = done.outputs[-1]
+            failed += [results.with_earlier(item, fault) for fault in done.faults]
             if "scene" in done.arrays:
                 scenes[done.name] = done.arrays["scene"]
 
@@ -214,33 +222,27 @@ def _check_outputs(args: argparse.Namespace, inputs: list[_Work]) -> None:
     """Give each input its `outputs`, and refuse files that are in the way."""
     files = [work.path for work in inputs]
     weights = args.onnx or find_weights(file_of(args.checkpoint))
-    job = job_of(args, [weights, *files])
-    frames_job = job_of(args, [weights, *files], ignored=["maps"])  # --no_maps keeps the frames
+    former_jobs = [job_of(args, [weights, *files], ignored) for ignored in ([], ["maps"])]
+    jobs = {work: digest_of(args, [weights, work.path], ["images"]) for work in inputs}
     results = Outputs(args.out, "moge/infer.py", files, args.overwrite)
-    for work in inputs:
-        work.outputs = [(results, item_of(args, work.name, work.is_video, job))]
-        work.frames = _frames_item(args.out, work.name, frames_job)
+    results.former_jobs = former_jobs
+    for work, job in jobs.items():
+        origin = digest_of(args, [weights, work.path], ["images", *_FORMATS])
+        work.outputs = [(results, item_of(args, work.name, work.is_video, job, origin))]
+        work.frames = frames_item(args.out, work.name, origin)
         if work.is_video and args.maps:
             work.outputs.insert(0, (results, work.frames))
     results.check(item for work in inputs for _, item in work.outputs)
     if args.labels:
         labels = Outputs(args.labels, "moge/infer.py", files, args.overwrite, "--labels")
-        items = {work: labels_item(args, work.name, job) for work in inputs if not work.is_video}
+        labels.former_jobs = former_jobs
+        images = [work for work in inputs if not work.is_video]
+        items = {work: labels_item(args, work.name, jobs[work]) for work in images}
         scene = args.labels / "scene.json"
         is_own = lambda: [scene.name] * (scene.read_text(encoding="utf-8") == _NO_UNIT)
         labels.check([Item(scene.name, [scene.name], (), is_own), *items.values()])
         for work, item in items.items():
             work.outputs.insert(0, (labels, item))
-
-
-def _frames_item(out: Path, name: str, job: str) -> Item:
-    pattern = f"{glob.escape(name)}/{FRAMES}"
-
-    def unrecorded() -> list[str]:
-        is_result = (out / name / "fov.json").exists()
-        return [f"{name}/depth/{file.name}" for file in out.glob(pattern)] if is_result else []
-
-    return Item(f"{name}/depth", (), [pattern], unrecorded, job=job)
 
 
 def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
@@ -250,7 +252,9 @@ def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
         with suppress(ValueError):  # a damaged video is named when it is read
             if work.is_video:
                 video = VideoReader(work.path, square_pixels=True)
-                frames += video.count() * math.prod(_shrunk_size(*video.size[::-1], args.resize))
+                pixels = video.count() * math.prod(_shrunk_size(*video.size[::-1], args.resize))
+                work.frame_bytes = 4 * pixels
+                frames += pixels
             elif size := shown_size(work.path):
                 images += math.prod(_shrunk_size(*size, args.resize))
     least = args.maps * (4 * frames + (16 if args.panorama else 28) * images)
@@ -341,53 +345,88 @@ def _predict(args: argparse.Namespace, model: MoGe, options: dict, work: _Work) 
 
 
 def _write(args: argparse.Namespace, unit: str, work: _Work) -> _Work:
-    """Write an image's results. If it has failed, its earlier results go."""
+    """Write an image's results, unless it has failed."""
     arrays, work.arrays = work.arrays, {}
-    folder = args.out / work.name
-    results, _ = work.outputs[-1]
-    results.remove(work.frames)
-    if not work.faults:
-        with work.noting(), ExitStack() as stack:
-            for outputs, item in work.outputs:
-                stack.enter_context(outputs.writing(item))
-            image, out = arrays["image"], without_hidden(arrays["out"], arrays["visible"])
-            if args.panorama:
-                text = write_panorama(folder, image, out, args)
-            else:
-                keep = out["mask"] & ~depth_edges(out["depth"], out["mask"], args.threshold)
-                text = write_geometry(folder, image, out, keep, args, unit)
-            if work.is_shown:
-                work.arrays["scene"] = (*masked(keep, out["points"], image), [np.eye(4)])
-            if args.labels:
-                sure = keep & consistent(out["depth"], arrays["mirrored"])
-                is_metric = bool(unit)
-                work.lines.append(write_labels(args.labels, work.name, image, out, sure, is_metric))
-            work.lines.append(f"{folder}: {text}{work.resized}")
     if work.faults:
-        for outputs, item in work.outputs:
-            outputs.remove(item)
+        return work
+    folder = args.out / work.name
+    with work.noting(), ExitStack() as stack:
+        stages = [stack.enter_context(outputs.staging(item)) for outputs, item in work.outputs]
+        new = stages[-1] / work.name
+        image, out = arrays["image"], without_hidden(arrays["out"], arrays["visible"])
+        if args.panorama:
+            text = write_panorama(new, image, out, args)
+        else:
+            keep = out["mask"] & ~depth_edges(out["depth"], out["mask"], args.threshold)
+            text = write_geometry(new, image, out, keep, args, unit)
+        if args.labels:
+            sure = keep & consistent(out["depth"], arrays["mirrored"])
+            work.lines.append(write_labels(stages[0], work.name, image, out, sure, bool(unit)))
+        if work.is_shown:
+            work.arrays["scene"] = (*masked(keep, out["points"], image), [np.eye(4)])
+        work.lines += keep_other_fov(folder, new, is_video=False)
+        work.lines.append(f"{folder}: {text}{work.resized}")
     return work
 
 
 def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Work) -> _Work:
-    """Write a video's results, and reuse the depth files that the same job has left."""
+    """Write a video's results."""
     folder = args.out / work.name
     results, item = work.outputs[-1]
-    resume = bool(results.progress(work.frames))
-    if resume:
-        count = sum(1 for _ in folder.glob(FRAMES))
-        tqdm.write(f"{folder}: continuing, with the depth of {count} frames that is there")
-    elif not args.maps:
-        results.remove(work.frames)
-        if results.progress(item) == "begun":
-            tqdm.write(f"{folder}: starting again, as --no_maps has kept no depth")
-    frames = results.writing(work.frames, keep=resume) if args.maps else nullcontext()
     resize = partial(shrink, longest=args.resize, most=most)
-    note = lambda file: results.note(f"{work.name}/depth/{file.name}")
-    with work.noting(), frames, results.writing(item):
-        text = write_video(folder, work.path, infer, resize, args.fov_x, args.maps, resume, note)
+    has_frames = any(folder.glob(FRAMES)) or (folder / _UNFINISHED).exists()
+    with work.noting(), results.staging(item) as stage:
+        new = stage / work.name
+        write = partial(write_video, new, work.path, infer, resize, args.fov_x, args.maps)
+        if not args.maps:
+            text = write(bool(results.progress(work.frames)), depth_folder=folder / "depth")
+            results.remove(work.frames)
+        elif results.progress(work.frames) or not has_frames:
+            text = _write_frames(results, work.frames, write)
+        else:
+            text = _replace_frames(results, work, write)
+        work.lines += keep_other_fov(folder, new, is_video=True)
         work.lines.append(f"{folder}: {text}")
     return work
+
+
+def _write_frames(
+    results: Outputs, frames: Item, write: partial, after_first: Callable[[], None] | None = None
+) -> str:
+    """Call `write_video` for these depth files, and reuse those that the same job has left."""
+    folder = results.folder / frames.name
+    resume = bool(results.progress(frames))
+    if resume:
+        count = sum(1 for _ in folder.glob("*.npy"))
+        tqdm.write(f"{folder}: continuing, with the {count} frames that are there")
+    counter = itertools.count()
+
+    def on_saved(file: Path) -> None:
+        results.note(f"{frames.name}/{file.name}")
+        if after_first and next(counter) == 0:
+            after_first()
+
+    with results.writing(frames, keep=resume):
+        return write(resume, on_saved, folder)
+
+
+def _replace_frames(results: Outputs, work: _Work, write: partial) -> str:
+    """Write a video's depth files beside the earlier ones, and replace those at the end."""
+    unfinished = frames_item(results.folder, work.name, work.frames.job, _UNFINISHED)
+    folder = results.folder / unfinished.name
+
+    def make_room() -> None:
+        written = sum(file.stat().st_size for file in folder.iterdir())
+        if shutil.disk_usage(folder).free < work.frame_bytes - written:
+            tqdm.write(f"{folder.parent}: no room for both, so the earlier frames are replaced now")
+            results.remove(work.frames._replace(origins={}))
+
+    text = _write_frames(results, unfinished, write, make_room)
+    with results.staging(work.frames) as stage:
+        (stage / work.name).mkdir()
+        shutil.move(folder, stage / work.frames.name)
+    results.release(unfinished)
+    return text
 
 
 def _report(args: argparse.Namespace, inputs: list[_Work], scenes: dict[str, tuple]) -> None:

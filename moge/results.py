@@ -1,7 +1,9 @@
 """The files that infer.py writes for an image or a panorama. Those of a video: see video.py."""
 
+import glob
 import json
 import math
+import shutil
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
@@ -28,14 +30,46 @@ _PANORAMA_MAPS = ["distance.npy", "points.npy"]
 _PNG_LEVEL = 1  # of depth.png: a third of the time of level 7
 
 
-def item_of(args: Namespace, name: str, is_video: bool, job: str) -> Item:
-    """The files in OUT/NAME, except for the depth of a video's frames."""
-    files = _VIDEO
-    if not is_video:
+def item_of(args: Namespace, name: str, is_video: bool, job: str, origin: str = "") -> Item:
+    """The files in OUT/NAME, except for the depth of a video's frames. An image and a video of the
+    same name, as in a Live Photo, share the folder. origin: see `Item.origins`.
+    """
+    optional = [*_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"]
+    if is_video:
+        files = _VIDEO
+        origins = dict.fromkeys([*_IMAGE, *_PANORAMA, *optional, "fov_image.json"], "")
+    else:
         files, maps = (_PANORAMA, _PANORAMA_MAPS) if args.panorama else (_IMAGE, _MAPS)
         files = files + maps * args.maps + ["pointcloud.ply"] * args.ply + ["mesh.glb"] * args.glb
+        origins = dict.fromkeys(["times.npy", "depth_vis.mp4", "fov_video.json"], "")
+        origins |= dict.fromkeys(optional, origin)
     paths = [f"{name}/{file}" for file in files]
-    return Item(name, paths, (), partial(_unrecorded, args.out, name), job=job)
+    origins = {f"{name}/{file}": digest for file, digest in origins.items()}
+    return Item(name, paths, (), partial(_unrecorded, args.out, name), job=job, origins=origins)
+
+
+def frames_item(out: Path, name: str, origin: str, part: str = "depth") -> Item:
+    """The depth files of a video, in OUT/NAME/PART."""
+    folder = f"{name}/{part}"
+    pattern = f"{glob.escape(folder)}/{Path(FRAMES).name}"
+
+    def unrecorded() -> list[str]:
+        is_result = (out / name / "fov.json").exists()
+        return [f"{folder}/{file.name}" for file in out.glob(pattern)] if is_result else []
+
+    return Item(folder, (), [pattern], unrecorded, job=origin, origins={folder: origin})
+
+
+def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
+    """If fov.json in `folder` belongs to the other half of a Live Photo, copy it into `new` under
+    another name. Returns a line about that.
+    """
+    other, its_file = ("image", "meta.json") if is_video else ("video", "times.npy")
+    copy = folder / f"fov_{other}.json"
+    if copy.exists() or not all((folder / name).exists() for name in (its_file, "fov.json")):
+        return []
+    shutil.copyfile(folder / "fov.json", new / copy.name)
+    return [f"{folder} is shared with the {other} of this name, whose fov.json is now {copy.name}"]
 
 
 def _unrecorded(out: Path, name: str) -> list[str]:

@@ -35,13 +35,14 @@ def write_video(
     maps: bool,
     resume: bool = False,
     on_saved: Callable[[Path], None] = lambda file: None,
+    depth_folder: Path | None = None,
 ) -> str:
     """Write depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy; returns a line
     about it.
 
     infer(image, fov_x=...) is `MoGe.infer`. shrink: gives a frame the size of the results. fov_x:
     in degrees, if known. resume: the depth files in the folder are of this job, and are used.
-    on_saved: is called with each depth file.
+    on_saved: is called with each depth file. depth_folder: for these files, instead of depth/.
     """
     video = VideoReader(path, square_pixels=True)
     count = video.count()
@@ -53,13 +54,16 @@ def write_video(
     limits = disparity_limits(depths[np.isfinite(depths) & (depths > 0)])
     del samples, depths
 
-    (folder / "depth" if maps else folder).mkdir(parents=True, exist_ok=True)
+    frames = depth_folder or folder / "depth"
+    folder.mkdir(parents=True, exist_ok=True)
+    if maps:
+        frames.mkdir(parents=True, exist_ok=True)
     fov = {"fov_x": round(fov_x, 2), "fov_y": round(fov_y, 2)}
     (folder / "fov.json").write_text(json.dumps(fov), encoding="utf-8")
 
     def read() -> Iterator[tuple[Frame, np.ndarray | None]]:
         for frame in video.frames():
-            stored = _stored_depth(_file_of(folder, frame), (height, width)) if resume else None
+            stored = _stored_depth(_file_of(frames, frame), (height, width)) if resume else None
             yield frame._replace(image=shrink(frame.image)), stored
 
     def predict(given: tuple[Frame, np.ndarray | None]) -> tuple[Frame, np.ndarray, bool]:
@@ -71,9 +75,9 @@ def write_video(
     def save(found: tuple[Frame, np.ndarray, bool]) -> Frame:
         frame, depth, is_new = found
         if maps and is_new:
-            np.save(_file_of(folder, frame), depth)
+            np.save(_file_of(frames, frame), depth)
         if maps:
-            on_saved(_file_of(folder, frame))
+            on_saved(_file_of(frames, frame))
         known = (depth > 0) & (depth < np.inf)
         return frame._replace(image=colorize(1 / np.where(known, depth, np.nan), *limits))
 
@@ -101,7 +105,7 @@ def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
 
 
 def _file_of(folder: Path, frame: Frame) -> Path:
-    return folder / "depth" / f"{frame.number:06d}.npy"
+    return folder / f"{frame.number:06d}.npy"
 
 
 def _stored_depth(path: Path, shape: tuple[int, int]) -> np.ndarray | None:

@@ -27,9 +27,9 @@ from tqdm import tqdm
 
 from common import config, data, dist
 from common.files.faults import in_one_line, noting
-from common.files.outputs import Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
-from common.inference import interruptible, progress
+from common.inference import about_unfinished, digest_of, interruptible, progress
 from common.zoo import hub
 from common.zoo.messages import advise
 
@@ -41,7 +41,9 @@ from .model import UNet, sampler
 from .nets.camera import VIEWS, camera_angles, camera_vectors, published_angles, view_names
 from .readers import list_pictures, read_input
 from .results import add_mesh, grid, item_of, write_views
-from .weights import NETWORKS, QUALITY, Networks
+from .weights import NETWORKS, QUALITY, Networks, folders_of, unet_file
+
+_NOT_IN_ORIGIN = ("pictures", "unet", "variant", "batch", "mesh")  # paths, and what changes no view
 
 
 def main() -> None:
@@ -67,16 +69,20 @@ def main() -> None:
 
     # Read, predict and write
     failed, without_mesh = [], []
-    with interruptible("the same command starts again"):
+    weights = unet_file(args.unet or folders_of(args.checkpoint)["unet"])
+    earlier = about_unfinished((outputs, item_of(outputs.folder, name, False)) for name in files)
+    with interruptible(f"the same command starts again{earlier}"):
         batches = _read(args, networks, files, outputs, failed)
         predicted = _predict(args, networks, device, dtype, batches)
-        for name, condition, images in progress(predicted, "infer", len(files), "image"):
-            _write(args, outputs, name, condition, images, without_mesh)
+        for name, seed, condition, images in progress(predicted, "infer", len(files), "image"):
+            origin = f"{seed} {digest_of(args, [weights, files[name]], _NOT_IN_ORIGIN)}"
+            item = item_of(outputs.folder, name, args.mesh, origin)
+            _write(args, outputs, item, condition, images, without_mesh)
 
     if len(failed) == len(files):
         raise ValueError(failed[0])
     advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
-    faults = {"images left out": failed, "meshes left out": without_mesh}
+    faults = {"images left out": failed, "meshes left out": list(map(unstaged, without_mesh))}
     lines = [f"{len(it)} {what}: {in_one_line(it)}" for what, it in faults.items() if it]
     if lines:
         raise ValueError("; ".join(lines))
@@ -150,9 +156,7 @@ def _read(
     outputs: Outputs,
     failed: list[str],
 ) -> Iterator[dict]:
-    """Batches of the images. failed: gets a line for each that cannot be read, whose earlier
-    results go.
-    """
+    """Batches of the images. failed: gets a line for each that cannot be read."""
     views = args.views
     angles = published_angles(len(views)) if args.published else camera_angles("front", views)
     camera = camera_vectors(angles, PRED_TYPES[args.domain])
@@ -167,7 +171,7 @@ def _read(
                 about = {"camera": camera, "seed": args.seed + number - before, "name": name}
                 samples.append(read_input(files[name], *form, *preparation) | about)
             if len(failed) > before:
-                outputs.remove(item_of(outputs.folder, name, args.mesh))
+                failed[-1] = outputs.with_earlier(item_of(outputs.folder, name, False), failed[-1])
         if samples:
             yield data.stack(samples)
 
@@ -178,33 +182,35 @@ def _predict(
     device: torch.device,
     dtype: torch.dtype | None,
     batches: Iterator[dict],
-) -> Iterator[tuple[str, Tensor, Tensor]]:
-    """The name, the input (3, R, R) and the views (D, V, 3, R, R) of each image."""
+) -> Iterator[tuple[str, int, Tensor, Tensor]]:
+    """The name, the seed, the input (3, R, R) and the views (D, V, 3, R, R) of each image."""
     generate = sampler(*networks, args.steps, args.guidance, args.eta, dtype)
     for batch in batches:
+        seeds = batch["seed"].tolist()
         batch = data.to_device(batch, device)
-        yield from zip(batch["name"], batch["condition"], generate(batch), strict=True)
+        yield from zip(batch["name"], seeds, batch["condition"], generate(batch), strict=True)
 
 
 def _write(
     args: argparse.Namespace,
     outputs: Outputs,
-    name: str,
+    item: Item,
     condition: Tensor,
     images: Tensor,
     without_mesh: list[str],
 ) -> None:
-    folder = outputs.folder / name
+    folder = outputs.folder / item.name
     domains, views = PRED_TYPES[args.domain], args.views
-    with outputs.writing(item_of(outputs.folder, name, args.mesh)):
-        write_views(folder, images, domains, views, args.background, args.published)
-        write_image(folder / "grid.png", grid(condition, images, domains, views))
+    with outputs.staging(item) as stage:
+        new = stage / item.name
+        write_views(new, images, domains, views, args.background, args.published)
+        write_image(new / "grid.png", grid(condition, images, domains, views))
         count = len(domains) * len(views)
         tqdm.write(f"{folder}: {count} views of {args.size} x {args.size}, and grid.png")
         if args.mesh:
             with noting(without_mesh):
-                add_mesh(folder, images.device)
-    if not args.mesh and (folder / "mesh.ply").exists():
+                add_mesh(new, images.device)
+    if (folder / "mesh.ply").exists() and f"{item.name}/mesh.ply" not in outputs.files_of(item):
         tqdm.write(f"WARNING: {folder / 'mesh.ply'} is not made from these views, and stays")
 
 

@@ -9,7 +9,7 @@ from PIL import Image
 from torch import Tensor
 
 from common.draw import sheet
-from common.files.outputs import Item
+from common.files.outputs import Item, unstaged
 from common.images import write_image
 
 from .draw import to_uint8
@@ -24,8 +24,8 @@ _VIEWS += ("normals/normals_000_*.png", "masked_colors/rgb_000_*.png")
 _MESH = ["mesh.ply", "turntable.png"]
 
 
-def item_of(out: Path, name: str, with_mesh: bool) -> Item:
-    """The files in OUT/NAME, for `Outputs`."""
+def item_of(out: Path, name: str, with_mesh: bool, origin: str = "") -> Item:
+    """The files in OUT/NAME, for `Outputs`. origin: a digest of what the views are made from."""
     patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
 
     def unrecorded() -> list[str]:
@@ -36,8 +36,10 @@ def item_of(out: Path, name: str, with_mesh: bool) -> Item:
         others = [f"{name}/{file}" for file in ("grid.png", *_MESH)]
         return others + [path.relative_to(out).as_posix() for path in views]
 
-    files = ["grid.png"] + _MESH * with_mesh
-    return Item(name, [f"{name}/{file}" for file in files], patterns, unrecorded)
+    mesh = [f"{name}/{file}" for file in _MESH]
+    files = [f"{name}/grid.png"] + mesh * with_mesh
+    origins = dict.fromkeys(mesh, origin) if origin else {}
+    return Item(name, files, patterns, unrecorded, origins=origins)
 
 
 def write_views(
@@ -84,4 +86,5 @@ def add_mesh(folder: Path, device: torch.device) -> None:
     mesh = reconstruct(folder, device)
     write_mesh(folder / "mesh.ply", mesh)
     write_image(folder / "turntable.png", draw_turntable(mesh))
-    print(f"{folder}: mesh.ply with {len(mesh.faces)} triangles, and turntable.png", flush=True)
+    files = f"mesh.ply with {len(mesh.faces)} triangles, and turntable.png"
+    print(f"{unstaged(folder)}: {files}", flush=True)

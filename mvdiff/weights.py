@@ -29,7 +29,7 @@ from common.log import Logger
 from common.saved import Saved
 from common.weights import fit_weights, matches, read_weights
 from common.zoo import hub
-from common.zoo.find import find_best, find_checkpoint
+from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import add_lora, merge
 from common.zoo.pretrained import fitting, start_lines
@@ -119,13 +119,25 @@ def read_config(root: str | Path, part: str) -> dict:
     return read_json(part_folder(root, part) / config_name(part))
 
 
-def read_unet(name: str | Path) -> tuple[dict[str, Tensor], dict]:
-    """Weights, averaged if possible, and config.json of a UNet, named as for `part_folder`."""
+def _trained_file(name: str | Path) -> Path | None:
+    """The file that a run or a file name stands for; None for a weights folder."""
     path = Path(name)
     if path.is_file() and path.stem.isdigit():
         name = f"{path.parent}:{int(path.stem)}"
     if path.is_file() or find_checkpoint(name) or find_best(path):
-        weights, about = read_weights(name)
+        return find_weights(name)
+    return None
+
+
+def unet_file(name: str | Path) -> Path:
+    """The file that `read_unet` reads."""
+    return _trained_file(name) or part_file(name, "unet")
+
+
+def read_unet(name: str | Path) -> tuple[dict[str, Tensor], dict]:
+    """Weights, averaged if possible, and config.json of a UNet, named as for `part_folder`."""
+    if path := _trained_file(name):
+        weights, about = read_weights(path)
         return rename(weights), about.get("config") or read_config(name, "unet")
     return read_part(name, "unet"), read_config(name, "unet")
 

@@ -21,7 +21,7 @@ from scipy.spatial.transform import Rotation
 
 from common.files.disk import write_bytes
 from common.files.images import read_alpha, read_image
-from common.files.outputs import Item
+from common.files.outputs import Item, unstaged
 from common.files.storage import read_json
 from common.images import write_image
 from common.inference import progress
@@ -146,7 +146,8 @@ def write_project(
     if renamed:
         line += f"; {len(renamed)} renamed, as splatting tools need ASCII names: {renamed[0]}"
         line += ", ..." * (len(renamed) > 1)
-    for smaller in sorted(folder.glob("images_[0-9]*")):  # as nerfstudio and gsplat make them
+    project = Path(unstaged(folder))
+    for smaller in sorted(project.glob("images_[0-9]*")):  # as nerfstudio and gsplat make them
         line += f"\nWARNING: {smaller} was made from an earlier project: remove it if images differ"
     return line
 

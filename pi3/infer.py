@@ -25,7 +25,7 @@ from common import config, dist
 from common.draw import write_points
 from common.export import OnnxFile
 from common.files.faults import in_one_line
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, naming_earlier, unstaged
 from common.gpu import DEVICES
 from common.inference import interruptible, progress, tell_unused, unused_amp
 from common.memory import free_memory, is_exhausted
@@ -70,16 +70,17 @@ def main() -> None:
     if not dist.is_main():  # one scene is the work of one process
         return
 
-    inputs = find_inputs(args.input)
-    count = count_inputs(inputs, args.interval)
-    results, project = _check_outputs(args, inputs, count)
+    with interruptible("the same command starts again"), naming_earlier(args.out / "cameras.npz"):
+        inputs = find_inputs(args.input)
+        count = count_inputs(inputs, args.interval)
+        results, project = _check_outputs(args, inputs, count)
 
-    model, pixel_limit = _open_model(args, device)
-    tell_unused(_unused_options(args, model) | unused_amp(args, device))
-    _check_memory(count, pixel_limit)
+        model, pixel_limit = _open_model(args, device)
+        tell_unused(_unused_options(args, model) | unused_amp(args, device))
+        _check_memory(count, pixel_limit)
 
-    with interruptible("the same command starts again"):
         scene = _read(args, inputs, count, pixel_limit)
+        _refuse_new_damage(args, inputs, scene)
         out = _predict(args, model, device, inputs, scene)
         _write(args, results, project, inputs, scene, out, isinstance(model, Pi3X))
 
@@ -218,6 +219,16 @@ def _read(args: Namespace, inputs: list[Path], count: int, pixel_limit: int) -> 
     return _Scene(images, list(shapes), views, opaque, times, given, failed)
 
 
+def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> None:
+    """ValueError if the earlier results have an image that can no longer be read."""
+    if not scene.failed or args.overwrite:
+        return
+    left_out = files_by_name(inputs, args.interval).keys() - scene.names
+    if any((args.out / "depth" / f"{name}.png").exists() for name in left_out):
+        remedy = "repair it, or leave it out with --overwrite"
+        raise ValueError(f"{in_one_line(scene.failed)}: {remedy}")
+
+
 def _predict(
     args: Namespace, model: Pi3 | OnnxFile, device: torch.device, inputs: list[Path], scene: _Scene
 ) -> dict[str, np.ndarray]:
@@ -290,8 +301,8 @@ def _write(
     if scene.times:
         about["times"] = np.array(scene.times)
     unit = " m" if is_metric else ""  # else up to scale
-    with results.writing(_scene_item(args, inputs)):
-        arrays, cloud = write_scene(args.out, out, about, scene.images, args.max_points, unit)
+    with results.staging(_scene_item(args, inputs)) as stage:
+        arrays, cloud = write_scene(stage, out, about, scene.images, args.max_points, unit)
     print(f"{keep.mean():.0%} of the points kept")
     if keep.mean() < 0.2:
         print("for more points, use --edge none or a smaller --conf")
@@ -303,8 +314,9 @@ def _write(
         again = ahead(read_inputs(inputs, args.interval, []))
         sources = ((image, files.get(name)) for name, image in again)
         most = min(args.max_points, _COLMAP_POINTS)
-        with project.writing(project_item(project.folder)):
-            print(write_project(project.folder, scene.views, sources, arrays, scene.images, most))
+        with project.staging(project_item(project.folder)) as stage:
+            line = write_project(stage, scene.views, sources, arrays, scene.images, most)
+        print(unstaged(line))
         if "matched" not in out:
             print("WARNING: unrefined cameras may be too inaccurate for splatting: see --refine")
     elif (project.folder / "sparse").exists():  # it stays, as other programs work in it

@@ -34,9 +34,10 @@ from common.draw import write_points
 from common.files.disk import tell_once
 from common.files.faults import in_one_line, noting
 from common.files.images import read_alpha, shown_size
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import list_photographs
-from common.inference import interruptible, job_of, progress, remaining, tell_unused, unused_amp
+from common.inference import about_unfinished, interruptible, job_of, progress, remaining
+from common.inference import tell_unused, unused_amp
 from common.overlap import in_threads
 from common.zoo import hub
 from common.zoo.find import find_weights
@@ -84,7 +85,8 @@ def main() -> None:
     sizes = {pair: shown_size(pair.left) for pair in pairs}
     _check_calibration(args, sizes)
     pixels = sum(width * height for width, height in filter(None, sizes.values()))
-    outputs = check_outputs(args, pairs, pixels, _job(args, pairs))
+    weights = args.onnx or find_weights(file_of(args.checkpoint))
+    outputs = check_outputs(args, pairs, pixels, _job(args, pairs, weights), weights)
     tell_unused(_unused_options(args) | unused_amp(args, device))
 
     model = _open_model(args, device)
@@ -98,11 +100,13 @@ def main() -> None:
     predicted = map(partial(_predict, args, model, dtype), read)
     written = in_threads(partial(_write, args), predicted, workers=2)
     scenes, failed = {}, []
-    with interruptible("the same command continues"), closing(written):
+    earlier = about_unfinished(outputs[pair][-1] for pair in mine)
+    with interruptible(f"the same command continues{earlier}"), closing(written):
         for done in progress(written, "infer", len(mine), "pair"):
             for line in done.lines:
-                tqdm.write(line)
-            failed += done.faults
+                tqdm.write(unstaged(line))
+            results, item = done.outputs[-1]
+            failed += [results.with_earlier(item, fault) for fault in done.faults]
             if done.scene and len(scenes) < _SHOWN:
                 scenes[done.pair.name] = done.scene
 
@@ -205,8 +209,7 @@ def _camera_of(args: argparse.Namespace, pair: Pair, size: tuple[int, int]) -> d
     return read_camera(args.intrinsics, pair.name, size, *given)
 
 
-def _job(args: argparse.Namespace, pairs: list[Pair]) -> str:
-    weights = args.onnx or find_weights(file_of(args.checkpoint))
+def _job(args: argparse.Namespace, pairs: list[Pair], weights: str | Path) -> str:
     images = [file for pair in pairs for file in (pair.left, pair.right)]
     return job_of(args, filter(None, [weights, args.intrinsics, *images]))
 
@@ -308,26 +311,24 @@ def _predict(
 
 
 def _write(args: argparse.Namespace, work: _Work) -> _Work:
-    """Refine and write a pair's results. If it has failed, its earlier results go."""
+    """Refine and write a pair's results, unless it has failed."""
     name = work.pair.name
 
     def refined(disparity: np.ndarray, left: np.ndarray, right: np.ndarray) -> np.ndarray:
         return baselines.refine(left, right, disparity) if args.refine else disparity
 
-    if not work.faults:
-        with noting(work.faults, name, "make the images smaller"), ExitStack() as stack:
-            for outputs, item in work.outputs:
-                stack.enter_context(outputs.writing(item))
-            disparity = refined(work.disparity, *work.views)
-            if args.labels:
-                teacher = partial(refined, work.mirrored)
-                work.lines.append(write_labels(args.labels, name, work.views, disparity, teacher))
-            disparity = disparity - work.pair.x_offset
-            say = work.lines.append
-            work.scene = write_pair(args, name, work.views[0], disparity, work.camera, say)
     if work.faults:
-        for outputs, item in work.outputs:
-            outputs.remove(item)
+        return work
+    with noting(work.faults, name, "make the images smaller"), ExitStack() as stack:
+        folders = [stack.enter_context(outputs.staging(item)) for outputs, item in work.outputs]
+        folders = folders or [args.labels, args.out]  # for `write_results`
+        disparity = refined(work.disparity, *work.views)
+        if args.labels:
+            teacher = partial(refined, work.mirrored)
+            work.lines.append(write_labels(folders[0], name, work.views, disparity, teacher))
+        disparity = disparity - work.pair.x_offset
+        say = work.lines.append
+        work.scene = write_pair(args, name, work.views[0], disparity, work.camera, say, folders[-1])
     return work
 
 

@@ -14,6 +14,7 @@ from common.files.outputs import Item, Outputs
 from common.files.ply import masked
 from common.files.png import encode_kitti, write_png16
 from common.images import read_png16, write_image, write_ply
+from common.inference import digest_of
 
 from .draw import disparity_limits, unproject
 from .formats.codes import encode_pfm, read_disparity
@@ -22,17 +23,24 @@ from .formats.layouts import Pair
 Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
 
 _CODECS = {"pfm": "pfm", "png": "div:256", "npz": ""}  # of the formats
+# Options that name files, that choose what is written, and that change only depth and points
+_FILES = ("images", "left", "right", "intrinsics")
+_FORMATS = ("labels", "format", "get_pc", "low_memory")
+_FORMATS += ("z_far", "denoise_cloud", "denoise_nb_points", "denoise_radius")
+_CAMERA = ("intrinsics_size", "camera", "baseline", "remove_invisible")
 
 
 def check_outputs(
-    args: Namespace, pairs: list[Pair], pixels: int, job: str
+    args: Namespace, pairs: list[Pair], pixels: int, job: str, weights: str | Path | None = None
 ) -> dict[Pair, list[tuple[Outputs, Item]]]:
     """What is written for each pair: its labels first, if any. Refuses files that are in the way,
-    and results for so many pixels that do not fit on the disk.
+    and results for so many pixels that do not fit on the disk. job: see `job_of`. weights: their
+    file, with which each pair gets a job of its own.
     """
     inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
     results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
-    items = [_item(args, pair.name, job) for pair in pairs]
+    results.former_jobs = [job]
+    items = [_item(args, pair, weights or job) for pair in pairs]
     results.check(items)
     least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes of a pixel
     likely = 5 + (4 + 15 * bool(args.get_pc)) * bool(args.intrinsics)
@@ -40,7 +48,8 @@ def check_outputs(
     written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
     if args.labels:
         labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
-        items = [_labels_item(args, pair.name, job) for pair in pairs]
+        labels.former_jobs = [job]
+        items = [_labels_item(args, item.name, item.job) for item in items]
         labels.check(items)
         for pair, item in zip(pairs, items, strict=True):
             written[pair].insert(0, (labels, item))
@@ -54,12 +63,13 @@ def write_pair(
     disparity: np.ndarray,
     camera: dict[str, float] | None,
     say: Callable[[str], None],
+    folder: Path | None = None,
 ) -> Scene | None:
     """Write a pair's disparity and its preview; with a camera also depth and points, which are
-    returned. say: gets the lines about them.
+    returned. say: gets the lines about them. folder: instead of --out.
     """
-    base = args.out / name
-    args.out.mkdir(parents=True, exist_ok=True)
+    base = (folder or args.out) / name
+    base.parent.mkdir(parents=True, exist_ok=True)
     visible = np.arange(left.shape[1], dtype=np.float32) >= disparity
     if args.format == "npz":
         np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
@@ -110,11 +120,18 @@ def _has_neighbours(points: np.ndarray, count: int, radius: float) -> np.ndarray
     return np.isfinite(distances[:, 0])
 
 
-def _item(args: Namespace, name: str, job: str) -> Item:
+def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
+    name = pair.name
     files = [f"{name}.{args.format}", f"{name}_disparity.jpg"]
     if args.intrinsics:
         files += [f"{name}_depth.npy"] + [f"{name}.ply"] * bool(args.get_pc)
-    return Item(name, files, (), partial(_unrecorded, args.out, name), job=job)
+    inputs = [weights, pair.left, pair.right]
+    job = digest_of(args, [*inputs, args.intrinsics], _FILES)
+    disparity = digest_of(args, inputs, _FILES + _FORMATS + _CAMERA)
+    camera = digest_of(args, [args.intrinsics], _FILES + _FORMATS) if args.intrinsics else ""
+    origins = {f"{name}.{kind}": disparity for kind in _CODECS}
+    origins |= dict.fromkeys([f"{name}_depth.npy", f"{name}.ply"], disparity + camera)
+    return Item(name, files, (), partial(_unrecorded, args.out, name), job=job, origins=origins)
 
 
 def _unrecorded(out: Path, name: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -9,6 +10,8 @@ import threading
 import time
 import tracemalloc
 from argparse import Namespace
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 
 import cv2
@@ -211,9 +214,67 @@ def test_another_job_does_not_continue(name, change, home, tmp_path, network):
     network.fails, network.calls = None, 0
     if change == "option":
         words += ["--iters", 2] if name == "stereo" else ["--fov_x", 70]
-    for file in {"input": ["left/0.png", "clip.mp4"], "weights": [weights]}.get(change, []):
+    for file in {"input": [*home.glob("left/*"), "clip.mp4"], "weights": [weights]}.get(change, []):
         os.utime(home / file, (0, 0))
     assert "continuing" not in script(*words) and network.calls == calls
+
+
+@pytest.mark.parametrize("name", ["moge", "stereo"])
+def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, network):
+    home = shutil.copytree(home, tmp_path / "in")
+    script(*command(name, home, tmp_path / "out"))
+    for side in ("left", "right"):
+        shutil.copy(home / side / "0.png", home / side / "8.png")
+    os.utime(home / "left/3.png", (0, 0))
+    network.calls = 0
+    assert "7 of 9" in script(*command(name, home, tmp_path / "out")) and network.calls == 2
+
+
+@pytest.mark.parametrize("name", ["moge", "stereo"])
+def test_a_job_of_the_previous_version_continues(name, home, tmp_path, network, monkeypatch):
+    """That version recorded the digest of `job_of` for every input."""
+    monkeypatch.setattr(f"{name}.infer.job_of", lambda *_: "of all inputs")
+    script(*command(name, home, tmp_path))
+    for number, path in enumerate(tmp_path.glob(".written/*")):
+        record = json.loads(path.read_text()) | {"job": "of all inputs", "done": number > 2}
+        del record["origins"], record["faults"]
+        path.write_text(json.dumps(record))
+    network.calls = 0
+    assert "5 of 8" in script(*command(name, home, tmp_path)) and network.calls == 3
+
+
+def test_a_video_is_replaced_only_when_the_new_one_is_finished(home, tmp_path, network):
+    words = command("moge-video", home, tmp_path / "out")
+    script(*words)
+    before = results_in(tmp_path / "out")
+    network.fails, network.calls = 18, 0
+    script(*words, "--fov_x", 70, code=130)
+    assert before.items() < results_in(tmp_path / "out").items()
+    assert "continuing" in script(*words, "--fov_x", 70)
+    script(*words, "--fov_x", 70, "--out", tmp_path / "fresh")
+    assert results_in(tmp_path / "out") == results_in(tmp_path / "fresh") != before
+
+
+def test_without_room_for_both_a_video_is_replaced_after_its_first_frame(
+    home, tmp_path, network, monkeypatch
+):
+    words = command("moge-video", home, tmp_path)
+    script(*words)
+    before = results_in(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Namespace(free=20_000))
+    network.fails, network.calls = 9, 0
+    script(*words, code=130)
+    assert results_in(tmp_path) == before
+    assert "the earlier frames are replaced now" in script(*words)
+    assert results_in(tmp_path) == before
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
+def test_main_runs_in_a_thread(name, home, tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.argv", list(map(str, command(name, home, tmp_path))))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(import_module(f"{name}.infer").main).result()
+    assert results_in(tmp_path)
 
 
 def test_no_maps_keeps_the_frames_of_an_interrupted_video(home, tmp_path, network):
@@ -248,6 +309,7 @@ def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
     words = command("lbm", home, tmp_path)
     script(*words)
     whole = dict(np.load(tmp_path / "tracks.npz"))
+    finished = results_in(tmp_path)
     follow = LBM.follow
 
     def interrupted(*args):
@@ -256,11 +318,16 @@ def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
 
     monkeypatch.setattr(LBM, "follow", interrupted)
     assert "stopped after 5 of 12 frames" in script(*words, code=130)
-    part = np.load(tmp_path / "tracks.npz")
-    assert part["unfinished"] and "unfinished" not in whole
-    for key in ("tracks", "visible", "uncertainty", "times"):
-        assert np.array_equal(part[key], whole[key][:5])
-    assert list(results_in(tmp_path)) == ["tracks.npz"]  # the drawings were of the first call
+    script(*words, "--out", tmp_path / "new", code=130)
+    for part in map(np.load, [tmp_path / "tracks_unfinished.npz", tmp_path / "new/tracks.npz"]):
+        assert part["unfinished"] and "unfinished" not in whole
+        for key in ("tracks", "visible", "uncertainty", "times"):
+            assert np.array_equal(part[key], whole[key][:5])
+    assert list(results_in(tmp_path / "new")) == ["tracks.npz"]
+    assert finished.items() < results_in(tmp_path).items()
+    monkeypatch.undo()
+    script(*words)
+    assert not (tmp_path / "tracks_unfinished.npz").exists()
 
 
 @pytest.mark.parametrize("name", ["stereo", "moge", "lbm"])
