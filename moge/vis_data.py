@@ -22,9 +22,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 
 from common import config, dist
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import relative_paths
 from common.images import write_image
+from common.inference import digest_of
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
 from .readers import read_instance
@@ -89,12 +90,15 @@ def main() -> None:
     for folder, name in zip(folders, names, strict=True):
         to = args.output / name if args.output else folder
         outputs = Outputs(to, "vis_data.py", [folder / args.depth], args.overwrite, "--output")
-        item = Item("views", _FILES if args.ply else _FILES[:2], (), partial(_unrecorded, to))
+        files = _FILES if args.ply else _FILES[:2]
+        read = [folder / name for name in (args.depth, "image.jpg", "meta.json")]
+        origins = {"pointcloud.ply": digest_of(argparse.Namespace(), read)}
+        item = Item("views", files, (), partial(_unrecorded, to), origins=origins)
         outputs.check([item])
         targets[folder] = outputs, item
     for folder, (outputs, item) in targets.items():
-        with outputs.writing(item):
-            print(_draw(folder, outputs.folder, args))
+        with outputs.staging(item) as stage:
+            print(unstaged(_draw(folder, stage, args)))
 
 
 if __name__ == "__main__":

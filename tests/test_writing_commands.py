@@ -3,6 +3,7 @@
 """
 
 import json
+import os
 import re
 import shutil
 import sys
@@ -326,19 +327,189 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
+@pytest.mark.parametrize("version", ["5285555", "93241f1"])
 @pytest.mark.parametrize("system", SETS)
-def test_folders_of_a_released_version_are_written_again(system, start, tmp_path):
-    """They have no record. The files of options that are left out then go."""
-    stored = RELEASED / "5285555" / system
-    home = tmp_path / "home"
-    shutil.unpack_archive(stored / "results.tar.xz", home)
+def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
+    """They do not record what their files were computed from, so other formats stay."""
+    stored = RELEASED / version / system
+    paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
+    shutil.unpack_archive(stored / "results.tar.xz", paths["home"])
+    before = {name for name in files_in(paths["home"]) if not re.search("/tb/|files.json", name)}
     for command in (stored / "results.txt").read_text().splitlines():
-        if system == "lbm":  # that version refused its own labels, too
+        if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
             command = command.removesuffix(" --labels {home}/labels")
-        code, output = start(command.replace(" --csv", "").replace(" --glb", ""), home=home)
+        shorter = command.replace(" --csv", "").replace(" --glb", "")
+        code, output = start(shorter, **paths)
         assert code in (0, 1), output
-    assert not [*home.rglob("tracks.csv"), *home.rglob("mesh.glb"), *home.rglob("files.json")]
-    assert len(list(home.glob("out/tb/events*"))) == (system in ("stereo", "moge", "pi3"))
+        assert ("may have computed with other weights" in output) == (shorter != command), output
+    assert before <= files_in(paths["home"]).keys() and not list(tmp_path.rglob("files.json"))
+    scenes = {"stereo": 3, "moge": 3, "pi3": 1}.get(system, 0)
+    assert len(list(tmp_path.glob("home/out/tb/events*"))) == scenes
+
+
+# ------------------------------------------------------------------------------ nothing lost
+
+# Options that pass the parser, and fail later
+WRONG = {
+    "lbm/infer.py": "--points {in}/K.txt",
+    "stereo/infer.py": "--intrinsics {in}/lbm.yaml",
+    "moge/infer.py": "--version v2",
+    "pi3/infer.py": "--conditions {in}/train",
+    "mvdiff/infer.py": "--bg_color plaid",
+    "lbm/tools/data.py convert": "--frames 99",
+    "moge/tools/data.py convert": "--distance",
+    "moge/tools/convert_rgbd.py": "--intrinsics {in}/lbm.yaml",
+    "pi3/tools/data.py convert": "--stride 99",
+    "stereo/tools/data.py convert": "--codec pfm",
+}
+AGAIN = [each for each in FOLDERS if " pack " not in each]  # that refuses to run again
+WATCHERS = []  # of the files that Python opens; an audit hook cannot be removed
+
+
+def watch(event: str, arguments: tuple) -> None:
+    if WATCHERS and event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+        WATCHERS[0](str(arguments[0]))
+
+
+@pytest.fixture(scope="module")
+def audited():
+    sys.addaudithook(watch)
+
+
+def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> None:
+    after = files_in(folder)
+    lost = [name for name in before if after.get(name) != before[name]]
+    renewed = [name for name in after.keys() - before.keys() if name.startswith("tb/")]
+    assert [name for name in lost if not name.startswith("tb/")] == [], output
+    assert len(lost) == len(renewed), output  # event files are named after their time
+
+
+@pytest.mark.parametrize("command", AGAIN, ids=label)
+def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_path, audited):
+    out = tmp_path / "out"
+    paths = {name: shutil.copytree(home / name, tmp_path / name) for name in ("in", "data")}
+    paths["out"] = out
+    assert start(command, **paths)[0] in (0, 1)
+    before = files_in(out)
+    is_infer = "infer.py" in command
+
+    code, output = start(f"{command} {WRONG.get(name_of(command), '--no_such_option')}", **paths)
+    assert code in (1, 2), output
+    assert_nothing_lost(before, out, output)
+
+    def interrupt(path: str) -> None:
+        """Ctrl-C while a result is written. The folder is also looked at as a kill leaves it."""
+        if path.startswith(str(out)) and any(Path(it).name in Path(path).name for it in before):
+            killed.append(files_in(out))
+            raise KeyboardInterrupt
+
+    killed = []
+    images = [path for path in tmp_path.glob("[id]*/**/*") if path.suffix in (".png", ".jpg")]
+    for image in images:
+        image.touch()  # so that `prepare` has work to do
+    WATCHERS.append(interrupt)
+    try:
+        code, output = start(command, **paths)
+        assert code == 130 and "an earlier run" in output, output
+    except KeyboardInterrupt:
+        assert not is_infer
+    finally:
+        WATCHERS.clear()
+    assert before.items() <= killed[0].items()
+    assert_nothing_lost(before, out, output)
+
+    # The last image of each folder, and then all inputs
+    last = {path.parent: path for path in sorted(images)}.values()
+    for damaged in (last, [*images, tmp_path / "in/0000.mp4"]):
+        if "collage.py" in command and damaged is last:  # it succeeds with any other image
+            continue
+        for path in damaged:
+            path.write_bytes(b"damaged")
+        code, output = start(command, **paths)
+        assert_nothing_lost(before, out, output)
+    if is_infer or re.search("data.py (convert|prepare)|rgbd", command):
+        assert code in (1, 2) and "from an earlier run" in output, output
+    assert ".written" not in output and not list(out.rglob("*.new"))
+
+
+FORMATS = {
+    f"lbm/infer.py {{in}}/0000.mp4 {SMALL} --grid 2":
+        ("--csv", "--no_video", "--grid 3", "tracks.csv, tracks.mp4"),
+    f"stereo/infer.py {{in}}/left/0.png {{in}}/right/0.png {SMALL} --iters 1":
+        ("--intrinsics {in}/K.txt", "--format png", "--iters 2", "0.pfm, 0.ply, 0_depth.npy"),
+    f"stereo/infer.py {{in}}/left/0.png {{in}}/right/0.png {SMALL} --intrinsics {{in}}/K.txt":
+        ("", "--format png --get_pc 0", "--baseline 0.2", "0.ply"),
+    f"moge/infer.py {{in}}/left/0.png {MOGE}":
+        ("--glb", "--no_ply", "--fov_x 70", "0/mesh.glb, 0/pointcloud.ply"),
+    f"moge/infer.py {{in}}/0000.mp4 {MOGE}":
+        ("", "--no_maps", "--fov_x 70", "0000/depth/000000.npy, 0000/depth/000001.npy"),
+    f"mvdiff/infer.py {{in}}/00000.png {SMALL} --steps 1":
+        ("--mesh", "", "--seed 7", "00000/mesh.ply"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("command", FORMATS, ids=label)
+def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_path, monkeypatch):
+    first, second, computing, stale = FORMATS[command]
+    monkeypatch.setattr("mvdiff.infer.add_mesh", lambda to, _: (to / "mesh.ply").write_text("a"))
+    for _ in range(2):
+        assert start(f"{command} --out out {first}")[0] == 0
+    before = files_in(tmp_path / "out")
+    before.pop("tracks.png", None)  # it has no trails with --no_video
+    code, output = start(f"{command} --out out {second}", **{"in": os.path.relpath(home / "in")})
+    assert code == 0 and not re.search(r"removed|kept|stays|\.written", output), output
+    assert_nothing_lost(before, tmp_path / "out", output)
+    code, output = start(f"{command} --out out {second} {computing}")
+    lines = [line for line in output.splitlines() if "removed" in line]
+    assert code == 0 and lines == [f"out: removed stale results of an earlier run: {stale}"]
+    assert not files_in(tmp_path / "out").keys() & set(stale.split(", "))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_image_and_a_video_of_one_name_keep_their_results(order, start, tmp_path):
+    contents = set()
+    for words in 2 * ["{in}/0000.mp4 --fov_x 50", "{in}/left/0000.png --glb"][::order]:
+        assert start(f"moge/infer.py {MOGE} {words} --out out")[0] == 0
+        assert contents <= (contents := set(files_in(tmp_path / "out/0000").values()))
+
+
+def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
+    from lbm.readers import load_pickle
+
+    for name in "abc":
+        write_clip(tmp_path / "clips" / name, 4)
+    command = "lbm/tools/data.py convert clips out --frames 2 --val 1"
+    start(command)
+    before = files_in(tmp_path / "out")
+    for name in "ac":
+        (tmp_path / "clips" / name / "frames/1.png").write_bytes(b"damaged")
+    assert "from an earlier run" in start(command)[1]
+    assert files_in(tmp_path / "out") == before
+    assert list(load_pickle(tmp_path / "out/tapvid_davis.pkl")) == ["c"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "moge/tools/data.py convert rooms/a out",
+        "pi3/tools/data.py convert rooms/a out",
+        f"pi3/infer.py rooms/a/color {PI3} --out out",
+        f"lbm/infer.py rooms/a/color {SMALL} --grid 2 --out out",
+    ],
+    ids=name_of,
+)
+def test_a_damaged_frame_is_accepted_once_by_overwrite(command, start, tmp_path):
+    write_rooms(tmp_path / "rooms")
+    start(command)
+    before = files_in(tmp_path / "out")
+    (tmp_path / "rooms/a/color/2.png").write_bytes(b"damaged")
+    code, output = start(command)
+    assert code == 2 and re.search("2.png.*--overwrite.*from an earlier run", output), output
+    assert_nothing_lost(before, tmp_path / "out", output)
+    start(command, "--overwrite")
+    assert not before.items() <= files_in(tmp_path / "out").items()
+    other = ["--stride", "2"] if "convert" in command else []
+    assert "--overwrite" not in start(command, *other)[1]
 
 
 # ------------------------------------------------------------------------------ nothing stale

@@ -36,19 +36,15 @@ class Converted:
         self.copies.check(item for video in videos for item in self._copies(video))
 
     @contextmanager
-    def writing(self, video: Path) -> Iterator[None]:
-        """Replace the clips of a video by those that the block writes."""
-        self._remove_copies(video)
-        with self.outputs.writing(self._item(video)):
-            yield
+    def staging(self, video: Path) -> Iterator[Path]:
+        """Replace the clips of a video by those that the block writes into the yielded folder."""
+        with self.outputs.staging(self._item(video)) as stage:
+            yield stage / "kubric"
+            for item in self._copies(video):
+                self.copies.remove(item)
 
-    def remove(self, video: Path) -> None:
-        self._remove_copies(video)
-        self.outputs.remove(self._item(video))
-
-    def _remove_copies(self, video: Path) -> None:
-        for item in self._copies(video):
-            self.copies.remove(item)
+    def with_earlier(self, video: Path, fault: str) -> str:
+        return self.outputs.with_earlier(self._item(video), fault)
 
     def _item(self, video: Path) -> Item:
         """All clips that a video can give. Those that are there under its name count too, as they

@@ -176,13 +176,13 @@ def main() -> None:
     outputs.check([item])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    with outputs.writing(item):
+    with outputs.staging(item) as stage:
         for number in tqdm(range(args.clips), unit="clip"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many clips
             video, coords, hidden = clip(rng, photos, args.frames, size)
             truth = coords.swapaxes(0, 1), ~hidden.T, np.ones_like(hidden.T)
-            write_sequence(args.out / f"{number:04d}", video, *truth)
+            write_sequence(stage / f"{number:04d}", video, *truth)
 
 
 if __name__ == "__main__":

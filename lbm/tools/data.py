@@ -98,15 +98,16 @@ def prepare(
     outputs = _prepared.open_outputs(root, Path(out or root), names, overwrite)
     items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
     outputs.check(items)
+    in_place = outputs.folder.resolve() == root.resolve()
     bad = []
 
     def write(item: Item) -> None:
         if not item.files or outputs.progress(item) == "done":
             return
-        with noting(bad), outputs.writing(item):
-            coords, hidden, known = load_tracks(root / item.name)
-            frames = load_frames(root / item.name, coords.shape[1])
-            for target in (outputs.folder / file for file in item.files):
+        with noting(bad), outputs.staging(item) as stage:
+            coords, hidden, known = load_tracks(root / item.name, original=in_place)
+            frames = load_frames(root / item.name, coords.shape[1], original=in_place)
+            for target in (stage / file for file in item.files):
                 if target.name not in _prepared.ARRAYS:
                     write_arrays(target, np.savez, coords=coords, visibility=hidden, known=known)
                 elif quality:
@@ -150,7 +151,7 @@ def convert(
     converted = _clips.Converted(out, folders, frames, stride, overwrite)
     others = _clips.other_videos(path, folders, converted, overwrite)
     has_held_out = bool(val) or not all(others.values())
-    clips, faults, unread, findings = [], [], {}, []
+    clips, faults, failed, findings = [], [], {}, []
 
     def videos() -> Iterator[tuple[str, dict]]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -158,8 +159,9 @@ def convert(
             try:
                 video, tracks, visible, known = whole = read_own(folder)
             except (OSError, ValueError) as error:  # the others go on
-                unread[folder] = str(error)
-                if len(unread) == len(folders):
+                failed[folder] = converted.with_earlier(folder, str(error))
+                if len(failed) == len(folders):
+                    error.args = (failed[folder],)
                     raise
                 continue
             findings.append(verdict.guard(str(folder), agreement.check, video, tracks, visible))
@@ -170,14 +172,18 @@ def convert(
                 trained = 0
             if 0 < trained < frames:
                 remedy = f"convert with --frames {trained} and train with data.frames={trained}"
-                faults.append(f"{folder}: no training clip of {frames} frames: {remedy}")
+                fault = f"{folder}: no training clip of {frames} frames: {remedy}"
+                if folder.name in converted.earlier and not overwrite:
+                    failed[folder] = converted.with_earlier(folder, fault)
+                    continue
+                faults.append(fault)
             starts = range(0, trained - frames + 1, stride)
-            with converted.writing(folder):
+            with converted.staging(folder) as stage:
                 for start in tqdm(starts, folder.name, unit="clip", leave=False):
                     if visible[start].any():
                         clips.append(f"{folder.name}_{start:04d}")
                         clip = (part[start : start + frames] for part in whole)
-                        write_sequence(out / "kubric" / clips[-1], *clip)
+                        write_sequence(stage / clips[-1], *clip)
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
                 video, tracks, visible, known = (part[first:] for part in whole)
@@ -188,15 +194,23 @@ def convert(
     dropped = {folder.name + end for folder in folders for end in ("", "_end")}
     if has_held_out:
         dropped.update(name for name, is_trained in others.items() if is_trained)
+
+    def of_failed() -> Iterator[bytes | memoryview]:
+        """What the earlier file has of the videos that have failed."""
+        names = {folder.name + end for folder in failed for end in ("", "_end")}
+        if has_held_out:
+            names -= converted.earlier.keys()  # they are trained on
+        if names:
+            yield from kept(path, dropped.union(others) - names)
+
     parts = pickled(videos())
     first = next(parts, b"")  # an error now leaves nothing behind
     header = pickle.PROTO + b"\4" + pickle.EMPTY_DICT
-    write_whole(path, chain([header], kept(path, dropped), [first], parts, [pickle.STOP]))
-    for folder in unread:
-        converted.remove(folder)
+    content = chain([header], kept(path, dropped), [first], parts, of_failed(), [pickle.STOP])
+    write_whole(path, content)
     if others and has_held_out:
         print(f"{path} has held-out videos only: those that are trained on are left out")
-    return clips, [*unread.values(), *faults, *verdict.after_converting(findings)]
+    return clips, [*failed.values(), *faults, *verdict.after_converting(findings)]
 
 
 def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:

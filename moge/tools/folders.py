@@ -57,20 +57,20 @@ def convert_folders(
     inputs = (file for frames in found.values() for _, *files in frames for file in files)
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
     outputs.check(items.values())
-    unconverted = dict(items)
     for folder, item in items.items():
-        with noting(faults):
-            writing = outputs.writing(item)
-            new = convert_folder(folder, found[folder], out, faults, writing=writing, **options)
+        new, failed, left_out = [], [], []
+        with noting(failed):
+            staging = outputs.staging(item, left_out)
+            new = convert_folder(folder, found[folder], out, left_out, writing=staging, **options)
             names += new
-            if new:
-                del unconverted[folder]
             if not is_metric(folder):
                 unit = "is right up to scale: no depth_unit"
+        failed = failed or left_out
+        if not new:
+            failed[0] = outputs.with_earlier(item, failed[0])
+        faults += failed
     if faults and not names:
         raise ValueError(faults[0])
-    for item in unconverted.values():
-        outputs.remove(item)
     problems += faults
     if not names:
         raise ValueError(
@@ -124,7 +124,8 @@ def convert_folder(
     writing: AbstractContextManager | None = None,
 ) -> list[str]:
     """Write a folder's frames, with the options of the command line. Returns their names.
-    writing: entered before the first file is written, when a frame has passed all checks.
+    writing: entered before the first file is written, when a frame has passed all checks. It may
+    yield a folder to use instead of `out`.
     """
     source = _source_of(folder)
     target = out / folder.resolve().name
@@ -150,7 +151,7 @@ def convert_folder(
             if distance:
                 metres = to_z(metres, K)
             if writing and not names:
-                stack.enter_context(writing)
+                out = stack.enter_context(writing) or out
             names.append(f"{target.name}/{name}")
             jpeg = jpeg_of(None if lens.distortion.any() else image, pixels)
             meta = {"source": source, "metric": is_metric(folder)}

@@ -45,17 +45,23 @@ def convert_scenes(
     outputs.check(_item(reader, item, out, stride) for item in range(len(reader)))
     names = []
     unknown = False
+    failed: list[str] = []
     for item in range(len(reader)):
-        with outputs.writing(_item(reader, item, out, stride)):
-            for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
-                name = f"{reader.name(item)}/{number:06d}"
-                with noting(problems, name):
-                    unknown |= _write_frame(reader, item, number, out / name)
-                    names.append(name)
+        new, left_out = [], []
+        with noting(failed):
+            with outputs.staging(_item(reader, item, out, stride), left_out) as stage:
+                for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
+                    name = f"{reader.name(item)}/{number:06d}"
+                    with noting(left_out, name):
+                        unknown |= _write_frame(reader, item, number, stage / name)
+                        new.append(name)
+            names += new
+            problems += left_out
+    problems += failed
     if reader.left_out:
         print(reader.left_out)
     if not names:
-        raise ValueError(f"{reader.root}: no frame could be read")
+        raise ValueError(failed[0] if failed else f"{reader.root}: no frame could be read")
     keys = f"path: {out}"
     if all(in_metres(reader, item) for item in range(len(reader))):
         keys += ", depth_unit: 1"

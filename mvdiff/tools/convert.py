@@ -44,9 +44,9 @@ def main() -> None:
         weights = convert.add_factors(weights, args.lora)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
-    with outputs.writing(item):
-        start_pipeline(args.output, roots, frozen, unet_config)
-        write_part(args.output, "unet", unet_config, unet)
+    with outputs.staging(item) as stage:
+        start_pipeline(stage, roots, frozen, unet_config)
+        write_part(stage, "unet", unet_config, unet)
     print(f"{args.output}: a weights folder, its UNet has {len(weights)} tensors")
 
 

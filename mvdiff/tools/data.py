@@ -85,8 +85,8 @@ def convert(
     outputs.check(items.values())
     bad = []
     for folder, item in tqdm(items.items(), "convert", unit="object"):
-        with noting(bad), outputs.writing(item):
-            convert_object(folder, out / item.name, resolution, clockwise)
+        with noting(bad), outputs.staging(item) as stage:
+            convert_object(folder, stage / item.name, resolution, clockwise)
     return bad
 
 
@@ -187,12 +187,12 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
     outputs.check([item])
     bad = []
-    with outputs.writing(item):
-        write_whole(out / RECORD, [json.dumps(source.record()).encode()])
+    with outputs.staging(item, bad) as stage:
+        write_whole(stage / RECORD, [json.dumps(source.record()).encode()])
         for name in tqdm(dataset.names, "prepare", unit="object"):
             with noting(bad):
                 pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
-                write_arrays(out / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
+                write_arrays(stage / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
     return bad
 
 

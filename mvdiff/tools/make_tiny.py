@@ -217,11 +217,10 @@ def main() -> None:
         decoded = vae.decode(vae.encode(unseen)[0])
     quality = psnr(decoded / 2 + 0.5, unseen / 2 + 0.5).mean().item()
     settings["scaling_factor"] = round(1 / latents.std().item(), 5)
-    unet = read_config(TINY, "unet")  # now, as --out may be that folder
-    with outputs.writing(item):
-        write_part(args.out, "vae", settings, vae.half())
-        write_part(args.out, "image_encoder", CLIP, image_encoder.half())
-        write_json(args.out / "unet" / "config.json", unet)
+    with outputs.staging(item) as stage:
+        write_part(stage, "vae", settings, vae.half())
+        write_part(stage, "image_encoder", CLIP, image_encoder.half())
+        write_json(stage / "unet" / "config.json", read_config(TINY, "unet"))
     schedule = args.out / "scheduler" / "scheduler_config.json"
     if not schedule.exists():  # mvdiff/base has its own
         write_json(schedule, read_config(TINY, "scheduler"))

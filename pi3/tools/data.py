@@ -30,9 +30,10 @@ from common import config, data, dist, system
 from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.depth import fit_depth, unit
+from common.files.disk import is_full
 from common.files.faults import noting
 from common.files.frames import in_order
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
@@ -222,29 +223,29 @@ def convert(
     options = form | ({"images": images} if images else {})
     problems, errors, findings = [], [], []
     for name, folder in found.items():
-        target = out / "val" / name if name in held_out else out / name
+        place = Path("val", name) if name in held_out else Path(name)
+        target = out / place
+        covered, faults = [], []
         try:
             read_frame, frames = _open_capture(folder, options)
-        except (OSError, ValueError) as error:  # the others go on
-            errors.append(error)
-            if len(found) > 1:
-                outputs.remove(items[name])
-            continue
-        covered, faults = [], []
-        with outputs.writing(items[name]):
-            for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
-                with noting(faults):
-                    covered.append(write_frame(target, frame, read_frame(what), side))
-            has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
-            if len(covered) >= 2:
-                is_split = bool(val) and len(found) == 1 and len(covered) >= 8
+            with outputs.staging(items[name], faults) as stage:
+                for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
+                    with noting(faults):
+                        covered.append(write_frame(stage / place, frame, read_frame(what), side))
+                if len(covered) < 2:
+                    reason = f"; the others: {faults[0]}" if faults else ""
+                    usable = f"{len(covered)} frames with a pose, an image and depth"
+                    raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
+                has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
                 has_depth = any(share for share, _, _ in covered)
-                _finish_sequence(target, has_depth, has_unit, out / "val" if is_split else None)
-        if len(covered) < 2:
-            outputs.remove(items[name])
-            reason = f"; the others: {faults[0]}" if faults else ""
-            usable = f"{len(covered)} frames with a pose, an image and depth"
-            errors.append(ValueError(f"{name}: {usable}, 2 are needed{reason}"))
+                is_split = bool(val) and len(found) == 1 and len(covered) >= 8
+                val_folder = stage / "val" if is_split else None
+                _finish_sequence(stage / place, has_depth, has_unit, val_folder)
+        except (OSError, ValueError) as error:  # the others go on
+            if is_full(error):
+                raise
+            error.args = (outputs.with_earlier(items[name], str(error)),)
+            errors.append(error)
             continue
         if faults:
             problems.append(f"{folder}: {len(faults)} frames left out, the first: {faults[0]}")
@@ -281,7 +282,7 @@ def _finish_sequence(target: Path, has_depth: bool, has_unit: bool, val: Path | 
             files = in_order((target / part).iterdir())
             for file in files[-(len(files) // 4) :]:
                 file.rename(val / target.name / part / file.name)
-        print(f"{val}: the last quarter of the frames, which may resemble the others")
+        print(f"{unstaged(val)}: the last quarter of the frames, which may resemble the others")
     if not has_unit:
         for folder in (target, val / target.name) if val else (target,):
             (folder / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")

@@ -98,17 +98,20 @@ def check_new(out: Path) -> None:
 
 def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
     """Write pairs in the users' layout, `val` of them into OUT/val. Returns the faults."""
-    parts = {Path(out): pairs}
+    parts = {"": pairs}
     if val:
         # A name may be that of a folder or of a file in it: the path of the disparities tells
         cut = len(split([pair.disparity for pair in pairs], val)[0])
-        parts = {Path(out, "train"): pairs[:cut], Path(out, "val"): pairs[cut:]}
+        parts = {"train": pairs[:cut], "val": pairs[cut:]}
     inputs = (file for pair in pairs for file in (pair.left, pair.right, pair.disparity))
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
     item = pairs_item(Path(pairs[0].left).parent if len(pairs) else None)
     outputs.check([item])
-    with outputs.writing(item):
-        return [line for folder, part in parts.items() for line in _write_pairs(part, folder)]
+    bad = []
+    with outputs.staging(item, bad) as stage:
+        for folder, part in parts.items():
+            bad += _write_pairs(part, stage / folder)
+    return bad
 
 
 def _write_pairs(pairs: Sequence[Pair], out: Path) -> list[str]:
@@ -209,10 +212,10 @@ def main() -> None:
         return
     if args.command == "textures":
         outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
-        with outputs.writing(pairs_item()):
+        with outputs.staging(pairs_item()) as stage:
             for number in range(args.pairs):
                 left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
-                write_pair(args.out, f"{number:04d}", [left, right], [disparity])
+                write_pair(stage, f"{number:04d}", [left, right], [disparity])
         print(f"{args.pairs} pairs in {args.out}")
         return
     if args.command == "recode":
