@@ -99,9 +99,13 @@ def with_places(
     return visible & placed, known & (placed | ~visible)
 
 
-def load_tracks(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """coords (P, T, 2) float32, hidden (P, T) and known (P, T) bool: whether `hidden` is known."""
-    path = find_tracks(folder) or folder / f"{folder.name}.npy"  # which is then missing
+def load_tracks(folder: Path, original: bool = False) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """coords (P, T, 2) float32, hidden (P, T) and known (P, T) bool: whether `hidden` is known.
+    original: prefer the .npy file to a prepared copy.
+    """
+    path = folder / f"{folder.name}.npy"
+    if not (original and path.exists()):
+        path = find_tracks(folder) or path  # which is then missing
     content = read_npz(path) if path.suffix == ".npz" else load_npy(path)
     if not isinstance(content, dict) or not {"coords", "visibility"} <= content.keys():
         raise ValueError(f"{path}: expected a dict with 'coords' and 'visibility'")
@@ -117,18 +121,23 @@ def load_tracks(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return coords, hidden.astype(bool) | ~finite, known
 
 
-def load_frames(folder: Path, total: int, start: int = 0, count: int | None = None) -> np.ndarray:
-    """Frames from `start` on, (count, H, W, 3) uint8 RGB, perhaps a read-only file map."""
+def load_frames(
+    folder: Path, total: int, start: int = 0, count: int | None = None, original: bool = False
+) -> np.ndarray:
+    """Frames from `start` on, (count, H, W, 3) uint8 RGB, perhaps a read-only file map.
+    original: prefer the images to a prepared copy.
+    """
+    use_copy = not (original and (folder / "frames").exists())
     part = slice(start, total if count is None else start + count)
     path = folder / "frames.npy"
-    if storage.is_file(path):
+    if use_copy and storage.is_file(path):
         frames = storage.load_array(path)
         if frames.dtype != np.uint8 or frames.shape != (total, *frames.shape[1:3], 3):
             raise ValueError(f"{path}: not ({total}, H, W, 3) uint8: prepare the sequence again")
         return frames[part]
 
     path = folder / "frames.jpg.npz"
-    if storage.is_file(path):
+    if use_copy and storage.is_file(path):
         arrays = read_npz(path)
         pictures = np.split(arrays["jpeg"], arrays["ends"][:-1])
         read = partial(cv2.imdecode, flags=cv2.IMREAD_COLOR_RGB)
