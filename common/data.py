@@ -84,8 +84,17 @@ def plan(cfg, first_step: int, last_step: int) -> Iterator[list[int]]:
 
 
 def describe(step: int, micro_batches: list[dict]) -> str:
-    samples = torch.cat([batch["position"] for batch in micro_batches])
-    return f"step {step}, samples {samples.min()}..{samples.max()}"
+    """A step and its samples, for messages."""
+    names = [name for batch in micro_batches for name in sample_names(batch)]
+    return f"step {step}, samples {', '.join(dict.fromkeys(names))}"
+
+
+def sample_names(batch: dict) -> list[str]:
+    """Where the samples of a batch are on disk, if their data set says so."""
+    for key in ("path", "name", "sequence"):
+        if isinstance(batch.get(key), list):
+            return [str(name) for name in batch[key]]
+    return [f"at position {position}" for position in batch["position"].tolist()]
 
 
 # ------------------------------------------------------------------------------ bad samples
