@@ -55,6 +55,7 @@ class Result:
     means: dict[str, float]  # all scores
     samples: dict[str, dict[str, float]]  # those of each sample, by its name
     pictures: dict[int, list[np.ndarray]] = field(default_factory=dict)  # of some samples: a row
+    names: dict[int, str] = field(default_factory=dict)  # of the samples in `pictures`
 
 
 @dataclass
