@@ -2,7 +2,7 @@
 
 import inspect
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
 from common.zoo.pretrained import fitting, published_names, start_lines
 
-from .model import MoGe, kind_and_arguments
+from .model import MoGe, MoGeV2, kind_and_arguments
 from .nets.dinov2 import SIZES
 from .nets.timm_vit import PREFIX, TimmViT
 
@@ -42,6 +42,7 @@ NETWORKS = [
     Network("vitl-plain", "Ruicheng/moge-2-vitl", "326 M parameters, without normals", MIT),
     Network("v1", "Ruicheng/moge-vitl", "314 M parameters, MoGe-1", MIT),
 ]
+NO_MOGE3 = "MoGe-3 (with a refiner), which is not supported"
 _ENCODER = ("backbone", "encoder.backbone")  # of version 1, of version 2
 _PARTS = {
     "encoder": _ENCODER,
@@ -75,9 +76,25 @@ def build_model(cfg) -> MoGe:
     return build(cfg.model, cfg.model_version, cfg.checkpointing)
 
 
+def has_refiner(names: Iterable[str]) -> bool:
+    """Whether these names of arguments or tensors include MoGe-3's refiner."""
+    if "refiner" in inspect.signature(MoGeV2).parameters:  # added in a fork
+        return False
+    return any(name.split(".")[0] == "refiner" for name in names)
+
+
+def _read_supported(name: str | Path, allow: Iterable[str] = ()) -> tuple[dict[str, Tensor], dict]:
+    """`read_network`. ValueError for MoGe-3, unless `allow` lets parts be left over."""
+    weights, about = read_network(name)
+    is_ours = "config" in about
+    if has_refiner(weights) and not is_ours and not allow:
+        raise ValueError(f"{name} is {NO_MOGE3}: use weights of MoGe-2, such as `official`")
+    return weights, about
+
+
 def load_model(name: str | Path, device="cpu", version: str | None = None) -> MoGe:
     """The network of a checkpoint, in eval mode. name: small, base, or see common/weights.py."""
-    weights, about = read_network(name)
+    weights, about = _read_supported(name)
     model = build(arguments_of(about, name), version)
     fit_weights(model, weights, origin=name)
     return model.to(device).eval()
@@ -122,7 +139,7 @@ def fetch_dinov2(encoder: str, cfg) -> str:
 
 def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str]) -> list[str]:
     """Load weights to train on from. Returns lines for the log. allow: see `fit_weights`."""
-    weights, about = read_network(name)
+    weights, about = _read_supported(name, allow)
     lines = [f"weights from {name}"]
     stored = about.get("config") or about.get("model_config") or section  # a file may lack them
     if kind_and_arguments(stored)[0] is not type(model) and not allow:
@@ -162,7 +179,7 @@ def adopt_arguments(cfg, saved: dict | None) -> None:
     defaults = cfg.defaults.model
     if all(cfg.model.get(key) == value for key, value in defaults.items()):
         added = {key: value for key, value in cfg.model.items() if key not in defaults}
-        stored = Saved(saved).about if saved else read_network(cfg.init)[1]
+        stored = Saved(saved).about if saved else _read_supported(cfg.init, cfg.init_allow)[1]
         cfg.model = config.Config(arguments_of(stored, cfg.init) | added)
 
 

@@ -7,6 +7,8 @@ batch_size_forward: batch_size
 gradient_accumulation_steps: accumulation
 enable_gradient_checkpointing: checkpointing
 enable_mixed_precision: amp
+precision: amp  # also fp32, tf32, mixed_bf16 and mixed_fp16: see moge/official.py
+initial_checkpoint: init?
 enable_ema: ema
 num_workers: workers
 num_load_workers: workers
@@ -14,4 +16,6 @@ data.val_datasets: val.datasets
 validate_images: val.images
 data.depth_interpolation: null
 enable_mlflow: null
+log_type: null  # every run logs to TensorBoard and metrics.jsonl
+name: null  # a run is named by its workspace
 skip_zero_lr_backward: null
