@@ -153,7 +153,7 @@ class MoGeDataset(EpochDataset):
             positions, step = range(self.samples), 0
         rng = data.rng(self.seed, step, 2)
         if sizes:
-            return tuple(sizes[rng.integers(len(sizes))])
+            return tuple(sizes[int(rng.integers(len(sizes)))])
         ranges = np.array([self.source_of(p).aspect_ratio_range for p in positions])
         area = rng.uniform(*self.section["area_range"])
         aspect = rng.uniform(ranges.min(), ranges.max())

@@ -74,6 +74,7 @@ class Mixture(EpochDataset):
         if isinstance(self.readers, str | Path):
             self.readers = [find_reader(self.readers)]
         self.weights = self.weights or [1.0] * len(self.readers)
+        self.size = tuple(self.size)
 
     @cached_property
     def epoch_samples(self) -> list[tuple[Reader, int]]:

@@ -181,7 +181,7 @@ class StereoDataset(EpochDataset):
         """(height, width) of all samples of a step, on all ranks."""
         rng = data.rng(self.seed, step, 1)
         if self.image_sizes:
-            width, height = self.image_sizes[rng.integers(len(self.image_sizes))]
+            width, height = self.image_sizes[int(rng.integers(len(self.image_sizes)))]
             return height, width
         area = rng.uniform(*self.area_range)
         aspect = rng.uniform(*self.aspect_ratio_range)
