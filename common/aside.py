@@ -5,7 +5,8 @@ which is a run's folder like any other.
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -51,7 +52,9 @@ def move_logs(earlier: Path, step: int | None) -> None:
     if step is None:
         move([*logs, *configs, *(workspace / "vis").glob("step_*")], earlier)
         return
-    copy([*logs, *configs], earlier)  # the Logger drops the later steps from its own files
+    copy([*logs, *configs], earlier)  # the Logger drops the later steps from metrics.jsonl
+    for path in (earlier / "tb").glob("events.out.tfevents.*"):
+        write_whole(workspace / "tb" / path.name, _events_until(path, step))
     images = (workspace / "vis").glob("step_" + 8 * "[0-9]")
     move([path for path in images if _step_of(path) > step], earlier)
     if config_at(workspace, step).name != "config.yaml":
@@ -99,6 +102,25 @@ def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) ->
         names = ", ".join(path.relative_to(workspace).as_posix() for path in paths[:4])
         names += " and more" if len(paths) > 4 else ""
         say(f"not written by a run, and moved to {earlier}: {names}")
+
+
+def _events_until(path: Path, step: int) -> Iterator[bytes]:
+    """The records of an event file up to a step. TensorBoard's default loader would show later
+    ones, as it ignores `purge_step`.
+    """
+    from google.protobuf.message import DecodeError
+    from tensorboard.compat.proto.event_pb2 import Event  # slow to import
+
+    end = path.stat().st_size
+    with open(path, "rb") as file, suppress(DecodeError):
+        while header := file.read(12):  # the event's length, and a checksum
+            length = int.from_bytes(header[:8], "little")
+            if file.tell() + length + 4 > end:  # cut short
+                return
+            event = file.read(length)
+            checksum = file.read(4)
+            if Event.FromString(event).step <= step:
+                yield header + event + checksum
 
 
 def _is_config(path: Path) -> bool:

@@ -24,6 +24,7 @@ class Config(dict):
 
     typed: frozenset[str] = frozenset()
     files: tuple[Path, ...] = ()
+    free_sections: tuple[str, ...] = ()  # `free` of `parse`
     defaults: "Config"
 
     def __init__(self, values=()):
@@ -236,6 +237,7 @@ def parse(
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
+    object.__setattr__(config, "free_sections", tuple(free))
     ignored = []  # options that mean nothing here
     for path, tree in files.items():
         special = {name: tree.pop(name, None) or {} for name in ("small", "base")}

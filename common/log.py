@@ -5,7 +5,9 @@ Nothing is written before `begin`: a command that fails early leaves nothing.
 
 import errno
 import functools
+import io
 import json
+import math
 import os
 import re
 import socket
@@ -17,13 +19,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from . import config, dist, forks, system  # pyright: ignore - forks.py is in compat/
+from . import config, data, dist, forks, system  # pyright: ignore - forks.py is in compat/
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
@@ -34,18 +36,31 @@ from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
 from .forks import decide_by_config  # noqa: F401
 
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
+_MAX_LOSSES = 2**16  # that wait on the device for a log line; a longer window is read in parts
+_PAUSES = ("validation", "saving", "drawing")  # what a run does between its steps
+# TensorBoard reads a folder's files by name, and keeps the first options that it finds
+_HPARAMS_FILE = "events.out.tfevents.0000000000.hparams"
 
 
 def on_main_rank(write):
     """A method for the main rank alone. A full disk does not end the run."""
 
     @functools.wraps(write)
-    def method(self, *args):
+    def method(self, *args, **options):
         if self.main:
             with self.writing():
-                write(self, *args)
+                write(self, *args, **options)
 
     return method
+
+
+class _Batch(NamedTuple):
+    """A micro-batch whose losses are still on the device."""
+
+    step: int
+    samples: list[str]
+    sets: list[str]  # of each sample of a mixture
+    place: slice  # in `Logger._losses`: the batch's loss, then that of each sample if known
 
 
 class Logger:
@@ -67,6 +82,12 @@ class Logger:
         self.waited = 0.0  # seconds for data since the last log line
         # (2,) float64 for each name: sum and number of finite entries
         self.window: dict[str, Tensor] = {}
+        self._losses = torch.empty(0)  # those of `add_batch`, one after the other
+        self._batches: list[_Batch] = []
+        self._worst: dict | None = None  # the batch with the largest loss since the last log line
+        self._best: dict[str, float] = {}  # the last values of the tags best/...
+        self._paused = dict.fromkeys(_PAUSES, 0.0)  # seconds since the last log line
+        self._spent = dict.fromkeys(["training", *_PAUSES], 0.0)  # seconds since the start
         # What a full disk has refused is written later: text by file name, and TensorBoard's points
         self._unwritten: dict[str, str] = {}
         self._unplotted: list[tuple[str, float, int]] = []
@@ -89,7 +110,8 @@ class Logger:
         self.first_step = self.seen_step = step
         self.last_step = last_step
         if self.main:
-            self._open(cfg, model, {} if only_reports else rates(cfg) | config.changes(cfg))
+            hparams = _hparams(cfg) | {"total_batch_size": samples}
+            self._open(cfg, model, {} if only_reports else hparams)
         self.began = self.seen_time = time.perf_counter()
         self.printed = 0.0  # seconds from the first step to the last line about one
 
@@ -138,9 +160,9 @@ class Logger:
 
     def open_board(self, text: str, changed: dict) -> None:
         """Drop what an interrupted run has logged after the first step, and open TensorBoard, with
-        the config as a text, and `changed`, if there is any, in the HPARAMS tab.
+        the config as a text, and the options `changed`, if there are any, in the HPARAMS tab.
         """
-        from torch.utils.tensorboard import SummaryWriter, summary  # takes a second to import
+        from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
         step = self.first_step + 1 if self.first_step else 0
         path = self.folder / "metrics.jsonl"
@@ -148,22 +170,33 @@ class Logger:
         if path.exists():
             for line in path.read_text(encoding="utf-8").splitlines(True):
                 with suppress(ValueError):  # cut short
-                    if json.loads(line)["step"] < step:
+                    row = json.loads(line)
+                    if row["step"] < step:
                         kept.append(line)
+                        self._best |= {tag: row[tag] for tag in row if tag.startswith("best/")}
         write_whole(path, ["".join(kept).encode()])
+        if changed:
+            _write_hparams(self.folder / "tb" / _HPARAMS_FILE, changed)
         self.board = SummaryWriter(self.folder / "tb", purge_step=step)
         self.board.add_text("config", f"```yaml\n{text}```", self.first_step)
-        # Without the list of all settings, which TensorBoard would take from one run for all
-        for part in summary.hparams(changed, {})[1:] if changed else []:
-            self.board.file_writer.add_summary(part)
 
     @on_main_rank
-    def scalars(self, step: int, values: dict[str, float]) -> None:
-        """One line of metrics.jsonl and one TensorBoard point for each tag."""
+    def scalars(self, step: int, values: dict[str, float], notes: dict | None = None) -> None:
+        """One line of metrics.jsonl, which also gets `notes`, and a TensorBoard point a tag."""
         row = {"step": step} | {tag: float(value) for tag, value in values.items()}
         self._unplotted += [(tag, row[tag], step) for tag in values]
-        self._append("metrics.jsonl", json.dumps(row) + "\n")
+        self._append("metrics.jsonl", json.dumps(row | (notes or {})) + "\n")
         self._plot()
+
+    def best(self, step: int, scores: dict[str, float], beside: dict | None = None) -> None:
+        """Log the scores of the weights that the run keeps as best/NAME, which TensorBoard sorts
+        first; names that no longer apply get NaN. beside: more values for the same line. Without
+        any, only a change is logged.
+        """
+        before = {tag: value for tag, value in self._best.items() if not math.isnan(value)}
+        self._best = {f"best/{name}": value for name, value in scores.items()}
+        if beside or self._best != before:
+            self.scalars(step, (beside or {}) | dict.fromkeys(before, math.nan) | self._best)
 
     def _plot(self) -> None:
         with self._working_board() as board:
@@ -240,6 +273,9 @@ class Logger:
                 self._append("metrics.jsonl", "")
                 self._plot()
                 self.board.close()
+            if self._spent["training"]:
+                parts = [f"{name} {tqdm.format_interval(s)}" for name, s in self._spent.items()]
+                self.text(f"time since this start: {', '.join(parts)}")
             self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
 
     # ------------------------------------------------------------------------------ means
@@ -254,8 +290,48 @@ class Logger:
                 pair = pair + self.window[name].to(pair.device)
             self.window[name] = pair
 
+    def add_batch(self, step: int, batch: dict, loss: Tensor, each: Tensor | None = None) -> None:
+        """Take the loss () of a micro-batch of step 0, 1, ..., and that of `each` sample (B,) if it
+        is known, to find the worst batch and the loss of each data set. Does not wait for them.
+        batch: with the lists "path" and, of a mixture, "set".
+        """
+        values = loss.detach().reshape(1)
+        if each is not None:
+            values = torch.cat([values, each.detach()])
+        start = self._batches[-1].place.stop if self._batches else 0
+        if start + len(values) > len(self._losses):
+            self._read_batches()
+            self._losses = torch.empty(_MAX_LOSSES + len(values), device=loss.device)
+            start = 0
+        place = slice(start, start + len(values))
+        self._losses[place] = values
+        self._batches.append(_Batch(step, data.sample_names(batch), batch.get("set", []), place))
+
+    def _read_batches(self) -> None:
+        """Fetch what `add_batch` has left on the device, for `_worst` and `window`."""
+        if not self._batches:
+            return
+        losses = self._losses[: self._batches[-1].place.stop].tolist()
+        for batch in self._batches:
+            loss, *each = losses[batch.place]
+            found = {"step": batch.step + 1, "rank": dist.rank(), "loss": loss}
+            found["samples"] = batch.samples
+            if each:
+                found["sample_losses"] = each
+            self._worst = _worst_of([self._worst, found])
+            if not each and len(set(batch.sets)) == 1:
+                each = [loss] * len(batch.sets)
+            for name, value in zip(batch.sets, each, strict=False):  # either may be unknown
+                if math.isfinite(value):
+                    self._add_sums(f"loss_by_set/{name}", [value, 1])
+        self._batches = []
+
+    def _add_sums(self, name: str, pair: list[float]) -> None:
+        self.window[name] = self.window.get(name, 0) + torch.tensor(pair, dtype=torch.float64)
+
     def means(self) -> dict[str, float]:
         """The means of finite entries since the last call, over steps and ranks. All call it."""
+        self._read_batches()
         names = sorted({name for own in dist.gather(list(self.window)) for name in own})
         none = torch.zeros(2, dtype=torch.float64)
         pairs = [self.window.get(name, none).cpu() for name in names]
@@ -265,16 +341,32 @@ class Logger:
 
     def state_dict(self) -> dict:
         """Each rank's sums since the last log line, for a checkpoint. Every rank takes part."""
-        return {"window": dist.gather({name: pair.tolist() for name, pair in self.window.items()})}
+        self._read_batches()
+        state = {"window": dist.gather({name: pair.tolist() for name, pair in self.window.items()})}
+        worst = _worst_of(dist.gather(self._worst))
+        return state | ({"worst_batch": worst} if worst else {})
 
     def load_state_dict(self, state: dict) -> None:
         """Take the sums up again, all of them on the first rank: there may be more or fewer now."""
         for sums in state["window"] if dist.is_main() else []:
             for name, pair in sums.items():
-                pair = torch.tensor(pair, dtype=torch.float64)
-                self.window[name] = self.window.get(name, 0) + pair
+                self._add_sums(name, pair)
+        self._worst = state.get("worst_batch")
 
     # ------------------------------------------------------------------------------ progress
+
+    @contextmanager
+    def timed(self, name: str) -> Iterator[None]:
+        """A block between two steps. Its seconds are logged as time/NAME, and not as training."""
+        if torch.cuda.is_initialized():
+            torch.cuda.synchronize()  # the last step is still running there
+        start = time.perf_counter()
+        try:
+            yield
+        finally:
+            seconds = time.perf_counter() - start
+            self._paused[name] = self._paused.get(name, 0.0) + seconds
+            self._spent[name] = self._spent.get(name, 0.0) + seconds
 
     def begin_step(self, step: int) -> None:
         """Move the bar. Without one, print the speed after 5 seconds without a line, or after a
@@ -282,6 +374,7 @@ class Logger:
         """
         if step == self.first_step:  # a validation before it does not count
             self.began = self.seen_time = time.perf_counter()
+            self._paused = dict.fromkeys(self._paused, 0.0)
         seconds = time.perf_counter() - self.began
         if self.bar:
             self.bar.update(step - self.bar.n)
@@ -292,9 +385,13 @@ class Logger:
         """Log means, rates, speed and memory. All ranks call it; their weights must agree."""
         dist.check_drift(state.model, step)
         means = self.means()
+        ranks = dist.gather((self.waited, self._worst))
+        waited = max(seconds for seconds, _ in ranks)  # the others wait for the slowest rank
+        worst = _worst_of([batch for _, batch in ranks])
         now = time.perf_counter()
         steps = step - self.seen_step
-        span = now - self.seen_time
+        span = now - self.seen_time - sum(self._paused.values())
+        self._spent["training"] += span
         peak_gb = system.peak_memory() / 1e9
         if torch.cuda.is_available():
             peak_gb = torch.cuda.max_memory_allocated() / 1e9
@@ -303,25 +400,30 @@ class Logger:
             "train/skipped": state.guard.skipped,
             "train/bad_samples": batches.bad_samples(),
             "time/step": span / steps,
-            "time/data": self.waited / steps,
+            "time/data": waited / steps,
             "time/samples_per_s": speed,
             "mem/peak_gb": peak_gb,
         }
+        values |= {f"time/{name}": seconds for name, seconds in self._paused.items()}
+        if worst:
+            values["loss_max"] = worst["loss"]
         groups = state.optimizer.param_groups
         for i, group in enumerate(groups):
             name = group.get("name", i or "")  # of the part that has a rate of its own
             values[f"train/lr_{name}" if name else "train/lr"] = group["lr"]
-        self.scalars(step, means | values)
+        self.scalars(step, means | values, {"worst_batch": worst} if worst else None)
 
         loss = means.get("loss/loss", float("nan"))
         text = f"loss {loss:.4g}  lr {groups[0]['lr']:.3g}  {speed:.3g} samples/s"
-        text += f"  waits for data {self.waited / span:.0%}  {peak_gb:.2f} GB"
+        text += f"  waits for data {min(waited / span, 1):.0%}  {peak_gb:.2f} GB"
         if self.bar:
             self.bar.set_postfix_str(text, refresh=False)
             self.bar.update(step - self.bar.n)
         else:
             self.print_step(step, text)
         self.seen_step, self.seen_time, self.waited = step, now, 0.0
+        self._paused = dict.fromkeys(self._paused, 0.0)
+        self._worst = None
 
     def print_step(self, step: int, text: str) -> None:
         """A line about a step, with the time that is left, judging by the steps so far."""
@@ -329,6 +431,46 @@ class Logger:
         pace = self.printed / (step - self.first_step)
         left = tqdm.format_interval(pace * (self.last_step - step))
         self.text(f"step {step}/{self.last_step}  {text}  left {left}")
+
+
+def _worst_of(batches: list[dict | None]) -> dict | None:
+    """The batch with the largest loss. If some are not finite, the earliest of those."""
+
+    def order(batch: dict) -> tuple[float, int]:
+        return batch["loss"] if math.isfinite(batch["loss"]) else math.inf, -batch["step"]
+
+    return max(filter(None, batches), key=order, default=None)
+
+
+def _hparams(cfg: dict) -> dict[str, bool | int | float | str]:
+    """{dotted key: value, or its JSON} of all options but the run's name. TensorBoard shows those
+    first that differ between runs, and overlooks one that some runs lack. So a section with keys of
+    the user's choice, such as loss terms, also gets their number.
+    """
+    options = config.flatten(cfg, lists=True)
+    hparams = {}
+    for key, value in options.items():
+        is_number = isinstance(value, int | float) and math.isfinite(value)
+        if key not in ("workspace", "name"):
+            hparams[key] = value if is_number or isinstance(value, str) else json.dumps(value)
+    for section in getattr(cfg, "free_sections", ()):
+        hparams[f"{section} (keys)"] = sum(key.startswith(f"{section}.") for key in options)
+    return hparams
+
+
+def _write_hparams(path: Path, hparams: dict) -> None:
+    """Replace an event file by one with the options for the HPARAMS tab."""
+    from tensorboard.compat.proto.event_pb2 import Event
+    from torch.utils.tensorboard import RecordWriter, summary  # takes a second to import
+
+    events = [Event(wall_time=time.time(), file_version="brain.Event:2")]
+    # Without the list of all settings, which TensorBoard would take from one run for all
+    for part in summary.hparams(hparams, {})[1:]:
+        events.append(Event(wall_time=time.time(), summary=part))
+    content = io.BytesIO()
+    for event in events:
+        RecordWriter(content).write(event.SerializeToString())
+    write_whole(path, [content.getvalue()])
 
 
 def _print(line: str, stream: TextIO) -> None:

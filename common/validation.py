@@ -122,6 +122,14 @@ class Validation:
             progress.waited = progress.patience - 1  # a changed training gets its chance
         if stored:
             self.save()
+        self._log_best(step)
+
+    def _log_best(self, step: int, beside: dict[str, float] | None = None) -> None:
+        """Log the deciding score of the weights that are kept, see `Logger.best`."""
+        scores = {}
+        if self.best is not None:
+            scores[self.measures[0].name] = self.progress.score(self.best, "own")
+        self.log.best(step, scores, beside)
 
     def _score_baseline(self) -> None:
         if self.baseline:
@@ -198,6 +206,10 @@ class Validation:
 
     def run(self, step: float) -> None:
         """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
+        with self.log.timed("validation"):
+            self._run(step)
+
+    def _run(self, step: float) -> None:
         self._confirm_scores(int(step))
         results = self._score_model()
         is_best = self.progress.add(step, results)
@@ -208,7 +220,7 @@ class Validation:
             if "reference" in results:
                 means = results["reference"].means
                 charts |= {f"reference/{name}": value for name, value in means.items()}
-            self.log.scalars(step, charts)
+            self._log_best(step, charts)
         if is_best or step == 0:
             about = {"config": self.state.config, "step": step}
             about |= {"run": self.progress.run} if self.progress.run else {}
@@ -243,6 +255,7 @@ class Validation:
         if progress.forgets(last) and progress.allowed > 0 and starts[0]:
             self.log.text("trying weights between the first and the last ones")
             self.blend(last)
+        self._log_best(step)
         if dist.is_main():
             self.report(last)
 
