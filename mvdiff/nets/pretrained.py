@@ -67,6 +67,7 @@ def download(repository: str, files: Sequence[str]) -> Path:
 
 def read_file(path: Path) -> dict[str, Any]:
     """All that a .pt, .pth, .bin or .safetensors file holds, on the CPU."""
+    path.open("rb").close()  # a file that cannot be opened is not damaged
     try:
         if path.suffix == ".safetensors":
             with safe_open(path, "pt") as file:
