@@ -9,10 +9,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from .nets.cells import STRIDE
+from .nets.host import in_float32
 
 MISS = 8.0  # beyond this error in pixels a position counts as missed
 
 
+@in_float32
 def total_loss(
     out: dict[str, Tensor],
     batch: dict[str, Tensor],
@@ -57,23 +59,27 @@ def masked_mean(value: Tensor, mask: Tensor) -> Tensor:
     return torch.where(mask, value, 0.0).sum() / mask.sum().clamp(min=1)
 
 
+@in_float32
 def classification_loss(log_prob: Tensor, seen: Tensor) -> Tensor:
     """Cross-entropy over the cells; log_prob: of the true one, (B, T, N, layers)."""
     return masked_mean(-log_prob, seen[..., None])
 
 
+@in_float32
 def visibility_loss(logit: Tensor, visible: Tensor, scored: Tensor) -> Tensor:
     """Binary cross-entropy of the logit that a point is seen."""
     loss = F.binary_cross_entropy_with_logits(logit, visible.float(), reduction="none")
     return masked_mean(loss, scored)
 
 
+@in_float32
 def regression_loss(offset: Tensor, cell: Tensor, tracks: Tensor, seen: Tensor) -> Tensor:
     """L1 error, clamped at two cells: without a gradient where the cell is wrong. (B, T, N, 2)."""
     error = (offset - (tracks - cell)).abs().sum(-1)
     return masked_mean(error.clamp(max=2 * STRIDE), seen)
 
 
+@in_float32
 def uncertainty_loss(
     logit: Tensor, position: Tensor, tracks: Tensor, visible: Tensor, scored: Tensor
 ) -> Tensor:

@@ -9,6 +9,7 @@ Maps of vectors are kept as planes: (3, B, H, W), B images of H x W pixels.
 
 import math
 from collections import defaultdict
+from inspect import unwrap
 
 import torch
 import torch.nn.functional as F
@@ -16,12 +17,14 @@ from torch import Tensor
 
 from .nets.alignment import align_scale_shift
 from .nets.geometry import cross, depth_to_points, length, masked_nearest_resize
+from .nets.host import in_float32
 
 MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
 NEIGHBOURS = 64  # pixels that are looked at to tell how dense the surface is around a candidate
 
 
+@in_float32
 def total_loss(out: dict, batch: dict, table: dict) -> dict[str, Tensor]:
     """{"loss": mean over all images, name: weighted terms of the images that have it,
     "name.metric": ...}.
@@ -53,6 +56,18 @@ def total_loss(out: dict, batch: dict, table: dict) -> dict[str, Tensor]:
                 metrics[f"{name}.{metric}"].append(value)
     terms = {name: torch.cat(values) for name, values in (losses | metrics).items()}
     return {"loss": total / len(labels)} | terms
+
+
+@torch.no_grad()
+def sample_losses(losses: dict[str, Tensor], batch: dict, table: dict) -> Tensor:
+    """For the log: the loss (B,) of each image, from what `total_loss` has returned."""
+    labels = batch["label_type"]
+    terms = {name: iter(values) for name, values in losses.items() if values.ndim}
+    totals = {}
+    for image in sorted(range(len(labels)), key=labels.__getitem__):  # the order within each term
+        own = [next(terms[name]) for name in table[labels[image]] if name in terms]
+        totals[image] = torch.stack(own).sum() if own else torch.zeros_like(losses["loss"])
+    return torch.stack([totals[image] for image in range(len(labels))])
 
 
 def select(values: dict, images: list[int]) -> dict[str, Tensor]:
@@ -101,6 +116,7 @@ def agreement(distance: Tensor, mask: Tensor) -> dict[str, Tensor]:
     }
 
 
+@in_float32
 def affine_invariant_global_loss(
     out: dict,
     truth: dict,
@@ -136,6 +152,7 @@ def affine_invariant_global_loss(
     return {"loss": loss, "scale": scale.detach()} | agreement(length(error) / target[2], valid)
 
 
+@in_float32
 def affine_invariant_local_loss(
     out: dict,
     truth: dict,
@@ -269,6 +286,7 @@ def angle_loss(error: Tensor, lowest: float) -> Tensor:
     return smooth(error.clamp(math.radians(lowest), math.radians(90)), math.radians(3))
 
 
+@in_float32
 def normal_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between predicted and true normals, of the four triangles in each 2 x 2 pixels."""
     valid = torch.stack(corners(truth["valid"]))  # (4, B, H - 1, W - 1)
@@ -289,6 +307,7 @@ def corners(x: Tensor) -> list[Tensor]:
     return [x[..., :-1, :-1], x[..., :-1, 1:], x[..., 1:, 1:], x[..., 1:, :-1]]
 
 
+@in_float32
 def edge_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between the predicted and the true way from each point to the next, right and down."""
     valid = truth["valid"]
@@ -301,6 +320,7 @@ def edge_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     return {"loss": total / (2 * max(valid.shape[1:]))}
 
 
+@in_float32
 def normal_map_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared angle in radians between the normals of the network and the true ones."""
     target = truth["normal"].float().movedim(-1, 0)
@@ -313,6 +333,7 @@ def normal_map_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     return {"loss": (valid * torch.atan2(sine + 1e-8, cosine).square()).mean((1, 2))}
 
 
+@in_float32
 def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared error of the raw mask of version 1: 1 where there is depth, 0 in the sky."""
     mask = output(out, "mask")
@@ -320,6 +341,7 @@ def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     return {"loss": error.mean((1, 2))}
 
 
+@in_float32
 def mask_bce_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Binary cross-entropy of the mask of version 2, where there is depth and in the sky."""
     target = truth["depth_mask_fin"]
@@ -328,6 +350,7 @@ def mask_bce_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     return {"loss": (error * (target | truth["depth_mask_inf"])).mean((1, 2))}
 
 
+@in_float32
 def metric_scale_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared error of the logarithm of metres per unit, for metric depth; needs a global loss."""
     known = truth["is_metric"] & (output(out, "scale") > 0)
@@ -360,7 +383,7 @@ def check_table(table: dict, label_types: set[str]) -> None:
             for key in entry:
                 if key not in ("function", "weight", "params"):
                     raise ValueError(f"{where}: unknown key '{key}': function, weight or params")
-            known = LOSSES[entry["function"]].__kwdefaults__ or {}
+            known = unwrap(LOSSES[entry["function"]]).__kwdefaults__ or {}
             for key in (entry.get("params") or {}).keys() - known.keys():
                 kind = entry["function"]
                 raise ValueError(f"{where}: {kind} has no '{key}', but {', '.join(known)}")

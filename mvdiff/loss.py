@@ -3,7 +3,10 @@
 import torch
 from torch import Tensor
 
+from .nets.host import in_float32
 
+
+@in_float32
 def total_loss(
     out: dict[str, Tensor],
     batch: dict[str, Tensor],
@@ -20,6 +23,21 @@ def total_loss(
     losses = {"denoising": error.mean()}
     losses["loss"] = sum(losses.values())
     return losses
+
+
+@torch.no_grad()
+def sample_losses(
+    out: dict[str, Tensor],
+    batch: dict[str, Tensor],
+    prediction_type: str = "epsilon",
+    snr_gamma: float | None = None,
+    snr_rule: str = "seed",
+) -> Tensor:
+    """For the log: the denoising loss (B,) of each object. Arguments: as of `total_loss`."""
+    error = squared_error(out, batch)
+    if snr_gamma is not None:
+        error = error * snr_weights(batch["snr"], snr_gamma, prediction_type, snr_rule)
+    return error.mean((1, 2))
 
 
 def squared_error(out: dict[str, Tensor], batch: dict[str, Tensor]) -> Tensor:

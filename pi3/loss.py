@@ -16,11 +16,13 @@ from torch import Tensor
 from .nets.edges import depth_edge
 from .nets.geometry import inverse_poses, make_poses, scale_points, scale_poses, transform
 from .nets.geometry import weighted_median_ratio
+from .nets.host import in_float32
 
 POINTS_FOR_SCALE = 4096  # of each scene
 STILL = 1e-6  # cameras that are spread less, in the unit of their poses, stand in one place
 
 
+@in_float32
 def total_loss(
     out: dict[str, Tensor],
     batch: dict[str, Tensor],
@@ -78,6 +80,7 @@ def mean_distance(points: Tensor, mask: Tensor) -> Tensor:
     return torch.where(count > 0, total / count.clamp(min=1), 1.0)
 
 
+@in_float32
 def normalise_truth(points: Tensor, poses: Tensor, mask: Tensor) -> tuple[Tensor, Tensor]:
     """Local points and poses relative to the first view, in units of the points' mean distance."""
     points = points.nan_to_num(0.0, 0.0, 0.0)  # beside the mask there may be anything
@@ -147,6 +150,7 @@ def evenly_spaced(mask: Tensor, size: int) -> Tensor:
     return torch.searchsorted(number, wanted + 1).clamp(max=mask.shape[1] - 1)
 
 
+@in_float32
 def normal_loss(points: Tensor, truth: Tensor, mask: Tensor, has_normals: Tensor) -> Tensor:
     """Angles between the normals of `points` and `truth`, of the four triangles in each 2x2 cell.
 
@@ -189,6 +193,7 @@ def angle_between(a: Tensor, b: Tensor) -> Tensor:
     return torch.atan2(area + 1e-12, (a * b).sum(0))
 
 
+@in_float32
 def camera_loss(
     poses: Tensor, truth: Tensor, chosen: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
@@ -211,6 +216,7 @@ def camera_loss(
     return masked_mean(translation, pairs[..., None]), masked_mean(angle, pairs)
 
 
+@in_float32
 def confidence_loss(
     logits: Tensor, error: Tensor, mask: Tensor, sky: Tensor, target: str = "threshold"
 ) -> Tensor:

@@ -12,7 +12,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from .nets.host import in_float32
 
+
+@in_float32
 def total_loss(out: dict, batch: dict[str, Tensor], table: dict) -> dict[str, Tensor]:
     """{name: weighted term, "loss": their sum}.
 
@@ -45,6 +48,7 @@ def mean_error(pred: Tensor, truth: Tensor, mask: Tensor, beta: float = 0.0) -> 
     return masked_mean(F.smooth_l1_loss(pred, truth, reduction="none", beta=beta), mask)
 
 
+@in_float32
 def disparity_smooth_l1_loss(
     out: dict,
     truth: Tensor,
@@ -67,6 +71,7 @@ def disparity_l1_loss(out: dict, truth: Tensor, mask: Tensor, **params) -> Tenso
     return disparity_smooth_l1_loss(out, truth, mask, beta=0.0, **params)
 
 
+@in_float32
 def multi_scale_loss(
     out: dict,
     truth: Tensor,
@@ -99,6 +104,7 @@ def multi_scale_loss(
     return loss
 
 
+@in_float32
 def gradient_loss(out: dict, truth: Tensor, mask: Tensor, signed: bool = False) -> Tensor:
     """Difference of the steps from pixel to pixel, of their sizes alone unless `signed`."""
     pred = out["preds"][-1].squeeze(1)
@@ -116,6 +122,7 @@ def step_error(pred: Tensor, truth: Tensor, mask: Tensor, axis: int, signed: boo
     return mean_error(steps, true_steps, both)
 
 
+@in_float32
 def foundation_stereo_loss(
     out: dict,
     truth: Tensor,

@@ -11,6 +11,7 @@ TWINS = [
     ["moge/nets/timm_vit.py", "pi3/nets/timm_vit.py"],
     ["moge/nets/feature_store.py", "pi3/nets/feature_store.py"],
     [f"{name}/nets/pretrained.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
+    [f"{name}/nets/host.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
 ]
 
 

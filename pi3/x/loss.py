@@ -12,8 +12,10 @@ from ..loss import best_scale, by_spread, camera_loss, confidence_loss, inverse_
 from ..loss import mean_distance, normal_loss, normalise_prediction, normalise_truth
 from ..nets.conditions import rays_of
 from ..nets.geometry import scale_points, scale_poses
+from ..nets.host import in_float32
 
 
+@in_float32
 def total_loss(
     out: dict[str, Tensor],
     batch: dict[str, Tensor],
