@@ -26,6 +26,7 @@ from torch.func import functional_call
 
 from .nets.backbone import Backbone, pyramid, sample_tokens
 from .nets.cells import STRIDE, cell_center, cell_index, rescale
+from .nets.host import eval_mode, image_tensor
 from .nets.recompute import recompute
 from .nets.transformer import Attention, Layer, Memory, Transformer, empty_memory
 
@@ -142,13 +143,14 @@ class LBM(nn.Module):
 
     def infer(
         self,
-        frames: Iterable[np.ndarray],
-        points: ArrayLike | int = 10,
+        frames: Iterable[np.ndarray] | Iterable[Tensor],
+        points: ArrayLike | Tensor | int = 10,
         memory_size: int = 20,
         spatial_penalty: float | None = None,
         backward: bool = False,
-    ) -> dict[str, np.ndarray]:
-        """Track points through frames (H, W, 3) uint8 RGB, which may come one at a time.
+    ) -> dict:
+        """Track points through frames, which may come one at a time: arrays (H, W, 3) RGB in
+        0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
 
         points: (N, 3), rows of frame, x, y; or a number, for a grid of so many by so many in the
         first frame. backward: also track each point through the frames before its query; these are
@@ -158,20 +160,25 @@ class LBM(nn.Module):
         frames = iter(frames)
         first = next(frames)
         frames = chain([first], frames)
+        size = image_tensor(first, self.device).shape[1:]
         if isinstance(points, int | np.integer):
-            points = at_frame(0, point_grid(points, *first.shape[:2]))[0].numpy()
-        check_points(points, *first.shape[:2])
+            points = at_frame(0, point_grid(points, *size))[0].numpy()
+        queries = points.detach().float().cpu().numpy() if isinstance(points, Tensor) else points
+        check_points(queries, *size)
+        queries = np.array(queries, np.float32, order="C")
         model = self.with_memory_size(memory_size)
-        queries = np.float32(points)
         follow = partial(track, model, spatial_penalty=spatial_penalty)
         found = _track_both_ways(follow, frames, queries) if backward else follow(frames, queries)
+        if isinstance(first, Tensor):
+            found["queries"] = queries
+            return {name: torch.from_numpy(value).to(self.device) for name, value in found.items()}
         return found | {"queries": points}
 
     @torch.no_grad()
     def inference(
         self, video: Tensor, queries: Tensor, spatial_penalty: float | None = None
     ) -> dict[str, Tensor]:
-        """Track through a video of any length without looking ahead, with the model in eval mode.
+        """Track through a video of any length without looking ahead, always in eval mode.
 
         Arguments as in `forward`; spatial_penalty: see `closeness`; None: the model's own. Returns
         "points" (B, T, N, 2) in pixels of the video, "visible" (B, T, N) bool, and "uncertainty"
@@ -184,7 +191,8 @@ class LBM(nn.Module):
         if not (queries.isfinite().all(-1) & whole).all():
             frames = f"t a whole frame of the video, 0 to {last}"
             raise ValueError(f"queries (t, x, y) must be finite, with {frames}")
-        return stack_frames(list(self.follow(video.unbind(1), queries, spatial_penalty)))
+        with eval_mode(self):
+            return stack_frames(list(self.follow(video.unbind(1), queries, spatial_penalty)))
 
     @torch.no_grad()
     def follow(
@@ -327,7 +335,7 @@ def track_frames(
     def images() -> Iterator[Tensor]:
         for frame in frames:
             waiting.append(frame)
-            yield torch.from_numpy(frame).to(model.device).permute(2, 0, 1)[None]
+            yield image_tensor(frame, model.device)[None]
 
     points = torch.from_numpy(queries)[None].to(model.device)
     for out in model.follow(images(), points, spatial_penalty):
@@ -369,7 +377,7 @@ def _track_both_ways(
         def forwards() -> Iterator[np.ndarray]:
             for number, frame in enumerate(frames):
                 if number <= last:
-                    np.save(Path(folder, f"{number}.npy"), frame)
+                    np.save(Path(folder, f"{number}.npy"), _frame_array(frame))
                 yield frame
 
         def backwards(count: int) -> Iterator[np.ndarray]:
@@ -381,10 +389,17 @@ def _track_both_ways(
     return found
 
 
+def _frame_array(frame: np.ndarray | Tensor) -> np.ndarray:
+    """A frame as an array (H, W, 3) in 0..255, without rounding."""
+    if isinstance(frame, Tensor):
+        return image_tensor(frame, torch.device("cpu")).permute(1, 2, 0).numpy()
+    return frame
+
+
 class Tracker:
     """Follows points through a stream of frames; points may come and go.
 
-        tracker = Tracker(model.eval(), points, first_frame)
+        tracker = Tracker(model, points, first_frame)
         for frame in frames:
             result = tracker.step(frame)
 
@@ -400,7 +415,8 @@ class Tracker:
         self.model = model
         self.spatial_penalty = spatial_penalty
         self.size = first_frame.shape[-2:]
-        self.features = model.backbone(first_frame[None])
+        with eval_mode(model):
+            self.features = model.backbone(first_frame[None])
         self.last, self.token = self.look(points)
         self.memory = empty_memory(self.token, model.memory_size, encode(self.features).dtype)
 
@@ -414,11 +430,11 @@ class Tracker:
     def step(self, frame: Tensor) -> dict[str, Tensor]:
         """What `LBM.inference` returns, of the next frame: (N, 2), (N,) and (N,)."""
         self.size = frame.shape[-2:]
-        self.features = self.model.backbone(frame[None])
         queried = torch.ones(self.last.shape[:2], dtype=torch.bool, device=frame.device)
-        out, self.memory = self.model.find(
-            self.token, encode(self.features), self.memory, queried, self.last, self.spatial_penalty
-        )
+        with eval_mode(self.model):
+            self.features = self.model.backbone(frame[None])
+            inputs = self.token, encode(self.features), self.memory, queried, self.last
+            out, self.memory = self.model.find(*inputs, self.spatial_penalty)
         self.last = out["cell"] + out["offset"]
         return {name: value[0] for name, value in self.model.report(out, self.size).items()}
 
@@ -477,20 +493,21 @@ def frame_weights(module: nn.Module, length: int) -> list[dict[str, Tensor]]:
     for prefix, part in module.named_modules():
         for name, value in part.named_parameters(prefix, recurse=False):
             if type(part) in (nn.Linear, Attention, Layer):
-                value = value.to(linear_dtype(device))
+                value = value.to(linear_dtype(device, value.dtype))
             for i, view in enumerate(value.expand(length, *value.shape).unbind()):
                 weights[i][name] = view
     return weights
 
 
-def linear_dtype(device: str) -> torch.dtype:
-    """The dtype in which linear layers compute: autocast's, where it is on."""
-    return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else torch.float32
+def linear_dtype(device: str, own: torch.dtype = torch.float32) -> torch.dtype:
+    """The dtype in which linear layers compute: autocast's, where it is on, or else their own."""
+    is_cast = torch.is_autocast_enabled(device) and own != torch.float64
+    return torch.get_autocast_dtype(device) if is_cast else own
 
 
 def encode(features: Tensor) -> Tensor:
     """Features (B, C, h, w) -> what the transformer reads (B, cells, C), in autocast's dtype."""
-    return pyramid(features.to(linear_dtype(features.device.type)))
+    return pyramid(features.to(linear_dtype(features.device.type, features.dtype)))
 
 
 def at_queries(found: dict[str, Tensor], places: Tensor, now: Tensor) -> dict[str, Tensor]:

@@ -9,6 +9,7 @@ are named as in the published weights.
 """
 
 import math
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 
@@ -21,6 +22,7 @@ from .nets.decoder import ConvStack, HeadV1, uv_planes
 from .nets.dinov2 import DINOv2, dinov2
 from .nets.feature_store import FeatureStore
 from .nets.geometry import depth_to_points, intrinsics_of, recover_focal_shift, smooth_normals
+from .nets.host import eval_mode, image_tensor, warn_of_cast
 from .nets.timm_vit import PREFIX, TimmViT
 
 PATCH = 14  # pixels, the side of a token
@@ -50,11 +52,11 @@ class MoGe(nn.Module):
     def device(self) -> torch.device:
         return next(self.parameters()).device
 
-    @torch.inference_mode()
+    @torch.no_grad()
     def infer(
         self,
         image: Tensor | np.ndarray,
-        fov_x: float | None = None,
+        fov_x: float | Sequence[float] | Tensor | None = None,
         resolution_level: float = 9,
         num_tokens: int | None = None,
         apply_mask: bool = True,
@@ -63,16 +65,15 @@ class MoGe(nn.Module):
         dtype: torch.dtype | None = None,
         depth_only: bool = False,
     ) -> dict:
-        """The geometry of an image, an array (H, W, 3) uint8 RGB, as arrays; or, as tensors, of
-        images (B, 3, H, W) or of one (3, H, W) with values in 0..1.
+        """The geometry of an image, an array (H, W, 3) RGB in 0..255, as arrays; or, as tensors,
+        of images (B, 3, H, W) or of one (3, H, W), uint8 or float in 0..1.
 
         resolution_level: 0, fast, to 9, fine, or `num_tokens` themselves. use_fp16: run the network
         in half precision on a GPU; dtype: in this one, wherever. The other arguments, and the
         result: see `postprocess`. Without a head for them, "normal" follows from the points.
         """
-        is_array = isinstance(image, np.ndarray)
-        if is_array:
-            image = torch.from_numpy(image).to(self.device).permute(2, 0, 1).float() / 255
+        is_array = not isinstance(image, Tensor)
+        image = image_tensor(image, self.device, white=1, batches=True)
         single = image.ndim == 3
         if single:
             image = image[None]
@@ -81,7 +82,7 @@ class MoGe(nn.Module):
             num_tokens = int(low + resolution_level / 9 * (high - low))
         if dtype is None and use_fp16 and image.is_cuda:
             dtype = torch.float16
-        with torch.autocast(image.device.type, dtype, enabled=dtype is not None):
+        with eval_mode(self), torch.autocast(image.device.type, dtype, enabled=dtype is not None):
             out = self(image, num_tokens)
         heads = [out.get(name) for name in ("mask", "normal", "metric_scale")]
         options = (fov_x, force_projection, apply_mask, self.version, self.mask_threshold)
@@ -158,7 +159,7 @@ class MoGeV1(MoGe):
         """Images (B, 3, H, W) in 0..1 -> "points" (B, H, W, 3), raw "mask" (B, H, W); float32."""
         size = image.shape[-2:]
         canvas = self.inner_size(size, num_tokens)
-        return self.maps(self.resize(image, canvas), canvas, size)
+        return self.maps(self.resize(image.float(), canvas), canvas, size)
 
     @staticmethod
     def inner_size(size: tuple[int, int], num_tokens: int) -> tuple[int, int]:
@@ -177,7 +178,7 @@ class MoGeV1(MoGe):
         """What `forward` returns, in any size, of resized images."""
         x = (x - self.image_mean) / self.image_std
         layers = self.backbone.get_intermediate_layers(x, self.intermediate_layers, reshape=True)
-        dtype = next(self.head.parameters()).dtype
+        dtype = _decoder_dtype(self.head)
         with _without_bf16(x.device.type):
             points, mask = self.head([layer.to(dtype) for layer in layers], canvas)
         points = remap_points(enlarge(points, size), self.remap_output)
@@ -213,7 +214,7 @@ class EncoderV2(nn.Module):
     def forward(self, image: Tensor) -> tuple[Tensor, Tensor]:
         """Images (B, 3, H, W) in 0..1 -> features (B, dim_out, h, w) and class token (B, D)."""
         if self.kept is not None and self.training:
-            layers = self.kept.find(image, self.layers)
+            layers = self.kept.find(image.to(self.image_mean.dtype), self.layers)
         else:
             layers = self.layers(image)
         features = 0
@@ -276,7 +277,7 @@ class MoGeV2(MoGe):
         """
         size = image.shape[-2:]
         grid = self.inner_size(size, num_tokens)
-        return self.maps(self.resize(image, grid), grid, size)
+        return self.maps(self.resize(image.float(), grid), grid, size)
 
     @staticmethod
     def inner_size(size: tuple[int, int], num_tokens: int) -> tuple[int, int]:
@@ -296,7 +297,7 @@ class MoGeV2(MoGe):
         rows, columns = grid
         aspect = size[1] / size[0]
         features, class_token = self.encoder(x)
-        features = features.to(next(self.neck.parameters()).dtype)
+        features = features.to(_decoder_dtype(self.neck))
         scales = [2**level for level in range(len(self.neck.res_blocks))]
         pyramid = [uv_planes(features, (rows * s, columns * s), aspect) for s in scales]
         pyramid[0] = torch.cat([features, pyramid[0]], 1)
@@ -320,6 +321,13 @@ class MoGeV2(MoGe):
         return out
 
 
+def _decoder_dtype(decoder: nn.Module) -> torch.dtype:
+    dtype = next(decoder.parameters()).dtype
+    if dtype == torch.bfloat16:  # see `_without_bf16`
+        warn_of_cast("bfloat16 is too coarse for MoGe's points")
+    return dtype
+
+
 def _without_bf16(device: str) -> AbstractContextManager:
     """Turns autocast off if it is to bf16, for the layers that decode points.
 
@@ -339,7 +347,7 @@ def kind_and_arguments(section: dict) -> tuple[type[MoGe], dict]:
     if "trained_area_range" in arguments:  # of the first published files, in pixels
         area = arguments.pop("trained_area_range")
         arguments["num_tokens_range"] = [int(pixels // 196) for pixels in area]
-    return MoGeV2 if isinstance(section.get("encoder"), dict) else MoGeV1, arguments
+    return MoGeV2 if isinstance(section.get("encoder"), Mapping) else MoGeV1, arguments
 
 
 def recomputes(part: str, checkpointing: bool | str) -> bool:
@@ -397,7 +405,7 @@ def postprocess(
     mask: Tensor | None = None,
     normal: Tensor | None = None,
     metric_scale: Tensor | None = None,
-    fov_x: float | None = None,
+    fov_x: float | Sequence[float] | Tensor | None = None,
     force_projection: bool = True,
     apply_mask: bool = True,
     version: str = "v2",
@@ -406,9 +414,9 @@ def postprocess(
 ) -> dict[str, Tensor]:
     """From the network's output to a camera, and to depth and points in it (MoGe, section 3.1).
 
-    fov_x: horizontal field of view in degrees, where it is known. force_projection: the points are
-    the depth seen through the camera, not the network's own with the shift added. apply_mask: set
-    points and depth to infinity, and normals to 0, outside the mask.
+    fov_x: horizontal field of view in degrees, where it is known: one, or one for each image.
+    force_projection: the points are the depth seen through the camera, not the network's own with
+    the shift added. apply_mask: set points and depth to infinity, normals to 0, outside the mask.
 
     Returns "points" (B, H, W, 3), "depth" (B, H, W), "intrinsics" (B, 3, 3), normalised, "mask"
     (B, H, W) bool, and "normal" (B, H, W, 3) where it was given. depth_only: no points or normals.
@@ -421,8 +429,11 @@ def postprocess(
         mask = mask.float() > threshold
     focal = None
     if fov_x is not None:
-        focal = aspect / math.hypot(aspect, 1) / math.tan(math.radians(fov_x) / 2)
-        focal = torch.full_like(points[:, 0, 0, 0], focal)
+        degrees = np.ravel(fov_x.tolist() if isinstance(fov_x, Tensor) else fov_x)
+        if len(degrees) not in (1, len(points)):
+            raise ValueError(f"fov_x has {len(degrees)} values for {len(points)} images")
+        focal = aspect / math.hypot(aspect, 1) / np.tan(np.radians(degrees, dtype=float) / 2)
+        focal = torch.from_numpy(focal).float().expand(len(points))
     focal, shift = recover_focal_shift(points, mask, focal)
     intrinsics = intrinsics_of(focal, aspect)
     depth = points[..., 2] + shift[:, None, None]

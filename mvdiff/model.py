@@ -10,7 +10,7 @@ Axes: B objects, D domains (normals, colours; or one of them), V views, then wha
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import torch
@@ -21,6 +21,7 @@ from .nets.attention import Transformer2D
 from .nets.blocks import Embedding, MidBlock
 from .nets.clip import CLIPVision
 from .nets.diffusion import Diffusion
+from .nets.host import in_float32
 from .nets.levels import DownBlock, UpBlock
 from .nets.vae import AutoencoderKL
 
@@ -150,7 +151,9 @@ class UNet(nn.Module):
             camera = torch.cat((camera[..., :3], camera[..., 5:8]), -1)
 
         time = sinusoids(rows(t, shape), self.time_width, self.flip_sin_to_cos, self.freq_shift)
-        embedding = self.time_embedding(time) + self.class_embedding(rows(camera, shape))
+        dtype = self.conv_norm_out.weight.dtype
+        noisy, latent, tokens, camera = (x.to(dtype) for x in (noisy, latent, tokens, camera))
+        embedding = self.time_embedding(time.to(dtype)) + self.class_embedding(rows(camera, shape))
         embedding = F.silu(embedding)
         context = rows(tokens, shape)
 
@@ -173,7 +176,7 @@ def rows(x: Tensor, shape: tuple[int, int, int]) -> Tensor:
 
 def per_level(value, count: int) -> list:
     """One value for each level, from one for all or a list."""
-    if not isinstance(value, list | tuple):
+    if not isinstance(value, Iterable):
         return [value] * count
     if len(value) != count:
         raise ValueError(f"{list(value)} should have {count} entries, one for each level")
@@ -281,6 +284,7 @@ def sampler(
     "seed" (B,) int64, that returns images (B, D, V, 3, R, R) in [0, 1].
     """
 
+    @in_float32  # the caller's autocast could make the decoder overflow
     def generate(batch: dict) -> Tensor:
         device = batch["condition"].device
         encoded = frozen.encode_condition(batch["condition"], batch["clip"])

@@ -349,10 +349,11 @@ def read_input(
     ValueError or OSError names the file.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
+    name = "the input array" if isinstance(path, np.ndarray) else path
     if not has_alpha(image) and not assume_foreground:
         remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
-        raise ValueError(f"{path}: the image has no alpha channel: {remedy}")
-    with storage.blame(path):
+        raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
+    with storage.blame(name):
         rgba = frame_object(image, size, crop_size, published and not crop_inclusive)
     alpha = rgba[3:]
     rgb = rgba[:3] * alpha + background * (1 - alpha)

@@ -26,6 +26,7 @@ from .nets.feature_store import FeatureStore
 from .nets.given import PerImage, known_views
 from .nets.geometry import inference_size, scale_poses, transform, window
 from .nets.heads import CameraHead, ContextTransformer, DenseHead, HeadTransformer, points_from_raw
+from .nets.host import eval_mode, image_array, warn_of_cast
 from .nets.matches import Matches
 from .nets.pose_block import PoseBlock, turn_by_place
 from .nets.rope import Rope, rope_tables, token_positions
@@ -35,10 +36,12 @@ PATCH = 14
 NUM_REGISTERS = 5  # learned tokens in front of a view's patches; those of DINOv2 are dropped
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
+_Scene = Sequence[np.ndarray] | Sequence[Tensor] | np.ndarray | Tensor  # its N images
 
 
 class Pi3(nn.Module):
-    """The defaults are those of the published network.
+    """The defaults are the published sizes. The published weights also have a confidence head:
+    they fit `Pi3(train_conf=True)`.
 
     enc_*, dec_*, head_*: width, depth and heads of the encoder, the decoder and the transformers of
     the heads. enc_registers: whether the encoder is a DINOv2 with registers. point_out, camera_dim:
@@ -148,13 +151,15 @@ class Pi3(nn.Module):
         """The most pixels of an image that suit the network."""
         return self.resolution[0] * self.resolution[1] if self.resolution else 255_000
 
-    @torch.inference_mode()
-    def infer(self, images: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-        """Cameras and points of images (H, W, 3) uint8 RGB of one scene: what `forward` returns, as
-        arrays without a batch axis, and "images" (N, h, w, 3), resized as the network saw them.
+    @torch.no_grad()
+    def infer(self, images: _Scene) -> dict:
+        """Cameras and points of the images of one scene: what `forward` returns, without a batch
+        axis, and "images" (N, h, w, 3) uint8, resized as the network saw them. Arrays (H, W, 3) RGB
+        in 0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
         """
-        views, batch = self.views_of(images)
-        return {"images": views} | as_arrays(self(batch))
+        views, batch = self.views_of(_image_arrays(images))
+        with eval_mode(self):
+            return _scene_result(images, views, self(batch))
 
     def views_of(self, images: Sequence[np.ndarray]) -> tuple[np.ndarray, Tensor]:
         """Images in the size of the network, as an array and as its input."""
@@ -180,12 +185,12 @@ class Pi3(nn.Module):
 
     def encode(self, images: Tensor, given: Conditions | None = None) -> Tensor:
         """Images (B, N, 3, H, W) -> patch tokens (B * N, h * w, C)."""
-        x = (images.flatten(0, 1) - self.image_mean) / self.image_std
+        x = (images.flatten(0, 1).float() - self.image_mean) / self.image_std
         if self.kept is None or not self.training:
             return self.encoder.forward_features(x)["x_norm_patchtokens"]
         last = partial(self.encoder.get_intermediate_layers, n=1, return_class_token=True)
         ((patches, _),) = self.kept.find(x, last)
-        return patches
+        return patches.to(self.register_token.dtype)
 
     def decode(
         self, patches: Tensor, views: int, h: int, w: int, given: Conditions | None = None
@@ -219,7 +224,10 @@ class Pi3(nn.Module):
         if self.global_points_decoder is not None:
             first = hidden.unflatten(0, shape)[:, :1].expand(-1, shape[1], -1, -1)
             tokens["global"] = self.global_points_decoder(hidden, first.flatten(0, 1), rope)
-        return {name: x[:, NUM_REGISTERS:].float() for name, x in tokens.items()}
+        dtype = self.register_token.dtype  # the last layers run without autocast
+        if dtype == torch.bfloat16:
+            warn_of_cast("bfloat16 is too coarse for Pi3's points and cameras")
+        return {name: x[:, NUM_REGISTERS:].to(dtype) for name, x in tokens.items()}
 
     def outputs(self, tokens: dict, shape: tuple[int, int], h: int, w: int) -> dict[str, Tensor]:
         """The heads' tokens -> what `forward` returns."""
@@ -296,28 +304,34 @@ class Pi3X(Pi3):
         blocks = [PoseBlock(width, heads) for _ in self.decoder[1::8]]
         self.pose_inject_blk = nn.ModuleList(blocks)
 
-    @torch.inference_mode()
+    @torch.no_grad()
     def infer(
         self,
-        images: Sequence[np.ndarray],
+        images: _Scene,
         poses: PerImage = None,
         intrinsics: PerImage = None,
         depths: PerImage = None,
         given_unit: bool = True,
-    ) -> dict[str, np.ndarray]:
+    ) -> dict:
         """As of Pi3. What is known of the images may be given, see `given.known_views`: for each an
         entry, None where it is unknown. given_unit: lengths then have the unit of the given depth
         or poses; False: they are metres, as the network sees them.
         """
-        views, batch = self.views_of(images)
-        shapes = [image.shape for image in images]
+        arrays = _image_arrays(images)
+        views, batch = self.views_of(arrays)
+        shapes = [image.shape for image in arrays]
         given = known_views(shapes, views.shape[2:0:-1], depths, intrinsics, poses)
-        out = self(batch, given.conditions(self.device))
-        return {"images": views} | as_arrays(given._replace(keeps_unit=given_unit).rescale(out))
+        conditions = given.conditions(self.device)
+        if conditions:
+            self.load_conditions()  # now, so that the new modules get the caller's mode
+        with eval_mode(self):
+            out = self(batch, conditions)
+        return _scene_result(images, views, given._replace(keeps_unit=given_unit).rescale(out))
 
     def load_conditions(self) -> None:
-        """For a network without them; `weights.load_model` puts in what reads them."""
-        raise ValueError("this Pi3X was made without the networks for conditions")
+        """Read the networks for conditions if they are missing: see `weights.load_model`."""
+        if self.depth_encoder is None:
+            raise ValueError("this Pi3X was made without the networks for conditions")
 
     def encode(self, images: Tensor, given: Conditions | None = None) -> Tensor:
         """The tokens of the images, to which those of known depth and rays are added."""
@@ -328,7 +342,8 @@ class Pi3X(Pi3):
             found = self.depth_encoder.forward_features(given.depth.value)["x_norm_patchtokens"]
             tokens = add_to_views(tokens, found + self.depth_emb, given.depth)
         if given and given.rays:
-            found = self.ray_embed["proj"](given.rays.value).flatten(2).mT
+            rays = given.rays.value.to(self.depth_emb.dtype)
+            found = self.ray_embed["proj"](rays).flatten(2).mT
             tokens = add_to_views(tokens, found, given.rays)
         return tokens
 
@@ -347,14 +362,15 @@ class Pi3X(Pi3):
         rope = self.rope(h, w, self.metric_head_dim)
         rope = tuple(table.repeat(shape[1], 1, 1) for table in rope)
         metric_token = self.metric_token.expand(shape[0], -1, -1)
-        return tokens | {"metric": self.metric_decoder(metric_token, every, rope).float()}
+        metric = self.metric_decoder(metric_token, every, rope)
+        return tokens | {"metric": metric.to(metric_token.dtype)}
 
     def outputs(self, tokens: dict, shape: tuple[int, int], h: int, w: int) -> dict[str, Tensor]:
         """As of Pi3, unit "rays" (B, N, H, W, 3), and "metric" (B,), the factor to metres."""
         xy, log_z = self.point_head(tokens["points"], h, w)
         rays = torch.cat((xy, torch.ones_like(log_z)), -1).unflatten(0, shape)
         depth = log_z.clamp(max=15).exp().unflatten(0, shape)
-        metres = self.metric_head(tokens["metric"])[:, 0, 0].exp()  # (B,)
+        metres = self.metric_head(tokens["metric"])[:, 0, 0].float().exp()  # (B,)
         poses = scale_poses(self.camera_head(tokens["camera"]).unflatten(0, shape), metres)
         local_points = rays * depth * metres[:, None, None, None, None]
         return {
@@ -365,6 +381,22 @@ class Pi3X(Pi3):
             "rays": F.normalize(rays, dim=-1),
             "metric": metres,
         }
+
+
+def _image_arrays(images: _Scene) -> list[np.ndarray]:
+    """The images of a scene as (H, W, 3) uint8, for Pillow to resize."""
+    if isinstance(images, Tensor | np.ndarray) and images.ndim not in (1, 4):  # 1: of objects
+        layout = "(N, 3, H, W)" if isinstance(images, Tensor) else "(N, H, W, 3)"
+        raise ValueError(f"the images have shape {tuple(images.shape)}, expected {layout}")
+    return [image_array(image) for image in images]
+
+
+def _scene_result(images: _Scene, views: np.ndarray, out: dict[str, Tensor]) -> dict:
+    """What `infer` returns: tensors if the images were tensors, or else arrays."""
+    if not isinstance(images[0], Tensor):
+        return {"images": views} | as_arrays(out)
+    result = {"images": torch.from_numpy(views).to(out["points"].device)}
+    return result | {name: value[0] for name, value in out.items()}
 
 
 def as_arrays(out: dict[str, Tensor]) -> dict[str, np.ndarray]:

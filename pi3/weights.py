@@ -78,7 +78,8 @@ read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 def load_model(name: str | Path, device="cpu") -> Pi3:
     """The network of a checkpoint, in eval mode. name: see common/weights.py. Weights without
     stored arguments are taken for the published Pi3 or Pi3X. Pi3X's part for known cameras and
-    depth, 1.5 GB, is read when it is needed.
+    depth, 1.5 GB, is added by the first call with conditions, by `load_state_dict` of a state that
+    has it, or by `model.load_conditions()`: call that before making an optimizer or DDP.
     """
     weights, about = read_network(name)
     stored = about.get("config", {})
@@ -91,6 +92,8 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
         options["use_global_points"] = "global_point_head.proj.weight" in weights
         model = new_network(options)
     fit_weights(model, weights, allow=CONDITIONS, origin=name)
+    if isinstance(model, Pi3X):
+        model.register_load_state_dict_pre_hook(_add_stored_conditions)
     if stored:
         if "resolution" not in stored:  # runs of earlier versions have it in their config.yaml
             written = config_of_run(file_of(name))
@@ -113,13 +116,25 @@ def new_network(options: dict) -> Pi3:
 
 
 def load_conditions(model: Pi3X, name: str | Path) -> None:
-    """Add what `load_model` has left out."""
+    """Add what `load_model` has left out, in the model's mode, and frozen if all of it is."""
+    if model.depth_encoder is not None:
+        return
+    is_frozen = not any(parameter.requires_grad for parameter in model.parameters())
     own = list(model.state_dict())
     weights = {key: value for key, value in read_network(name)[0].items() if key not in own}
-    with torch.inference_mode(False):
+    with torch.inference_mode(False), torch.random.fork_rng(devices=[]):
         model.add_conditions()
         fit_weights(model, weights, allow=own, origin=name)
-        model.to(model.register_token).eval()
+        model.to(model.register_token)
+    for part in (model.depth_encoder, model.ray_embed, model.pose_inject_blk):
+        part.train(model.training)
+    if is_frozen:
+        model.requires_grad_(False)
+
+
+def _add_stored_conditions(model: Pi3X, state: dict, prefix: str, *_: object) -> None:
+    if f"{prefix}depth_emb" in state:
+        model.load_conditions()
 
 
 def stored_config(cfg) -> dict:

@@ -9,6 +9,8 @@ Images are RGB 0..255, (B, 3, H, W). Left pixel x matches right pixel x - dispar
 quarter of the size, disparities are in pixels of that size.
 """
 
+from typing import TypeVar
+
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -19,6 +21,7 @@ from .nets.context import ChannelAttention, ContextNet, SpatialAttention
 from .nets.cost_volume import CostLookup, concatenation, group_correlation, soft_argmin
 from .nets.features import DetailStem, FeatureNet
 from .nets.gru import UpdateBlock
+from .nets.host import eval_mode, image_tensor
 from .nets.hourglass import FeatureGate, Hourglass
 from .nets.layers import ConvBlock, DisparityConv, Residual3d, WideConv
 from .nets.recompute import recompute
@@ -28,6 +31,7 @@ IMAGENET_STD = (0.229, 0.224, 0.225)
 GROUPS = 8  # of channels that are correlated
 CONCAT_DIM = 12  # channels of each view that are concatenated
 DETAIL_DIM = 32  # channels of the left image at half the size, for the upsampling
+_Images = TypeVar("_Images", np.ndarray, Tensor)
 
 
 class FoundationStereo(nn.Module):
@@ -117,7 +121,7 @@ class FoundationStereo(nn.Module):
     def device(self) -> torch.device:
         return self.mean.device
 
-    def infer(self, left: np.ndarray, right: np.ndarray, **options) -> np.ndarray:
+    def infer(self, left: _Images, right: _Images, **options) -> _Images:
         """Disparities of a pair; the arguments are those of `match`."""
         return match(self, left, right, **options)
 
@@ -136,13 +140,16 @@ class FoundationStereo(nn.Module):
         iters: int = 22,
         init_disp: Tensor | None = None,
         every_iteration: bool | None = None,
+        detach: bool = True,
     ) -> dict[str, Tensor | list[Tensor]]:
         """Disparity of the left images.
 
         left, right: (B, 3, H, W), uint8 or float, RGB 0..255, H and W multiples of 32. iters:
         iterations, 22 in training and 32 in evaluation in the paper. init_disp: start from these
         (B, 1, H / 4, W / 4) instead of the volume's disparities. every_iteration: enlarge the
-        result of every iteration and not only of the last; by default in training.
+        result of every iteration and not only of the last; by default in training. detach: as in
+        the official code, no gradient flows through the disparity that an iteration starts from,
+        or through the monocular branch. Pass False for the true gradient with respect to images.
 
         Returns "init" (B, 1, H / 4, W / 4), the disparities that the iterations start from, in
         pixels of that size, and "preds", a list of (B, 1, H, W) in pixels of the images; float32.
@@ -154,7 +161,9 @@ class FoundationStereo(nn.Module):
             every_iteration = self.training
         batch = left.shape[0]
         images = (torch.cat([left, right]).float().contiguous() - self.mean) / self.std
-        mono = self.feature.dino(images)
+        dtype = self.mean.dtype  # of the layers; disparities stay float32
+        images = images.to(dtype)
+        mono = self.feature.dino(images.detach() if detach else images)
         features = self.run(self.feature, images, mono)
         left_features = [feature[:batch] for feature in features]
         right_feature = features[0][batch:]
@@ -179,7 +188,8 @@ class FoundationStereo(nn.Module):
 
         def iterate(hidden, lookup, disparity, enlarge):
             cost, lookup = lookup.read(disparity)
-            hidden, mask, change = self.update_block(hidden, context, attention, cost, disparity)
+            inputs = cost.to(dtype), disparity.to(dtype)
+            hidden, mask, change = self.update_block(hidden, context, attention, *inputs)
             disparity = disparity + change.float()
             full = None
             if enlarge:
@@ -190,8 +200,9 @@ class FoundationStereo(nn.Module):
         preds = []
         for i in range(iters):
             enlarge = every_iteration or i == iters - 1
-            given = hidden, lookup, disparity.detach(), enlarge
-            hidden, lookup, disparity, full = self.run(iterate, *given)
+            if detach:
+                disparity = disparity.detach()
+            hidden, lookup, disparity, full = self.run(iterate, hidden, lookup, disparity, enlarge)
             if enlarge:
                 preds.append(full)
         return {"init": start, "preds": preds}
@@ -256,27 +267,36 @@ def unpad(x: Tensor, pads: tuple[int, int, int, int]) -> Tensor:
     return x[..., top : x.shape[-2] - bottom, left : x.shape[-1] - right]
 
 
-@torch.inference_mode()
+@torch.no_grad()
 def match(
     model: FoundationStereo,
-    left: np.ndarray,
-    right: np.ndarray,
+    left: _Images,
+    right: _Images,
     iters: int = 32,
     coarse_to_fine: bool = False,
     scale: float = 1.0,
     dtype: torch.dtype | None = None,
-) -> np.ndarray:
-    """Disparities (H, W) float32 of images (H, W, 3) uint8 RGB, in their pixels. coarse_to_fine:
-    for large images. scale: of the size that the network sees. dtype: for autocast.
+) -> _Images:
+    """Disparities (H, W) float32 in pixels: an array for arrays (H, W, 3) RGB in 0..255, a tensor
+    for tensors (3, H, W), uint8 or float in 0..1. A batch (B, 3, H, W) gives (B, H, W).
+
+    coarse_to_fine: for large images. scale: of the size that the network sees. dtype: for autocast.
     """
     device = model.device
-    views = torch.from_numpy(np.stack([left, right])).to(device).permute(0, 3, 1, 2).float()
-    size = views.shape[-2:]
+    if isinstance(left, Tensor) and left.is_cpu and left.shape[2:] == (3,):
+        left, right = np.asarray(left), np.asarray(right)  # (H, W, 3): these count as arrays
+    pair = [image_tensor(image, device, batches=True) for image in (left, right)]
+    shape = pair[0].shape
+    if pair[1].shape != shape:
+        shapes = f"{tuple(np.shape(left))} and {tuple(np.shape(right))}"
+        raise ValueError(f"images of {shapes}: left and right must have one size")
+    size = shape[-2:]
+    views = torch.stack(pair).reshape(-1, 3, *size)
     if scale != 1:
         small = [max(32, round(side * scale)) for side in size]
         views = F.interpolate(views, small, mode="bilinear", antialias=True)
-    left_view, right_view = views.contiguous().split(1)
-    with torch.autocast(device.type, dtype, enabled=dtype is not None):
+    left_view, right_view = views.contiguous().chunk(2)
+    with eval_mode(model), torch.autocast(device.type, dtype, enabled=dtype is not None):
         if coarse_to_fine:
             disparity = predict_coarse_to_fine(model, left_view, right_view, iters)
         else:
@@ -284,7 +304,8 @@ def match(
     if scale != 1:
         stretch = size[1] / disparity.shape[-1]
         disparity = stretch * F.interpolate(disparity, size, mode="bilinear")
-    return disparity[0, 0].cpu().numpy()
+    disparity = disparity.reshape(*shape[:-3], *size)
+    return disparity if isinstance(left, Tensor) else disparity.cpu().numpy()
 
 
 def predict(

@@ -78,7 +78,7 @@ class Backbone(nn.Module):
         self.register_buffer("std", 255 * std, persistent=False)
 
     def forward(self, frames: Tensor) -> Tensor:
-        """Frames (F, 3, h0, w0) of any size, RGB 0..255 -> float32 (F, dim, H / 4, W / 4)."""
+        """Frames (F, 3, h0, w0) of any size, RGB 0..255 -> (F, dim, H / 4, W / 4)."""
         return self.recompute(self.fuse, *self.stages(frames)) + self.frame_pos_embedding
 
     def stages(self, frames: Tensor) -> tuple[Tensor, Tensor, Tensor]:
@@ -87,6 +87,7 @@ class Backbone(nn.Module):
         if x.shape[-2:] != self.input_size:
             x = F.interpolate(x, size=self.input_size, mode="bilinear")
         x = (x - self.mean) / self.std
+        x = x.to(self.frame_pos_embedding.dtype)
         # On an AMD EPYC with AVX2, channels_last makes training 1.2 times as long at width 256, but
         # 0.85 times at width 64, and inference 0.8 to 0.9 times
         is_slower = x.is_cpu and torch.is_grad_enabled() and self.width >= 256

@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .host import ExactBuffers
 from .recompute import recompute
 
 Shapes = tuple[tuple[int, int], ...]  # (h, w) of each level
@@ -22,10 +23,10 @@ class Float32Linear(nn.Linear):
 
     def forward(self, x: Tensor) -> Tensor:
         with torch.autocast(x.device.type, enabled=False):
-            return super().forward(x.float())
+            return F.linear(x.float(), self.weight.float(), self.bias.float())
 
 
-class DeformableAttention(nn.Module):
+class DeformableAttention(ExactBuffers):
     """Attention of queries to a few places of a pyramid. Names of parameters and result are those
     of mmcv's module: the query itself is added to the result.
 

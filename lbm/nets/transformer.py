@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from .cells import STRIDE, cell_center
 from .deform_attn import DeformableAttention, Shapes
+from .host import ExactBuffers
 from .recompute import recompute
 
 TEMPERATURE = 0.05  # of the softmax over cells
@@ -36,7 +37,7 @@ class MLP(nn.Module):
         return self.net(x)
 
 
-class MixLevels(nn.Conv2d):
+class MixLevels(nn.Conv2d, ExactBuffers):
     """A 1x1 convolution over the similarity maps of all levels, whose result is added to the
     finest. All of it is linear: the cells are mixed instead, and compared with the points once.
     """
@@ -71,13 +72,14 @@ class MixLevels(nn.Conv2d):
         rows = cells if cells.ndim == 4 else self.widen(cells)
         batch, _, dim = x.shape
         levels = self.rows.flatten(1)
-        down = torch.addmm(levels[0], self.weight.flatten(1), levels, alpha=1 / dim, beta=1 / dim)
+        weight, bias = self.weight.float(), self.bias.float()
+        down = torch.addmm(levels[0], weight.flatten(1), levels, alpha=1 / dim, beta=1 / dim)
         down = down.view_as(self.rows[0]).expand(batch, -1, -1)
         mixed = torch.bmm(down, rows.flatten(2)).view(batch, -1, dim)  # (B, P, C)
         if prior is None:
-            return torch.baddbmm(self.bias, x, mixed.mT)
+            return torch.baddbmm(bias, x, mixed.mT)
         # No loss depends on the bias: it may have drifted anywhere, so the prior must not scale it
-        return (x @ mixed.mT) * prior + self.bias
+        return (x @ mixed.mT) * prior + bias
 
 
 def enlarging(size: int, larger: int) -> Tensor:
@@ -183,7 +185,7 @@ def empty_memory(token: Tensor, size: int, dtype: torch.dtype) -> Memory:
     )
 
 
-class Layer(nn.Module):
+class Layer(ExactBuffers):
     """Recall the point from both memories, match it with the frame, look closely where it fits."""
 
     def __init__(
@@ -385,7 +387,7 @@ class Transformer(nn.Module):
         if self.training:
             drawn = torch.rand(ignore.shape, device=ignore.device)
             ignore = ignore | (drawn < self.random_memory_mask_drop)
-        x = token
+        x = token.to(self.offset_norm.weight.dtype)
         layers = []
         for layer, ignored in zip(self.layers, ignore.unbind(), strict=True):
             out = layer(x, frame, directions, memory, ignored, target, prior)

@@ -1,5 +1,6 @@
 """Convolutional decoders: from the encoder's patches to maps in the size of the image."""
 
+from collections.abc import Iterable
 from functools import partial
 from itertools import pairwise
 
@@ -233,7 +234,8 @@ class ConvStack(nn.Module):
 
 def for_each_level(value, levels: int) -> list:
     """An argument as a list with an entry for each level."""
-    return list(value) if isinstance(value, list | tuple) else [value] * levels
+    is_single = isinstance(value, str) or not isinstance(value, Iterable)
+    return [value] * levels if is_single else list(value)
 
 
 def project(inputs: int | None, outputs: int | None) -> nn.Module:

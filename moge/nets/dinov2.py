@@ -174,6 +174,7 @@ class DINOv2(nn.Module):
         patch = self.patch_size
         if height % patch or width % patch:
             raise ValueError(f"image of {height}x{width}: sides must be multiples of {patch}")
+        x = x.to(self.cls_token.dtype)
         patches = self.patch_embed(x).flatten(2).mT  # (B, D, h, w) -> (B, h * w, D)
         x = torch.cat([self.cls_token.expand(batch, -1, -1), patches], 1)
         x = x + self.interpolate_pos_embed(height // patch, width // patch).to(x.dtype)

@@ -26,7 +26,7 @@ class FeatureStore:
     @torch.no_grad()
     def find(self, images: Tensor, compute: Callable[[Tensor], Layers]) -> Layers:
         """compute(images), but only of those images (B, 3, H, W) that are new."""
-        keys = [hashlib.blake2b(image.cpu().numpy().tobytes()).digest() for image in images]
+        keys = [hashlib.blake2b(image.tobytes()).digest() for image in images.float().cpu().numpy()]
         known = {key: self.layers[key] for key in keys if key in self.layers}
         new = [i for i, key in enumerate(keys) if key not in known]
         if new:

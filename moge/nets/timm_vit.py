@@ -62,7 +62,7 @@ class TimmViT(nn.Module):
         x = (x * self.given_std + self.given_mean - self.mean) / self.std
         has_token = self.vit.cls_token is not None
         layers = self.vit.forward_intermediates(
-            x,
+            x.to(self.mean.dtype),
             indices=n if isinstance(n, int) else list(n),
             return_prefix_tokens=has_token,
             norm=True,

@@ -2,10 +2,12 @@
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
+
+from .host import ExactBuffers
 
 
-class Diffusion(nn.Module):
+class Diffusion(ExactBuffers):
     """x_t = sqrt(a_t) x_0 + sqrt(1 - a_t) noise, with the arguments of a scheduler_config.json.
 
     prediction_type: what the network predicts: "epsilon", the noise; "v_prediction", sqrt(a) noise
@@ -36,7 +38,7 @@ class Diffusion(nn.Module):
             known = "leading, trailing or linspace"
             raise ValueError(f"timestep_spacing {timestep_spacing!r} is not {known}")
         if trained_betas is not None:
-            betas = torch.tensor(trained_betas, dtype=torch.float32)
+            betas = torch.tensor(list(trained_betas), dtype=torch.float32)
         else:
             betas = make_betas(num_train_timesteps, beta_start, beta_end, beta_schedule)
         if rescale_betas_zero_snr:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from . import attention
 from .attention import to_map, to_tokens
 from .blocks import Downsample, MidBlock, ResnetBlock, Upsample
+from .host import warn_of_cast
 
 EPS = 1e-6  # of every norm
 
@@ -97,8 +98,11 @@ class AutoencoderKL(nn.Module):
 
     def decode(self, latents: Tensor) -> Tensor:
         """Latents (N, C, h, w) -> images (N, 3, 8 h, 8 w), about [-1, 1]."""
-        parts = (latents / self.scaling_factor).split(chunk_size(latents))
-        return torch.cat([self.decoder(self.post_quant_conv(part)) for part in parts])
+        dtype = next(self.decoder.parameters()).dtype
+        if dtype == torch.float16:
+            warn_of_cast("the autoencoder's decoder can overflow in float16")
+        parts = (latents / self.scaling_factor).to(dtype).split(chunk_size(latents))
+        return torch.cat([self.decoder(self.post_quant_conv(part)) for part in parts]).float()
 
 
 def chunk_size(x: Tensor) -> int:

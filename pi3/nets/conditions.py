@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from .geometry import make_poses, unproject
+from .host import in_float32
 
 STATIC = 0.02  # cameras that all lie nearer than that to the first one count as one place
 
@@ -35,6 +36,7 @@ class Conditions(NamedTuple):
     poses: Known | None  # (n, 4, 4): camera-to-world, in the scene's unit
 
 
+@in_float32
 def prepare(
     masks: dict[str, np.ndarray],
     depths: Tensor | None = None,

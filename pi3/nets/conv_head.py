@@ -53,7 +53,7 @@ class ConvHead(nn.Module):
             x = block(with_place(x, width / height))
         size = (height * self.patch, width * self.patch)
         x = with_place(F.interpolate(x, size, mode="bilinear"), width / height)
-        return [block(x).permute(0, 2, 3, 1) for block in self.output_block]
+        return [block(x).float().permute(0, 2, 3, 1) for block in self.output_block]
 
 
 class ResidualConv(nn.Module):

@@ -15,7 +15,7 @@ from .conditions import STATIC, Conditions, prepare, rays_of
 from .geometry import Window, nearest, scale_intrinsics, scale_points, scale_poses
 from .geometry import weighted_median_ratio, window
 
-PerImage = Sequence[np.ndarray | None] | None
+PerImage = Sequence[np.ndarray | Tensor | None] | np.ndarray | Tensor | None
 
 
 class Given(NamedTuple):
@@ -113,7 +113,8 @@ def entries(name: str, values: PerImage, count: int) -> list[tuple[int, np.ndarr
         return []
     if len(values) != count:
         raise ValueError(f"{name} has {len(values)} entries for {count} images: None where unknown")
-    return [(i, np.asarray(x, float)) for i, x in enumerate(values) if x is not None]
+    on_cpu = [x.detach().cpu().double().numpy() if isinstance(x, Tensor) else x for x in values]
+    return [(i, np.asarray(x, float)) for i, x in enumerate(on_cpu) if x is not None]
 
 
 def resize_depth(

@@ -75,7 +75,7 @@ class DenseHead(nn.Module):
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens (B, height * width, dim) -> maps (B, height * patch, width * patch, channels)."""
-        x = self.proj(tokens).mT.unflatten(-1, (height, width))
+        x = self.proj(tokens).float().mT.unflatten(-1, (height, width))
         return F.pixel_shuffle(x, self.patch).permute(0, 2, 3, 1)
 
 
@@ -108,7 +108,7 @@ class CameraHead(nn.Module):
         for block in self.res_conv:
             x = x + block(x)
         x = self.more_mlps(x.mean(1))
-        return make_poses(self.rotation(self.fc_rot(x)), self.fc_t(x))
+        return make_poses(self.rotation(self.fc_rot(x).float()), self.fc_t(x).float())
 
 
 def rotation_from_raw(raw: Tensor) -> Tensor:

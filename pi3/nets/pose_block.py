@@ -19,6 +19,7 @@ class PoseAttention(Attention):
         q, k, v = self.qkv(x).unflatten(-1, (3, self.num_heads, -1)).unbind(2)  # (n, L, heads, d)
         dtype = v.dtype
         cos, sin = turn
+        poses = poses.float()
         q = self.q_norm(q).float()
         k = self.k_norm(k).float()
         with torch.autocast(x.device.type, enabled=False):  # 16 bits would round places

@@ -4,6 +4,7 @@ a DINOv2 encoder. Its map before the last two layers goes into the stereo featur
 
 import math
 from collections import OrderedDict
+from contextlib import nullcontext
 
 import torch
 import torch.nn.functional as F
@@ -118,12 +119,12 @@ class DepthAnything(nn.Module):
         self.pretrained = dinov2(f"dinov2_{vit_size}14")
         self.depth_head = DPTHead(embed_dim, dim, widths)
 
-    @torch.no_grad()
     def forward(self, images: Tensor) -> Tensor:
         height, width = images.shape[-2:]
         size = vit_input_size(height, width)
         x = F.interpolate(images, size=size, mode="bicubic")
-        x = self.depth_head(self.pretrained.get_intermediate_layers(x, self.taps, reshape=True))
+        with nullcontext() if images.requires_grad else torch.no_grad():
+            x = self.depth_head(self.pretrained.get_intermediate_layers(x, self.taps, reshape=True))
         return resize(resize(x, size), (height // 4, width // 4))
 
 

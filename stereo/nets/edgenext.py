@@ -58,7 +58,7 @@ class PositionalEncoding(nn.Module):
         height, width = x.shape[-2:]
         rows = self.encode(height, x.device)[:, :, None].expand(-1, -1, width)
         columns = self.encode(width, x.device)[:, None, :].expand(-1, height, -1)
-        return self.token_projection(torch.cat([rows, columns])[None])
+        return self.token_projection(torch.cat([rows, columns])[None].to(x.dtype))
 
     def encode(self, size: int, device: torch.device) -> Tensor:
         """(32, size) float32: sines and cosines of 16 wavelengths, by turns."""

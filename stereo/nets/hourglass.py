@@ -95,7 +95,8 @@ class DisparityTransformer(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         batch, dim, planes, height, width = x.shape
         t = x.permute(0, 3, 4, 2, 1).flatten(0, 2)  # (B * h * w, D, C)
-        t = self.sa(t + sinusoid(planes, dim, x.device))
+        position = sinusoid(planes, dim, x.device).to(self.sa[0].norm1.weight.dtype)
+        t = self.sa(t + position)
         return t.view(batch, height, width, planes, dim).permute(0, 4, 3, 1, 2)
 
 
