@@ -1,15 +1,23 @@
 """Data sets for PyTorch's DataLoader, in a training loop of your own."""
 
+import mmap
 import operator
+import warnings
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, get_worker_info
 
 from . import data
 
 STREAM = -3  # of random numbers, which train.py does not use
+_NO_EPOCH = (
+    "set_epoch was never called, so every epoch has the same augmentation: call"
+    " dataset.set_epoch(epoch) before each epoch, also under Lightning (docs/python.md), or"
+    " set_epoch(0) once to keep the samples fixed"
+)
+_worker_has_warned = mmap.mmap(-1, 1)  # one byte that forked workers share
 
 
 class EpochDataset(Dataset):
@@ -19,6 +27,7 @@ class EpochDataset(Dataset):
 
     seed: int
     shared_epoch: Tensor | None = None
+    _reads = 0  # without an epoch
 
     def __len__(self) -> int:
         raise NotImplementedError
@@ -33,6 +42,19 @@ class EpochDataset(Dataset):
     def epoch(self) -> int:
         return 0 if self.shared_epoch is None else int(self.shared_epoch)
 
+    def check_epoch(self) -> None:
+        """Call it once for each sample: warns once if the training loop does not set the epoch."""
+        if self.shared_epoch is not None:
+            return
+        worker = get_worker_info()
+        if worker is None:
+            self._reads += 1
+            if self._reads == len(self) + 1:  # a second epoch has begun
+                warnings.warn(_NO_EPOCH, stacklevel=2)
+        elif worker.id == 0 and not _worker_has_warned[0]:  # a worker may only see one epoch
+            _worker_has_warned[0] = 1
+            warnings.warn(_NO_EPOCH, stacklevel=2)
+
     def checked(self, index: int) -> int:
         """The index from 0, also of a negative one. IndexError beyond the end."""
         if not -len(self) <= index < len(self):
@@ -41,6 +63,7 @@ class EpochDataset(Dataset):
 
     def rng(self, index: int) -> np.random.Generator:
         """The random numbers of a sample in this epoch."""
+        self.check_epoch()
         return data.rng(self.seed, self.checked(index), STREAM, self.epoch)
 
     def locate(self, index: int, counts: list[int]) -> tuple[int, int]:
