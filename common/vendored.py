@@ -8,7 +8,7 @@ own. So these imports are rewritten while the folder's modules load, as setup.py
 import ast
 import os
 import sys
-from importlib import machinery
+from importlib import machinery, util
 from pathlib import Path
 from types import CodeType
 
@@ -51,8 +51,11 @@ class CopiedLoader(machinery.SourceFileLoader):
 
 def use_common_beside(package: str) -> None:
     """Load the modules of a package so, unless `common` already means this very folder."""
-    found = machinery.PathFinder.find_spec("common")
-    if found and found.origin and Path(found.origin).parent == Path(__file__).parent:
+    if "common" in sys.modules:  # imported before sys.path became what it is now
+        origin = getattr(sys.modules["common"], "__file__", None)
+    else:
+        origin = getattr(util.find_spec("common"), "origin", None)
+    if origin and Path(origin).parent == Path(__file__).parent:
         return
     loaders = [
         (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),

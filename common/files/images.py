@@ -2,7 +2,7 @@
 
 import io
 import re
-import warnings
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -34,9 +34,24 @@ except ImportError:
     REMEDY += ", or pip install pillow-heif for HEIC"
 
 NARROW = 96 / 256  # of its type's range: an image that uses less would have too few grey levels
-# PIL refuses, by the header alone, what has twice as many, and warns of an attack below that.
-Image.MAX_IMAGE_PIXELS = 100_000_000
-warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
+_PILLOW_LIMIT = 89_478_485  # its default MAX_IMAGE_PIXELS; it refuses twice as many, by the header
+_PHONE_LIMIT = 100_000_000
+_limit_lock = threading.Lock()
+
+
+def _open(file: str | Path | io.BytesIO) -> Image.Image:
+    """`Image.open`, also for a phone's 200 megapixels unless the program has set its own limit."""
+    try:
+        return Image.open(file)
+    except Image.DecompressionBombError:
+        with _limit_lock:
+            if Image.MAX_IMAGE_PIXELS != _PILLOW_LIMIT:
+                raise
+            Image.MAX_IMAGE_PIXELS = _PHONE_LIMIT
+            try:
+                return Image.open(file)
+            finally:
+                Image.MAX_IMAGE_PIXELS = _PILLOW_LIMIT
 
 
 def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
@@ -48,7 +63,7 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     try:
         if is_float_colour(data):
             return cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_UNCHANGED)[..., :3], {}
-        picture = Image.open(io.BytesIO(data))
+        picture = _open(io.BytesIO(data))
         is_wide = picture.format == "TIFF" and picture.mode in ("F", "I")
         if is_wide and flags != cv2.IMREAD_UNCHANGED:
             flags = flags & ~cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH  # OpenCV cannot repeat these
@@ -86,19 +101,20 @@ def is_float_colour(data: bytes) -> bool:
     pixels = tags.get(TiffImagePlugin.IMAGEWIDTH, 0) * tags.get(TiffImagePlugin.IMAGELENGTH, 0)
     is_float = 3 in tags.get(TiffImagePlugin.SAMPLEFORMAT, ())
     has_colours = tags.get(TiffImagePlugin.SAMPLESPERPIXEL, 1) >= 3
-    return is_float and has_colours and pixels <= Image.MAX_IMAGE_PIXELS
+    limit = Image.MAX_IMAGE_PIXELS
+    return is_float and has_colours and (limit is None or pixels <= 2 * limit)
 
 
 def image_size(path: str | Path) -> tuple[int, int]:
     """(width, height) of an image as it is stored."""
     with suppress(UnidentifiedImageError):
-        return Image.open(io.BytesIO(storage.read_bytes(path))).size
+        return _open(io.BytesIO(storage.read_bytes(path))).size
     return decode(path, cv2.IMREAD_UNCHANGED)[0].shape[1::-1]
 
 
 def shown_size(path: str | Path) -> tuple[int, int] | None:
     """(width, height) of an upright image on a local disk, by its header; None if that fails."""
-    with suppress(Exception), Image.open(path) as image:  # each format raises kinds of its own
+    with suppress(Exception), _open(path) as image:  # each format raises kinds of its own
         exif = image.getexif() if "exif" in image.info else {}
         is_turned = exif.get(ExifTags.Base.Orientation, 1) >= 5
         return image.size[::-1] if is_turned else image.size
@@ -145,7 +161,7 @@ def read_alpha(path: str | Path, oriented: bool = True) -> np.ndarray | None:
     if Path(path).suffix.lower() in (".jpg", ".jpeg"):
         return None
     with suppress(UnidentifiedImageError):
-        picture = Image.open(io.BytesIO(storage.read_bytes(path)))
+        picture = _open(io.BytesIO(storage.read_bytes(path)))
         if "A" in picture.getbands() or "transparency" in picture.info:
             if oriented:
                 picture = ImageOps.exif_transpose(picture)
