@@ -20,12 +20,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from .dist import split_like
 from .errors import misfit
-from .files.mapped import load_safetensors, read_metadata
+from .files.mapped import load_safetensors, read_metadata, save_safetensors
 from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
@@ -88,6 +87,8 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
             return without_prefixes(weights), about
         with torch.serialization.safe_globals(HARMLESS):
             content = torch.load(path, map_location="cpu", weights_only=True)
+    except PermissionError:
+        raise PermissionError(f"{path}: permission denied: ask its owner for read access") from None
     except Exception as error:  # damaged files raise anything
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         fault = "which is damaged or contains more than tensors and plain values"
@@ -185,4 +186,4 @@ def write_small(name: str | Path, path: str | Path, encoder: str | None = None) 
     small = {}
     for key, value in weights.items():
         small[key] = (value.half() if value.is_floating_point() else value).contiguous()
-    save_file(small, path, metadata)
+    save_safetensors(small, path, metadata)

@@ -19,12 +19,11 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
-from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from common import data, system
-from common.files.mapped import read_metadata
-from common.files.outputs import Item
+from common import data
+from common.files.mapped import read_metadata, save_safetensors
+from common.files.outputs import Item, replacing
 from common.log import Logger
 from common.saved import Saved
 from common.weights import fit_weights, matches, read_weights
@@ -359,8 +358,8 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         (out / part).mkdir(parents=True, exist_ok=True)
         source = part_folder(roots[part], part)
         if not source.samefile(out / part):  # a run may start from itself
-            shutil.copy(source / "config.json", out / part)
-            shutil.copy(part_file(roots[part], part), out / part)
+            _copy(source / "config.json", out / part)
+            _copy(part_file(roots[part], part), out / part)
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}
     schedule = ours | read_config(roots["scheduler"], "scheduler")  # others' defaults differ
     schedule["_class_name"] = "DDIMScheduler"
@@ -382,7 +381,13 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         "image_std": STD,
     }
     write_json(out / "feature_extractor" / "preprocessor_config.json", preprocessor)
-    shutil.copy(HERE / "configs" / "model_index.json", out)
+    _copy(HERE / "configs" / "model_index.json", out)
+
+
+def _copy(file: Path, folder: Path) -> None:
+    """Copy a file without its mode, also over a write-protected copy of an earlier version."""
+    with replacing(folder / file.name) as new:
+        shutil.copyfile(file, new)
 
 
 def pipeline_item(out: Path) -> Item:
@@ -408,8 +413,7 @@ def write_part(folder: Path, part: str, config: dict, network: nn.Module) -> Non
     name = "model" if part == "image_encoder" else "diffusion_pytorch_model"
     path = folder / part / f"{name}.safetensors"
     write_json(folder / part / "config.json", config)
-    save_file(weights, f"{path}.tmp", metadata={"format": "pt"})
-    system.replace(f"{path}.tmp", path)
+    save_safetensors(weights, path, metadata={"format": "pt"})
 
 
 def write_json(path: Path, value: dict) -> None:

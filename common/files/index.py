@@ -22,6 +22,7 @@ from .packed import packed_at
 from .storage import open_root
 
 WATCHED = 64  # of the paths `InScenes`
+_FORGOTTEN = "forgotten"  # a file in the user's cache: older lists in ROOT/.index are not used
 
 
 class InScenes(list[Path]):
@@ -41,9 +42,12 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
     path = folder / f"{name}.txt"
     source = Path(find.__code__.co_filename).read_bytes().replace(b"\r\n", b"\n")
     code = hashlib.sha256(source).hexdigest()[:16]
+    shared = root / ".index" / path.name  # if it is not `path`, it cannot be written
+    use_shared = shared != path and _is_newer(shared, folder / _FORGOTTEN)
+    use_shared = use_shared and _is_current(root, shared, code)
 
     def update():
-        if _is_current(root, path, code):
+        if use_shared or _is_current(root, path, code):
             return
         watch.note(f"listing {root}")
         message = f"{root}: listing the samples, once; the list is kept in {path}"
@@ -59,12 +63,19 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
             timer.cancel()
 
     dist.first(update, on_each_machine)
-    return Lines(path, first=1)
+    return Lines(shared if use_shared else path, first=1)
+
+
+def _is_newer(path: Path, other: Path) -> bool:
+    """Whether a file exists, and the other one is older or missing."""
+    if not os.path.exists(path):
+        return False
+    return not other.exists() or path.stat().st_mtime_ns > other.stat().st_mtime_ns
 
 
 def _is_current(root: Path, path: Path, code: str) -> bool:
     """Whether a stored list can be used. Prints a line if that is known only for a part of it."""
-    if not path.exists():
+    if not os.access(path, os.R_OK):
         return False
     with open(path, encoding="utf-8") as file:
         header = json.loads(file.readline())
@@ -129,8 +140,12 @@ def times_of(root: Path, folders: Iterable[str]) -> dict[str, int | None]:
 
 def forget(root: str | Path) -> None:
     """Have a data set looked through anew, when it is opened next."""
-    for path in place_of(open_root(root))[0].glob("*.txt"):
+    root = open_root(root)
+    folder, is_cache = place_of(root)
+    for path in folder.glob("*.txt"):
         path.unlink()
+    if is_cache and (root / ".index").is_dir():
+        write_whole(folder / _FORGOTTEN, [])
 
 
 def keep(root: str | Path) -> None:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from .. import system
 from .disk import blame, tell_once
+from .outputs import replacing
 
 T = TypeVar("T")
 
@@ -43,6 +44,18 @@ def load_safetensors(path: str | Path) -> dict[str, Tensor]:
         lambda: safetensors.torch.load_file(path),
         lambda: safetensors.torch.load(Path(path).read_bytes()),
     )
+
+
+def save_safetensors(
+    tensors: dict[str, Tensor], path: str | Path, metadata: dict[str, str] | None = None
+) -> None:
+    """Write a file atomically, with the mode of any other new file: the library sets 600."""
+    with replacing(Path(path)) as new:
+        new.touch()
+        mode = new.stat().st_mode
+        safetensors.torch.save_file(tensors, new, metadata)
+        if new.stat().st_mode != mode:  # file systems without modes may refuse chmod
+            new.chmod(mode)
 
 
 def read_metadata(path: str | Path) -> dict[str, str]:

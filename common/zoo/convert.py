@@ -7,11 +7,11 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
-from safetensors.torch import save_file
 from torch import Tensor
 
 from ..config import parser
-from ..files.outputs import add_overwrite, check_file, replacing
+from ..files.mapped import save_safetensors
+from ..files.outputs import add_overwrite, check_file
 from ..weights import read_tensors, read_weights
 from . import lora
 from .find import find_weights
@@ -76,6 +76,5 @@ def write_factors(name: str | Path, path: Path) -> None:
             norms[layer] = weights[f"{layer}.weight"].float().norm().item()
     if not factors:
         raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
-    with replacing(path) as new:
-        save_file(factors, new, {"config": json.dumps({"norms": norms})})
+    save_safetensors(factors, path, {"config": json.dumps({"norms": norms})})
     print(f"{path}: LoRA factors of {len(norms)} layers, {path.stat().st_size / 1000:.0f} kB")

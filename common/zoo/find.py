@@ -36,6 +36,8 @@ def find_weights(name: str | Path) -> Path:
     if step == "latest":
         try:
             step = torch.load(folder / "latest.pt", weights_only=True)["step"]
+        except PermissionError:
+            raise
         except Exception as error:  # a damaged archive raises anything
             raise ValueError(f"{folder}/latest.pt is damaged, name a step: {error}") from None
     for path in (folder / f"{int(step):08d}_ema.pt", folder / f"{int(step):08d}.pt"):

@@ -15,10 +15,8 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
-from safetensors.torch import save_file
-
 from common import dist
-from common.files.outputs import replacing
+from common.files.mapped import save_safetensors
 from common.zoo import convert
 
 from ..model import Pi3
@@ -34,8 +32,8 @@ def main() -> None:
     sizes = None  # of a network that is not the published one
     if "config" in about:
         sizes = {"config": json.dumps(about["config"])}
-    with replacing(args.output) as new:
-        save_file({name: value.contiguous() for name, value in weights.items()}, new, sizes)
+    weights = {name: value.contiguous() for name, value in weights.items()}
+    save_safetensors(weights, args.output, sizes)
     print(f"{args.output}: {len(weights)} tensors")
     published = Pi3.__init__.__kwdefaults__
     own = []
