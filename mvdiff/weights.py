@@ -38,6 +38,7 @@ from .model import Frozen, UNet, sampler
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
+from .nets.host import eval_mode, image_array
 from .nets.published import FIXED, RENAMED  # noqa: F401 - importable from here as before
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
@@ -187,16 +188,23 @@ class Networks(NamedTuple):
     unet: UNet
     frozen: Frozen
 
-    @torch.inference_mode()
+    @torch.no_grad()
     def infer(
         self,
-        picture: str | Path | np.ndarray,
+        picture: str | Path | np.ndarray | Tensor,
         steps: int | None = None,
         guidance: float | None = None,
         seed: int = 42,
-    ) -> dict[str, np.ndarray]:
-        """Views of an object from a file or RGBA picture: "normal", "color" (V, R, R, 3) uint8."""
+    ) -> dict:
+        """Views of an object, "normal" and "color" (V, R, R, 3) uint8: arrays for a file or an RGBA
+        array (H, W, 4) in 0..255, tensors for a tensor (4, H, W), uint8 or float in 0..1.
+        """
         unet, frozen = self
+        is_tensor = isinstance(picture, Tensor)
+        if isinstance(picture, np.ndarray):
+            picture = np.atleast_3d(picture)  # a grey image
+        if isinstance(picture, np.ndarray | Tensor):
+            picture = image_array(picture, alpha=True)
         size = unet.sample_size * frozen.vae.stride
         crop = unet.object_size or round(0.75 * size)
         sample = read_input(picture, size, frozen.image_encoder.image_size, crop_size=crop)
@@ -204,9 +212,10 @@ class Networks(NamedTuple):
         sample |= {"camera": camera_vectors(angles, DOMAINS), "seed": seed}
         batch = data.to_device(data.stack([sample]), next(unet.parameters()).device)
         strength = unet.guidance if guidance is None else guidance
-        images = sampler(unet, frozen, steps or unet.steps, strength)(batch)[0]
-        pixels = to_uint8(images).permute(0, 1, 3, 4, 2).cpu().numpy()
-        return dict(zip(DOMAINS, pixels, strict=True))
+        with eval_mode(unet), eval_mode(frozen):
+            images = sampler(unet, frozen, steps or unet.steps, strength)(batch)[0]
+        pixels = to_uint8(images).permute(0, 1, 3, 4, 2)
+        return dict(zip(DOMAINS, pixels if is_tensor else pixels.cpu().numpy(), strict=True))
 
 
 def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -> Networks:
