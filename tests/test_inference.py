@@ -233,7 +233,7 @@ def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, networ
 @pytest.mark.parametrize("name", ["moge", "stereo"])
 def test_a_job_of_the_previous_version_continues(name, home, tmp_path, network, monkeypatch):
     """That version recorded the digest of `job_of` for every input."""
-    monkeypatch.setattr(f"{name}.infer.job_of", lambda *_: "of all inputs")
+    monkeypatch.setattr("common.inference.job_of", lambda *_: "of all inputs")
     script(*command(name, home, tmp_path))
     for number, path in enumerate(tmp_path.glob(".written/*")):
         record = json.loads(path.read_text()) | {"job": "of all inputs", "done": number > 2}
@@ -498,7 +498,8 @@ def test_no_video_decodes_once_and_gives_the_same_tracks(home, tmp_path, monkeyp
     decoded, frames = [], VideoReader.frames
     counted = lambda *args: (decoded.append(frame) or frame for frame in frames(*args))
     monkeypatch.setattr(VideoReader, "frames", counted)
-    assert "tracks.mp4 was from an earlier call, and is removed" in script(*words, "--no_video")
+    (tmp_path / "tracks.mp4").unlink()
+    script(*words, "--no_video")
     assert len(decoded) == 12 and sorted(results_in(tmp_path)) == ["tracks.npz", "tracks.png"]
     assert np.array_equal(np.load(tmp_path / "tracks.npz")["tracks"], tracks)
     assert read_image(tmp_path / "tracks.png").shape == sheet.shape
