@@ -533,7 +533,9 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         else:
             model, recipe = initial_model(recipe)
             log(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
-        writer = SummaryWriter(args.out) if rank == 0 else None
+        start = saved.get("step", 0)
+        # purge_step hides what an interrupted run has logged after its last checkpoint
+        writer = SummaryWriter(args.out, purge_step=start + 1) if rank == 0 else None
     model.to(device).train()
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
@@ -545,9 +547,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     # Optimizer, and what else a checkpoint holds
     optimizer = build_optimizer(model, recipe)
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
-    start = saved.get("step", 0)
     if saved:
         log(f"resuming {path} after step {start}")
+        planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
+        if args.steps is None and planned != recipe["steps"]:
+            change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
+            log(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])

@@ -23,10 +23,11 @@ import fnmatch
 import json
 import math
 import os
+import shutil
 import sys
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import chain
@@ -333,8 +334,12 @@ def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: 
     for part, config in (configs | {"unet": recipe["model"] | sampling}).items():
         (out / part).mkdir(parents=True, exist_ok=True)
         (out / part / config_name(part)).write_text(json.dumps(config, indent=2), encoding="utf-8")
-    save_file(frozen.vae.state_dict(), out / "vae/diffusion_pytorch_model.safetensors")
-    save_file(frozen.image_encoder.state_dict(), out / "image_encoder/model.safetensors")
+    files = {"vae": "diffusion_pytorch_model.safetensors", "image_encoder": "model.safetensors"}
+    for part, name in files.items():
+        path = out / part / name
+        save_file(getattr(frozen, part).state_dict(), path)
+        with suppress(OSError):  # some file systems have no modes
+            shutil.copymode(path.with_name(config_name(part)), path)  # save_file ignores the umask
 
 
 def amp_dtype(device: torch.device) -> torch.dtype | None:
@@ -597,7 +602,9 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             for part in ("unet", "vae", "image_encoder", "scheduler"):
                 if (args.out / part).exists():
                     raise ValueError(f"{args.out / part} is not this run's: choose another OUT")
-        writer = SummaryWriter(args.out) if rank == 0 else None
+        start = saved.get("step", 0)
+        # purge_step hides what an interrupted run has logged after its last checkpoint
+        writer = SummaryWriter(args.out, purge_step=start + 1) if rank == 0 else None
         if writes_parts:
             write_pipeline(args.out, frozen, configs, recipe)
     model.to(device).train()
@@ -613,9 +620,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
     trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
     ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
-    start = saved.get("step", 0)
     if saved:
         log(f"resuming {path} after step {start}")
+        planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
+        if args.steps is None and planned != recipe["steps"]:
+            change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
+            log(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
         model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):

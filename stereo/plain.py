@@ -512,7 +512,9 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         else:
             log(f"starting from {recipe['init'] or 'random weights'}")
             model, recipe = initial_model(recipe)
-        writer = SummaryWriter(args.out) if rank == 0 else None
+        start = saved.get("step", 0)
+        # purge_step hides what an interrupted run has logged after its last checkpoint
+        writer = SummaryWriter(args.out, purge_step=start + 1) if rank == 0 else None
     model.to(device).train()
     if world_size > 1 and device.type == "cuda":
         model = nn.SyncBatchNorm.convert_sync_batchnorm(model)
@@ -527,9 +529,12 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
     trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
     ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
-    start = saved.get("step", 0)
     if saved:
         log(f"resuming {path} after step {start}")
+        planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
+        if args.steps is None and planned != recipe["steps"]:
+            change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
+            log(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
         model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
