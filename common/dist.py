@@ -18,6 +18,7 @@ from contextlib import nullcontext, suppress
 import numpy as np
 import torch
 import torch.distributed
+from PIL import Image
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -41,6 +42,8 @@ LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 def run(main: Callable[[], None]) -> None:
     """Run a script's main(). A user's mistake ends it with one line and exit code 2."""
     system.print_any_letter()
+    Image.MAX_IMAGE_PIXELS = 100_000_000  # Pillow refuses twice as many; phones take 200 million
+    warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
     try:
         main()
         finish()
