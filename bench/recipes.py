@@ -21,7 +21,7 @@ from common import data, dist
 from common.config import Config
 from common.log import Logger
 from common.state import TrainState
-from common.system import STOP_SIGNALS
+from common.system import stop_signals
 from lbm.nets.deform_attn import describe_kernel
 from lbm.model import LBM
 from moge.weights import build_model as build_moge
@@ -237,7 +237,7 @@ def configured_step(
         options["frozen"].cast(state.dtype)
     if system == "lbm":  # tries the kernels before the first step, as train.py does
         describe_kernel(cfg.model.msda, next(model.parameters()).device)
-    for number in STOP_SIGNALS:  # nobody reads here that a run should stop
+    for number in stop_signals():  # nobody reads here that a run should stop
         signal.signal(number, signal.SIG_DFL)
     net = model if sharded else dist.parallel(model, torch.device(device))
     options |= {"micro_batches": [batch] * cfg.accumulation, "state": state, "cfg": cfg, "step": 0}

@@ -18,15 +18,17 @@ import zipfile
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from . import aside, dist, forks, system  # pyright: ignore - forks.py is in compat/
-from .files.disk import tell_once
+from . import aside, dist, forks, system, watch  # pyright: ignore - forks.py is in compat/
+from .errors import reason_of
+from .files.disk import is_full, tell_once
 from .files.mapped import load_torch
 from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
@@ -42,6 +44,16 @@ from .optim import REMEDY, numbered  # noqa: F401
 FORMAT = 4  # docs/contributing.md says what the earlier ones lack
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
+_DENIED = "permission denied: ask its owner for read access"
+_LAST_WAIT = 20  # seconds in which a run's last writes are retried: torchrun kills it after 30
+
+
+@dataclass
+class _Write:
+    what: str
+    call: Callable[[], object]
+    error: str = ""  # of the last attempt
+    needs_room: bool = False
 
 
 class Checkpoints:
@@ -61,7 +73,8 @@ class Checkpoints:
         self.say = say
         self.writer = ThreadPoolExecutor(1)
         self.jobs = []  # writes that `wait` has not seen end
-        self.error = None  # of the last save
+        self.error = None  # of a write that has not succeeded since
+        self._unwritten: dict[str, _Write] = {}  # the newest write of each kind, until it succeeds
         self.committed = None  # the step that this object has saved or loaded last
         self.run = Record()  # what is saved about the run; set by `Run`
 
@@ -71,24 +84,38 @@ class Checkpoints:
         """Save all that a run needs to go on exactly. interim: it is kept only until the next save,
         and does not count among the last `keep_last`.
         """
-        state.guard.read_last()
-        run = {
-            "optimizer": optimizer_state(state.model, state.optimizer),
-            "scaler": state.scaler.state_dict(),
-            "record": asdict(self.run),
-            "skipped": state.guard.skipped,
-            **state.log.state_dict(),
-        }
-        weights = {"model": state.model.state_dict(), "config": state.config}
-        parts = {"": weights, "optimizer": run}
-        if state.ema is not None:
-            parts["ema"] = weights | {"model": state.ema.state_dict()}
-        dist.check_drift(state.model, step)
-        self.save_parts(step, parts, interim)
+        with state.log.timed("saving"):
+            state.guard.read_last()
+            run = {
+                "optimizer": optimizer_state(state.model, state.optimizer),
+                "scaler": state.scaler.state_dict(),
+                "record": asdict(self.run),
+                "skipped": state.guard.skipped,
+                **state.log.state_dict(),
+            }
+            weights = {"model": state.model.state_dict(), "config": state.config}
+            parts = {"": weights, "optimizer": run}
+            if state.ema is not None:
+                parts["ema"] = weights | {"model": state.ema.state_dict()}
+            dist.check_drift(state.model, step)
+            self.save_parts(step, parts, interim)
         if state.guard.stopping:
+            self._stop(step, state.guard.error)
+
+    def _stop(self, step: int, error: Exception | None) -> None:
+        """Complete the save of a run that stops early. Failure on all ranks if one has given up."""
+        reasons = [text for text in dist.gather(error and reason_of(error)) if text]
+        if not reasons:
             self.say(f"stop signal: writing the checkpoint of step {step}")
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
+            return
+        self.say(f"writing the checkpoint of step {step}, as the run cannot go on: {reasons[0]}")
+        with suppress(dist.Failure):
+            self.finish()
+        unsaved = dist.gather(self.error)[0]  # all wait: once a rank fails, torchrun ends the rest
+        outcome = unsaved or f"the run is saved at step {step}"
+        raise dist.Failure(f"{reasons[0]}; {outcome}") from error
 
     def restore(self, saved: dict | None, state: TrainState) -> int:
         """Load what `load` has returned into `state`; returns its step, 0 for a new run."""
@@ -150,6 +177,7 @@ class Checkpoints:
         first one writes them in the background, unless this step was saved or loaded last.
         """
         self.wait()
+        self._unwritten.pop("checkpoint", None)  # frees its memory
         copy = {name: snapshot(part, name or "model") for name, part in parts.items()}
         copy[""] |= {"step": step, "format": FORMAT}
         if dist.is_main() and step != self.committed:
@@ -161,26 +189,52 @@ class Checkpoints:
             self.jobs.pop(0).result()
 
     def finish(self) -> None:
-        """Wait for the last writes. Failure where the last save has failed."""
+        """Wait for the last writes, and a while for room on a full disk. Failure if one fails."""
         self.wait()
+        for _ in watch.retries(_LAST_WAIT):
+            self._write_all()
+            if not any(write.needs_room for write in self._unwritten.values()):
+                break
         if self.error:
             raise dist.Failure(self.error)
 
     def write(self, what: str, function: Callable, *arguments) -> None:
-        """Call a function in the background. A full disk does not end the training."""
+        """Call a function in the background. A full disk does not end the training: the call is
+        repeated with every later write, until one whose `what` has the same first word replaces it.
+        """
 
         def attempt() -> None:
-            try:
-                self.folder.mkdir(parents=True, exist_ok=True)
-                function(*arguments)
-            except Exception as error:
-                reason = f"{type(error).__name__}: {error}"
-                self.error = f"{what} was NOT saved in {self.folder}: {reason}"
-                self.say(f"ERROR: {self.error}; training continues, earlier checkpoints are kept")
-                for path in self.folder.glob("*.pt.tmp"):
-                    path.unlink(missing_ok=True)
+            kind = what.partition(" ")[0]
+            self._unwritten.pop(kind, None)  # the order stays that of the calls
+            self._unwritten[kind] = _Write(what, partial(function, *arguments))
+            self._write_all()
 
         self.jobs.append(self.writer.submit(attempt))
+
+    def _write_all(self) -> None:
+        self.error = None
+        for kind, write in list(self._unwritten.items()):
+            try:
+                self.folder.mkdir(parents=True, exist_ok=True)
+                write.call()
+            except Exception as error:
+                self._note_failure(write, error)
+                continue
+            del self._unwritten[kind]
+            if write.error:
+                self.say(f"{write.what} is saved now")
+
+    def _note_failure(self, write: _Write, error: Exception) -> None:
+        with suppress(OSError):
+            for path in self.folder.glob("*.pt.tmp"):
+                path.unlink()
+        if isinstance(error, RuntimeError) and isinstance(error.__context__, OSError):
+            error = error.__context__  # torch.save hides the reason
+        self.error = f"{write.what} was NOT saved in {self.folder}: {type(error).__name__}: {error}"
+        if not write.error:
+            self.say(f"ERROR: {self.error}; training continues, earlier checkpoints are kept")
+        write.error = self.error
+        write.needs_room = is_full(error)
 
     def commit(self, step: int, parts: dict, interim: bool = False) -> None:
         """Write a step and make it the latest; remove what is no longer kept."""
@@ -209,10 +263,15 @@ class Checkpoints:
         record = {"format": FORMAT, "step": step, "steps": kept, "interim": interim}
         write_file(self.folder / "latest.pt", record)
         self.committed = step
-        self.error = None
         for pattern in (*(f"{old:08d}*.pt" for old in dropped), "*.pt.tmp"):  # of a killed run
             for path in self.folder.glob(pattern):
-                path.unlink(missing_ok=True)
+                self._remove(path)
+
+    def _remove(self, path: Path) -> None:
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            self.say(f"WARNING: cannot remove {path}: {error.strerror}")
 
     def record(self) -> dict:
         """{"step": the last one, -1 for none, "steps": {step: {file name: ...}}, "interim": see
@@ -355,6 +414,8 @@ def find_damage(path: Path) -> str | None:
         broken = zipfile.ZipFile(path).testzip()
     except FileNotFoundError:
         return f"{path} is missing"
+    except PermissionError:
+        raise PermissionError(f"{path}: {_DENIED}") from None
     except Exception as error:  # a damaged archive raises anything
         return f"{path} is damaged: {error}"
     return f"{path} is damaged: {broken} is corrupt" if broken else None
@@ -367,6 +428,8 @@ def load_file(path: Path, verify: bool = False):
         raise ValueError(damage)
     try:
         value = load_torch(path)
+    except PermissionError:
+        raise PermissionError(f"{path}: {_DENIED}") from None
     except Exception as error:
         raise ValueError(f"{path} is damaged: {error}") from None
     if isinstance(value, dict) and value.get("format", 0) > FORMAT:

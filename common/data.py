@@ -2,15 +2,19 @@
 run, another number of workers or another world size sees the same ones, with no loader state.
 """
 
+import math
 import multiprocessing
 import os
 import signal
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import tee
 
 import cv2
 import numpy as np
@@ -19,8 +23,14 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from . import dist, system, watch
 from .errors import reason_of
+from .files import storage
 from .files.disk import tell_once
 from .files.packed import use_cache
+
+_AHEAD = 2  # steps that all ranks still make after one of them has asked to stop
+_BRIEF_WAIT = 2  # seconds for an unreadable sample that is more likely damaged than briefly missing
+_ATTEMPTS_LIMIT = 240  # seconds for all attempts at a sample: a failing store takes 64 for each
+_SOCKET_FOLDER_BYTES = 70  # a socket's path holds 107, of which multiprocessing adds up to 36
 
 # ------------------------------------------------------------------------------ positions
 
@@ -104,6 +114,10 @@ class Unreadable(dist.Failure):
     """No attempt at a sample has succeeded."""
 
 
+class _Disconnected(dist.Failure):
+    """The sockets through which workers hand over their batches are gone."""
+
+
 @dataclass
 class Guarded:
     """Data set over read(key, attempt) -> dict of arrays. A sample that cannot be read is replaced
@@ -116,28 +130,57 @@ class Guarded:
 
     def __getitem__(self, key) -> dict:
         position = key[0] if isinstance(key, tuple) else key
+        sample, bad = self._first_readable(key)
+        for attempt in range(len(bad)):  # a disk may have come back between two attempts
+            with suppress(Exception):
+                sample = self.read(key, attempt)
+                bad = bad[:attempt]
+                break
+        return {**sample, "position": position, "bad": bad}
+
+    def _first_readable(self, key) -> tuple[dict, list[str]]:
         bad = []
         last_error = None
-        for attempt in range(self.max_tries):
+        deadline = time.monotonic() + _ATTEMPTS_LIMIT
+        while len(bad) < self.max_tries and time.monotonic() < deadline:
             try:
-                return {**self.read(key, attempt), "position": position, "bad": bad}
+                return {**self.read(key, len(bad))}, bad
             except Exception as error:  # broken files raise anything; a bug fails everywhere
                 bad.append(reason_of(error)[:500])
                 last_error = error
         reasons = "; ".join(dict.fromkeys(bad))
-        failed = f"sample {key}: {self.max_tries} attempts failed: {reasons}"
-        raise Unreadable(failed) from last_error
+        raise Unreadable(f"sample {key}: {len(bad)} attempts failed: {reasons}") from last_error
+
+
+def _exceeds(bad: int, good: int, limit: float) -> bool:
+    """Whether one rank's counts show that more than the share `limit` of the data is unreadable.
+    At the limit, the chance of so many is at most exp(-evidence), by the Chernoff bound.
+    """
+    reads = bad + good
+    if bad <= limit * reads:
+        return False
+    if limit <= 0:
+        return True
+    if good < 100:
+        return False
+    evidence = bad * math.log(bad / (limit * reads))
+    evidence += good * math.log(good / ((1 - limit) * reads))
+    return evidence > math.log(1000 * dist.world_size())  # each rank may raise a false alarm
 
 
 class Batches:
     """The data of a training: next(batches) is the list of a step's micro-batches. plan: the keys
-    of each. Seeds torch, names each bad sample once, and stops the run above `max_bad_fraction`.
+    of each. Seeds torch, names each bad sample once, and waits for data that is briefly missing.
+
+    Failure if the data stays unreadable, or above `max_bad_fraction`. Given the run's StepGuard, it
+    reads two steps ahead, so that all ranks can stop and save before the step that has no data.
     """
 
-    def __init__(self, read: Callable[..., dict], plan: Iterable[list], step: int, cfg, log):
+    def __init__(
+        self, read: Callable[..., dict], plan: Iterable[list], step: int, cfg, log, guard=None
+    ):
         if cfg.remote_cache:
             use_cache(cfg.remote_cache, cfg.remote_cache_gb)  # before workers are forked
-        self.loader = loader(Guarded(read), plan, cfg.workers)
         self.next_step = step
         self.cfg = cfg
         self.log = log
@@ -145,22 +188,89 @@ class Batches:
         self.bad = 0
         self.last_reason = ""
         self.named = set()
+        self._samples = Guarded(read)
+        self._plan = iter(plan)
+        self._guard = guard
+        self._ready: deque[list[dict]] = deque()  # steps that have been read
+        self._end: Exception | None = None  # why no step follows them
+        self._used_bad = 0  # `bad` without those
+        self._next_wait = 0.0  # the time from which a single bad sample is worth a wait
+        self._start_loader()
 
     def __next__(self) -> list[dict]:
         watch.at(self.next_step, "data")
         self.log.begin_step(self.next_step)
         start = time.perf_counter()
-        batches = [next(self.loader) for _ in range(self.cfg.accumulation)]
+        self._read_ahead()
         self.log.waited += time.perf_counter() - start
-        for batch in batches:
-            self.count(batch)
+        if self._end and not self._ready:
+            raise self._end
+        batches = self._ready.popleft()
+        self._used_bad += sum(len(batch["bad"]) for batch in batches)
         watch.at(self.next_step, "train step")
         dist.seed_step(self.cfg.seed, self.next_step, dist.rank())
         self.next_step += 1
         return batches
 
+    def _read_ahead(self) -> None:
+        ahead = _AHEAD if self._guard else 0
+        try:
+            while not self._end and len(self._ready) <= ahead:
+                self._ready.append([self._next_batch() for _ in range(self.cfg.accumulation)])
+                watch.at(self.next_step, "data")
+        except StopIteration as end:
+            self._end = end
+        except Exception as error:
+            if not self._guard or len(self._ready) < ahead:  # the latter: no step was made yet
+                raise
+            self._end = error
+            self._guard.give_up(error)
+
+    def _start_loader(self) -> None:
+        self._plan, rest = tee(self._plan)
+        self.loader = loader(self._samples, rest, self.cfg.workers)
+
+    def _next_batch(self) -> dict:
+        try:
+            batch = next(self.loader)
+            keys = next(self._plan)
+        except (Unreadable, _Disconnected) as error:
+            keys = next(self._plan)
+            batch = self._wait_for_data(keys, error)
+            self._start_loader()
+        if set(batch["bad"]) - self.named and time.monotonic() >= self._next_wait:
+            batch = self._wait_for_samples(keys, batch)
+        self.count(batch)
+        return batch
+
+    def _wait_for_data(self, keys: list, error: Exception) -> dict:
+        """Read a batch here that the loader has failed at, as soon as that is possible."""
+        seconds = _BRIEF_WAIT  # data that was never readable is more likely wrong than missing
+        if self.seen:
+            seconds = storage.PATIENCE
+            self.log.warn(f"WARNING: retrying for up to {seconds} s: {error}")
+        for _ in watch.retries(seconds):
+            with suppress(Unreadable):
+                return stack([self._samples[key] for key in keys])
+            if self._guard and self._guard.told_to_stop:
+                break
+        raise error
+
+    def _wait_for_samples(self, keys: list, batch: dict) -> dict:
+        """The batch without replacements, if its samples come back in a moment. Waits that are in
+        vain take all ranks together 1 % of the time.
+        """
+        start = time.monotonic()
+        for _ in watch.retries(_BRIEF_WAIT):
+            with suppress(Unreadable):
+                batch = stack([self._samples[key] for key in keys])
+            if not batch["bad"]:
+                return batch
+        self._next_wait = start + 100 * dist.world_size() * (time.monotonic() - start)
+        return batch
+
     def count(self, batch: dict) -> None:
-        """Failure above the fraction, once 100 samples were seen."""
+        """Failure once the counts show that `max_bad_fraction` is exceeded."""
         self.seen += len(batch["position"])
         for reason in batch["bad"]:
             self.bad += 1
@@ -169,14 +279,14 @@ class Batches:
                 self.named.add(reason)
                 self.log.warn(f"WARNING: bad sample replaced: {reason}")
         limit = self.cfg.max_bad_fraction
-        if self.seen >= 100 and self.bad > limit * self.seen:
-            counts = f"{self.bad} of {self.seen} samples were unreadable"
+        if _exceeds(self.bad, self.seen, limit):
+            counts = f"{self.bad} of {self.bad + self.seen} samples were unreadable"
             last = f"the last: {self.last_reason}"
             raise dist.Failure(f"{counts}, max_bad_fraction is {limit:g}; {last}")
 
     def bad_samples(self) -> float:
         """How many there were on all ranks, all of which must call this."""
-        return dist.all_sum({"bad": self.bad})["bad"]
+        return dist.all_sum({"bad": self._used_bad})["bad"]
 
 
 # ------------------------------------------------------------------------------ loading
@@ -260,41 +370,71 @@ def in_threads(dataset, batches, workers: int) -> Iterator[dict]:
 def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
     """`loader` by PyTorch's DataLoader."""
     try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the workers keep that
-        try:
-            iterator = iter(
-                DataLoader(
-                    dataset,
-                    batch_sampler=batches,
-                    collate_fn=stack,
-                    num_workers=workers,
-                    pin_memory=torch.cuda.is_available(),
-                    generator=torch.Generator(),  # so the global one stays as it is
-                    multiprocessing_context="fork" if workers else None,  # nothing is pickled
-                    worker_init_fn=start_worker,
-                )
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-        for worker in multiprocessing.active_children():  # for which SIGTERM is not enough
-            worker._popen.terminate = worker._popen.kill  # type: ignore[attr-defined]
-        # torch's handler raises wherever the trainer is, not here
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        iterator = _start_processes(dataset, batches, workers)
+    except OSError as error:  # such as a disk that is full right now
+        tell_once(f"WARNING: cannot start data workers ({error}): using threads, which are slower")
+        iterator = in_threads(dataset, batches, workers)
+    try:
         yield from map(received, iterator)
     except Unreadable as error:  # of a worker, it has the whole traceback as its text
-        raise dist.Failure(str(error).rpartition("Unreadable: ")[2].strip()) from error
+        raise Unreadable(str(error).rpartition("Unreadable: ")[2].strip()) from error
     # A dead worker is found, or it is gone while a tensor is fetched from it
     except (RuntimeError, OSError, EOFError) as error:
         if not workers or "in DataLoader worker process" in str(error):  # raised by the data set
             raise
+        # With a GPU, the thread that pins memory fetches the tensors, and hides its error
+        if isinstance(error, FileNotFoundError) or "Pin memory thread" in str(error):
+            remedy = "if TMPDIR was cleaned, set it to a folder that lasts"
+            raise _Disconnected(f"cannot reach the data workers ({error}): {remedy}") from error
         raise dist.Failure(
             f"a data worker was killed ({error}); the memory or /dev/shm may be full: lower"
             f" `workers` (now {workers}). The same command resumes"
         ) from error
+    finally:
+        if hasattr(iterator, "_shutdown_workers"):  # an error's traceback would keep them alive
+            iterator._shutdown_workers()  # type: ignore[attr-defined]
 
 
-def start_worker(_) -> None:
+def _start_processes(dataset, batches, workers: int) -> Iterator[dict]:
+    data_loader = DataLoader(
+        dataset,
+        batch_sampler=batches,
+        collate_fn=stack,
+        num_workers=workers,
+        pin_memory=torch.cuda.is_available(),
+        generator=torch.Generator(),  # so the global one stays as it is
+        multiprocessing_context="fork" if workers else None,  # nothing is pickled
+        worker_init_fn=partial(start_worker, sockets=_socket_folder()) if workers else None,
+    )
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the workers keep that
+    try:
+        iterator = iter(data_loader)
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+    for worker in multiprocessing.active_children():  # for which SIGTERM is not enough
+        worker._popen.terminate = worker._popen.kill  # type: ignore[attr-defined]
+    # torch's handler raises wherever the trainer is, not here
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    return iterator
+
+
+def _socket_folder() -> str:
+    """Where workers can open a socket. Without one they would drop every batch."""
+    usual = tempfile.gettempdir()
+    fault = f"TMPDIR {usual} is too long for a socket, or cannot be written"
+    for folder in (usual, "/tmp", "/dev/shm"):
+        if len(os.fsencode(folder)) > _SOCKET_FOLDER_BYTES:
+            continue
+        with suppress(OSError), tempfile.TemporaryDirectory(dir=folder):
+            if folder != usual and dist.is_first_on_machine():
+                tell_once(f"{fault}: the data workers use {folder}")
+            return folder
+    raise OSError(fault)
+
+
+def start_worker(_, sockets: str | None = None) -> None:
     """One thread each, and a session of its own: stop signals are the trainer's business."""
+    tempfile.tempdir = sockets
     cv2.setNumThreads(0)
     torch.set_num_threads(1)
     system.keep_freed_memory()

@@ -19,7 +19,7 @@ HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
 class StepGuard:
     """Lets the optimizer's next step change nothing unless the loss of every rank and the gradient
     are finite; the batch statistics are put back, too. That, and whether a process was told to stop
-    (SIGTERM, SIGUSR1), is reduced in one collective, which the host reads a step later, when it has
+    or has given up, is reduced in one collective, which the host reads a step later, when it has
     long been there. With a `scaler` for fp16, gradients that overflow are no fault of the samples.
     """
 
@@ -37,7 +37,8 @@ class StepGuard:
         self.in_row = 0
         self.stopping = False  # some rank was told to stop: the same answer on all
         self.told_to_stop = False
-        for number in system.STOP_SIGNALS:
+        self.error: Exception | None = None  # why this rank has given up
+        for number in system.stop_signals():
             signal.signal(number, self.note_signal)
 
         device = next(model.parameters()).device
@@ -55,6 +56,12 @@ class StepGuard:
         self.good_statistics = torch.cat(self.statistics) if self.statistics else None
 
     def note_signal(self, number, frame) -> None:
+        self.told_to_stop = True
+
+    def give_up(self, error: Exception) -> None:
+        """Stop as on a signal. `Checkpoints.save` then ends all ranks with this error."""
+        if not self.told_to_stop:
+            self.error = error
         self.told_to_stop = True
 
     @torch.no_grad()
@@ -196,6 +203,7 @@ class NoValidation:
     def start(self, step: int, last_step: int) -> None:
         if step < last_step and dist.is_main():  # nothing will compare them with later weights
             aside.move_scores(self.log.folder / "checkpoint", self.log.text)
+            self.log.best(step, {})
         if step == 0 and begins_trained(self.cfg):
             self.log.text(
                 "WARNING: there is no validation set, so nothing will show whether the training"

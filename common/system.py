@@ -81,6 +81,14 @@ def user() -> str:
 # ------------------------------------------------------------------------------ terminals
 
 
+def stop_signals() -> list[signal.Signals]:
+    """STOP_SIGNALS and the hang-up of a terminal, unless that is ignored, as under nohup."""
+    hang_up = getattr(signal, "SIGHUP", None)
+    if hang_up is None or signal.getsignal(hang_up) == signal.SIG_IGN:
+        return STOP_SIGNALS
+    return [*STOP_SIGNALS, hang_up]
+
+
 def quote(word: str | Path) -> str:
     """A word of a command line, as this system's shell takes it."""
     return subprocess.list2cmdline([word]) if IS_WINDOWS else shlex.quote(str(word))

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from typing import TextIO
 
 _COMPILING = 3600  # seconds that torch.compile may take for one graph, beyond the time-out
 _CONNECTING = 15  # seconds more in `waiting`: the first collectives open connections
@@ -58,6 +59,18 @@ def waiting() -> Iterator[None]:
         yield
     finally:
         mark.update(time=None)
+
+
+def retries(seconds: float) -> Iterator[None]:
+    """A loop of attempts for so long, with growing pauses that do not count towards `timeout`."""
+    deadline = time.monotonic() + seconds
+    pause = 0.1
+    yield
+    while (left := deadline - time.monotonic()) > 0:
+        with unlimited():
+            time.sleep(min(pause, left))
+        pause = min(2 * pause, 3)
+        yield
 
 
 def allow_compiling() -> None:
@@ -113,7 +126,7 @@ def watch(timeout: float) -> None:
         if "TORCHELASTIC_RUN_ID" in os.environ and os.getppid() != launcher:
             launcher = os.getppid()
             ranks.update(store=None)  # it was in the launcher
-            print("torchrun is gone: this run saves a checkpoint and ends", flush=True)
+            _say("torchrun is gone: this run saves a checkpoint and ends", sys.stdout)
             os.kill(os.getpid(), signal.SIGTERM)
         if min(_idle(), time.monotonic() - _progress["time"]) > timeout:
             end(_idle())
@@ -154,13 +167,13 @@ def _exchange(timeout: float) -> None:
                 if now - reported > _REPORT_EVERY and os.environ.get("LOCAL_RANK", "0") == "0":
                     reported = now
                     other = store.get("working").decode()
-                    print(f"rank {ranks['number']} waits for {other}", flush=True)
+                    _say(f"rank {ranks['number']} waits for {other}", sys.stdout)
 
 
 def end(idle: float) -> None:
     """Print where this process and all others are, and exit."""
     faulthandler.dump_traceback_later(10, exit=True)  # should the store not answer
-    print(f"TimeoutError: {where()}: no progress for {idle:.0f} s", file=sys.stderr, flush=True)
+    _say(f"TimeoutError: {where()}: no progress for {idle:.0f} s", sys.stderr)
     faulthandler.dump_traceback()
     store = ranks["store"]
     if store is not None:
@@ -170,5 +183,11 @@ def end(idle: float) -> None:
             if store.check([key]):
                 seen, text = store.get(key).decode().split(" ", 1)
                 line = f"seen {time.time() - float(seen):.0f} s ago: {text}"
-            print(f"  {line}", file=sys.stderr, flush=True)
+            _say(f"  {line}", sys.stderr)
     os._exit(1)
+
+
+def _say(line: str, stream: TextIO) -> None:
+    """A closed terminal or a full disk must not end the threads of this file."""
+    with suppress(OSError):
+        print(line, file=stream, flush=True)

@@ -184,7 +184,7 @@ def find_files(root: str | Path, dataset: str) -> list[Path]:
 def elements(files: list[Path], sort: bool) -> Iterator[tuple[str, dict]]:
     """Yield (name, video) file by file; sort: go through dictionaries by name."""
     for path in files:
-        content = load_pickle(path)
+        content = storage.read_patiently(path, load_pickle, path)
         if isinstance(content, list):
             content = {f"{path.stem}_{i:04d}": element for i, element in enumerate(content)}
         if not isinstance(content, dict):
@@ -289,12 +289,13 @@ def tapvid_share(
     if world == 1:
         return 0, tapvid(root, dataset, query_mode, limit=limit)
     _check_query_mode(query_mode)
+    paths = find_files(root, dataset)
     ends = np.cumsum([len(names) for names in list_videos(root, dataset)]).tolist()
     count = ends[-1] if limit is None else min(limit, ends[-1])
     first, stop = count * rank // world, count * (rank + 1) // world
 
     def videos() -> Iterator[tuple[str, dict]]:
-        for path, start, end in zip(find_files(root, dataset), [0, *ends], ends, strict=False):
+        for path, start, end in zip(paths, [0, *ends], ends, strict=False):
             if max(first, start) < min(stop, end):
                 inside = elements([path], sort=dataset == "davis")
                 yield from islice(inside, max(first - start, 0), stop - start)
@@ -338,7 +339,9 @@ class _Array(np.ndarray):
 
 def _frombuffer(data, kind, size, order):
     """np.frombuffer, unlike np.ndarray, makes no object pointers of bytes. A copy outlives them."""
-    return np.frombuffer(bytes(data), kind.dtype).reshape(size, order=order)
+    # A bytearray needs no copy, which would double the memory: the view keeps it from resizing
+    content = memoryview(data).toreadonly() if type(data) is bytearray else bytes(data)
+    return np.frombuffer(content, kind.dtype).reshape(size, order=order)
 
 
 _PLAIN = (dict, list, tuple, set, frozenset, str, bytes, bytearray, int, float, bool, complex)
@@ -367,6 +370,9 @@ class _Unpickler(pickle.Unpickler):
 
 def load_pickle(path, file=None):
     """Read numpy arrays and plain types. ValueError names any other class; nothing is executed."""
+    if file is None and Path(path).is_file():
+        with open(path, "rb") as stream:  # reading it whole first would double the memory
+            return load_pickle(path, stream)
     file = file or io.BytesIO(storage.read_bytes(path))
     with storage.blame(path, "not a readable pickle"):
         return _Unpickler(file, encoding="latin1").load()

@@ -15,6 +15,11 @@ import torch
 from common import config, data
 
 
+@pytest.fixture(autouse=True)
+def no_wait_for_bad_samples(monkeypatch):
+    monkeypatch.setattr(data, "_BRIEF_WAIT", 0)
+
+
 def test_rng_is_pure_and_streams_differ():
     draw = lambda *key: tuple(data.rng(*key).integers(0, 2**63, 4))
     keys = [
@@ -126,7 +131,7 @@ def batches(read, plan, log=None, **options) -> data.Batches:
 
 
 def test_bad_samples_are_named_once_and_limited():
-    """A tenth of the samples is bad at first, then a half."""
+    """A few samples are bad at first, then every other read fails."""
 
     def read(position, attempt):
         if attempt == 0 and (position % 40 == 3 or position >= 100):
@@ -140,20 +145,21 @@ def test_bad_samples_are_named_once_and_limited():
     assert several.bad_samples() == 3
     assert log.warnings == ["WARNING: bad sample replaced: 1.png: missing"]
     with pytest.raises(
-        RuntimeError, match=r"7 of 104 samples were unreadable.* is 0\.05; the last: 1\.png"
+        RuntimeError, match=r"19 of 135 samples were unreadable.* is 0\.05; the last: 1\.png"
     ):
-        next(several)
+        for _ in range(25):
+            next(several)
     assert len(log.warnings) == 2
 
 
 def test_the_limit_may_be_crossed_by_a_batch_that_is_sound():
     def read(position, attempt):
-        if attempt == 0 and position < 10:
+        if attempt == 0 and position < 20:
             raise OSError(f"{position}.png: missing")
         return {"x": np.zeros(2)}
 
     many = batches(read, ([p, p + 1] for p in range(0, 200, 2)))
-    with pytest.raises(RuntimeError, match=r"10 of 100 samples .*; the last: 9\.png"):
+    with pytest.raises(RuntimeError, match=r"20 of 120 samples .*; the last: 19\.png"):
         for _ in range(60):
             next(many)
 

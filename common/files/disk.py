@@ -5,7 +5,7 @@ import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
@@ -86,4 +86,5 @@ def blame(path: str | Path, fault: str = "") -> Iterator[None]:
 @cache
 def tell_once(line: str) -> None:
     """Print a line that would come again."""
-    print(line)
+    with suppress(OSError):  # a closed terminal or a full disk
+        print(line)

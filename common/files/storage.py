@@ -11,6 +11,7 @@ import tarfile
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 from tqdm import tqdm
@@ -25,6 +26,9 @@ from .packed import FILES, RECORD, address_of, open_packed, packed_at
 from .disk import tell_once, write_whole  # noqa: F401
 from .packed import CACHE, PACKED, use_cache  # noqa: F401
 
+_T = TypeVar("_T")
+PATIENCE = 60  # seconds that a training waits for data that has disappeared
+_gone: set[str | Path] = set()  # roots that it has waited for in vain
 SHARD_BYTES = 10**9
 # What Windows and network drives leave among people's files; and Macs, beside names with ._
 LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
@@ -40,6 +44,36 @@ def open_root(root: str | Path) -> Path:
     if is_address or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
         open_packed(path)
     return path
+
+
+def wait_for(root: str | Path) -> None:
+    """Wait a while if a file or folder that was there is missing or empty, as a network disk may
+    briefly be. A store is tried again by `packed.fetch`.
+    """
+    packed, _ = packed_at(root)
+    if packed and packed.is_remote:
+        return
+    for _ in watch.retries(0 if root in _gone else PATIENCE):
+        if _is_there(packed.address if packed else root):
+            _gone.discard(root)
+            return
+        tell_once(f"WARNING: {root} has disappeared: waiting for up to {PATIENCE} s")
+    _gone.add(root)
+
+
+def _is_there(path: str | Path) -> bool:
+    with suppress(OSError), os.scandir(path) as entries:
+        return any(entries)
+    return os.path.isfile(path)
+
+
+def read_patiently(root: str | Path | None, read: Callable[..., _T], *arguments) -> _T:
+    """read(*arguments); if that fails, once more after `wait_for(root)`. None: only once."""
+    if root is not None:
+        with suppress(OSError, ValueError):
+            return read(*arguments)
+        wait_for(root)
+    return read(*arguments)
 
 
 def read_bytes(path: str | Path) -> bytes:

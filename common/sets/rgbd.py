@@ -132,4 +132,8 @@ def line_of(root: Path, folder: Path, usable: list, faults: Sequence[str] = ()) 
 def is_metric(folder: Path) -> bool:
     """Whether lengths are in metres. tools/data.py notes where it had photographs alone."""
     note = folder / "scene.json"
-    return storage.read_json(note).get("metric", True) if storage.is_file(note) else True
+    if storage.is_file(note):
+        return storage.read_json(note).get("metric", True)
+    if not storage.is_dir(folder):  # perhaps only for a moment: no answer must be cached
+        raise FileNotFoundError(f"{folder}: no such folder")
+    return True
