@@ -17,6 +17,7 @@ MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
 HEIGHT = 400  # of a picture, at least
 TITLE = 34  # height of the strip with it
 BAR = 120  # width of the strip with the colours
+GAP = 4  # pixels between the images of a `sample_sheet`
 BLACK = (0, 0, 0)
 _LEVELS = np.arange(256, dtype=np.uint8)[:, None]
 _TURBO = cv2.cvtColor(cv2.applyColorMap(_LEVELS, cv2.COLORMAP_TURBO), cv2.COLOR_BGR2RGB)
@@ -66,11 +67,98 @@ def sheet_item(folder: Path, *names: str) -> Item:
 
 
 def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarray:
-    """A contact sheet under the names of its columns."""
-    strip = np.full((20, sheet.shape[1], 3), 255, np.uint8)
-    for i, name in enumerate(names):
-        write(strip, name, ((sheet.shape[1] + gap) * i // len(names) + 4, 14), 0.42)
-    return np.concatenate([strip, sheet])
+    """A contact sheet under the names of its columns, which may have several lines."""
+    width = sheet.shape[1]
+    room = (width + gap) // len(names) - gap - 4
+    columns = [name.split("\n") for name in names]
+    size = min(_fitted_size(line, width, room) for lines in columns for line in lines)
+    strips = [_strip(width) for _ in max(columns, key=len)]
+    for i, lines in enumerate(columns):
+        for strip, line in zip(strips, lines, strict=False):
+            _write_on_strip(strip, line, (width + gap) * i // len(names), size)
+    return np.concatenate([*strips, sheet])
+
+
+def with_title(image: np.ndarray, title: str, share: float = 1.0) -> np.ndarray:
+    """An image under a title, if there is one. A title that is longer than this share of the
+    width is made a little smaller, and then loses its beginning.
+    """
+    if not title:
+        return image
+    width = image.shape[1]
+    room = int(share * width) - 8
+    size = max(_fitted_size(title, width, room), 0.8 * _caption_size(width))
+    while len(title) > 4 and _text_width(title, size) > room + 4:
+        title = "..." + title[4:]
+    strip = _strip(width)
+    _write_on_strip(strip, title, 0, size)
+    return np.concatenate([strip, image])
+
+
+def sample_sheet(
+    rows: list[tuple[str, list[np.ndarray]]],
+    captions: list[str],
+    height: int,
+    error_limit: str = "",
+    title_share: float = 1.0,
+) -> np.ndarray:
+    """Rows of (a sample's name, its images), scaled to `height`, under the captions of the columns.
+    error_limit: what red stands for in the column "error", which gets a colour bar. title_share:
+    see `with_title`.
+    """
+    images = [image for _, row in rows for image in row]
+    grid = contact_sheet(images, len(captions), GAP, height)
+    parts = []
+    for column, caption in enumerate(captions):
+        if error_limit and caption.startswith("error"):
+            parts.append(_colour_bar(grid.shape[1], column, len(captions), error_limit))
+    for number, (name, _) in enumerate(rows):
+        top = number * (height + GAP)
+        parts.append(with_title(grid[top : top + height + GAP], name, title_share))
+    return with_captions(np.concatenate(parts), captions, GAP)
+
+
+def _colour_bar(width: int, column: int, columns: int, limit: str) -> np.ndarray:
+    """A strip for a sheet of this width, with the colours from 0 to `limit` above one column."""
+    strip = _strip(width)
+    cell = (width + GAP) // columns
+    size = _fitted_size(f"0 ---- {limit}", width, cell - GAP)
+    left = column * cell + _text_width("0", size) + 6
+    right = (column + 1) * cell - GAP - _text_width(limit, size) - 4
+    _write_on_strip(strip, "0", column * cell, size)
+    _write_on_strip(strip, limit, right, size)
+    if left < right:
+        margin = len(strip) // 4
+        strip[margin:-margin, left:right] = colorize(np.linspace(0, 1, right - left)[None], 0, 1)
+    return strip
+
+
+def _caption_size(width: int) -> float:
+    """A font size that stays readable when TensorBoard shrinks an image to a card of 400 px."""
+    return max(0.42, width / 950)
+
+
+def _fitted_size(text: str, width: int, room: int) -> float:
+    """`_caption_size`, or less if the text would take more than `room` pixels."""
+    size = _caption_size(width)
+    return size * min(1, max(room, 1) / max(_text_width(text, size), 1))
+
+
+def _text_width(text: str, size: float) -> int:
+    return cv2.getTextSize(text, cv2.FONT_HERSHEY_SIMPLEX, size, _stroke(size))[0][0]
+
+
+def _stroke(size: float) -> int:
+    return max(1, round(2 * size))
+
+
+def _strip(width: int) -> np.ndarray:
+    """White room for a line of text on an image of this width."""
+    return np.full((max(20, round(36 * _caption_size(width))), width, 3), 255, np.uint8)
+
+
+def _write_on_strip(strip: np.ndarray, text: str, left: int, size: float) -> None:
+    write(strip, text, (left + 2, round(0.72 * len(strip))), size)
 
 
 def sheet(
@@ -99,7 +187,8 @@ def sheet(
 
 def write(picture: np.ndarray, text: str, place: tuple[int, int], size: float = 0.65) -> None:
     """Put a line of text into a picture; place: (x, y) of its left lower corner."""
-    cv2.putText(picture, text, place, cv2.FONT_HERSHEY_SIMPLEX, size, BLACK, 1, cv2.LINE_AA)
+    stroke = _stroke(size)
+    cv2.putText(picture, text, place, cv2.FONT_HERSHEY_SIMPLEX, size, BLACK, stroke, cv2.LINE_AA)
 
 
 # ------------------------------------------------------------------------------ 3-D view

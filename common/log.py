@@ -507,6 +507,16 @@ def rates(cfg: dict) -> dict[str, float]:
     return {key: leaves[key] for key in keys if isinstance(leaves[key], int | float)}
 
 
+def set_of(names: list[str], number: int) -> dict[str, str]:
+    """What a sample of one of these data sets adds for `Logger.add_batch`; nothing if there is
+    only one. Sets of the same name are told apart by their number.
+    """
+    if len(names) == 1:
+        return {}
+    name = names[number]
+    return {"set": name if names.count(name) == 1 else f"{name}_{number}"}
+
+
 def due(step: int, every: int | None) -> bool:
     """Whether what happens every so many steps happens after this one; 0 or None: never."""
     return bool(every) and step % every == 0

@@ -33,8 +33,10 @@ def with_replay(
 
     def read_either(key: int | tuple[int, ...], attempt: int = 0) -> dict:
         position = key[0] if isinstance(key, tuple) else key
-        replayed = data.rng(cfg.seed, position, STREAM).random() < share
-        return (other if replayed else read)(key, attempt)
+        defaults = {"set": "own", "path": f"at position {position}"}  # a batch needs the same keys
+        if data.rng(cfg.seed, position, STREAM).random() < share:
+            return defaults | other(key, attempt) | {"set": "replay"}
+        return defaults | read(key, attempt)
 
     return read_either
 

@@ -26,7 +26,7 @@ from torch import nn
 from . import aside, dist
 from .best import find_files, match_best
 from .checkpoint import Checkpoints, snapshot, write_file
-from .draw import contact_sheet, with_captions
+from .draw import GAP, sample_sheet
 from .files.disk import write_whole
 from .files.images import read_image
 from .log import Logger, due
@@ -39,7 +39,6 @@ from .zoo.lora import A
 # Released versions had this here
 from .log import warn_if_short  # noqa: F401
 
-GAP = 4  # pixels between pictures
 BLENDS = 4  # to try: mostly the first or the second one is enough
 
 
@@ -65,6 +64,7 @@ class Validation:
     columns: Sequence[str] = ()
     given: int = 2
     height: int = 160
+    error_limit: str = ""  # see `sample_sheet`
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -202,7 +202,7 @@ class Validation:
         score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
         text = [f"{measure.title} {score(measure)}" for measure in scored]
         self.log.text(f"{label(step)}: {', '.join(text)}")
-        self.draw(step, own.pictures)
+        self.draw(step, own.pictures, own.names)
 
     def run(self, step: float) -> None:
         """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
@@ -255,7 +255,7 @@ class Validation:
         if progress.forgets(last) and progress.allowed > 0 and starts[0]:
             self.log.text("trying weights between the first and the last ones")
             self.blend(last)
-        self._log_best(step)
+        self._log_best(last)
         if dist.is_main():
             self.report(last)
 
@@ -299,16 +299,21 @@ class Validation:
         if picture is not None:
             self.log.image(last, "val/before_best_last", picture)
 
-    def draw(self, step: float, own: dict[int, list[np.ndarray]]) -> None:
-        """Show the same samples at every validation, a row each. own: those of this rank."""
-        rows = {number: row for part in dist.gather(own) for number, row in part.items()}
-        if not rows or not dist.is_main():
+    def draw(
+        self, step: float, own: dict[int, list[np.ndarray]], names: dict[int, str] | None = None
+    ) -> None:
+        """Show the same samples at every validation, a row each. own, names: those of this rank."""
+        names = names or {}
+        named = {number: (names.get(number, ""), row) for number, row in own.items()}
+        found = {number: row for part in dist.gather(named) for number, row in part.items()}
+        if not found or not dist.is_main():
             return
-        pictures = [picture for number in sorted(rows) for picture in rows[number]]
-        names = [*self.columns[: self.given]]
-        names += [f"{name}, {label(step)}" for name in self.columns[self.given :]]
-        sheet = contact_sheet(pictures, columns=len(names), gap=GAP, height=self.height)
-        self.log.image(*self.place(step), with_captions(sheet, names, GAP))
+        rows = [found[number] for number in sorted(found)]
+        captions = [*self.columns[: self.given]]
+        captions += [f"{name}\n{label(step)}" for name in self.columns[self.given :]]
+        share = self.given / len(captions) or 1.0  # `compare` cuts the sheet behind these columns
+        sheet = sample_sheet(rows, captions, self.height, self.error_limit, share)
+        self.log.image(*self.place(step), sheet)
 
     def place(self, step: float) -> tuple[int, str]:
         """The step and the name of the samples' picture."""

@@ -17,6 +17,7 @@ import numpy as np
 
 from common import data, replay
 from common.epochs import EpochDataset, as_tensors
+from common.files.packed import address_of
 from common.log import Logger
 from common.sets import survey, verdict
 
@@ -70,13 +71,14 @@ class KubricDataset(EpochDataset):
         sample = self.sample(self.names[self.checked(index)], self.rng(index))
         return as_tensors(sample, channels_first=("video",))
 
-    def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
-        """The sample of a position; with attempt > 0 another in place of the one that failed."""
+    def read(self, position: int, attempt: int = 0) -> dict:
+        """The sample of a position, with its "path"; attempt > 0: another, as the first failed."""
         rng, count = data.rng(self.seed, position, attempt), len(self)
         item = data.epoch_item(self.seed, position, count)
         if attempt and count > 1:
             item = (item + int(rng.integers(1, count))) % count
-        return self.sample(self.names[item], rng)
+        name = self.names[item]
+        return self.sample(name, rng) | {"path": address_of(self.root / name)}
 
     def sample(self, name: str, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """Read a sequence and augment it. ValueError or OSError names what cannot be used.

@@ -3,7 +3,7 @@
 import cv2
 import numpy as np
 
-from common.draw import contact_sheet, with_captions
+from common.draw import contact_sheet, with_captions, with_title
 
 BITS = 4  # OpenCV takes fixed-point places
 
@@ -107,7 +107,7 @@ def draw_batch(batch: dict, out: dict) -> np.ndarray:
     rows = []
     for name, (tracks, visible) in {"ground truth": truth, "predicted": (position, seen)}.items():
         drawn = draw_tracks(frames, tracks[:, valid].numpy(), visible[:, valid].numpy())
-        captions = [f"{name}, frame {number}" for number in range(len(frames))[some]]
+        captions = [f"{name}\nframe {number}" for number in range(len(frames))[some]]
         row = contact_sheet([*drawn[some]], len(captions), height=max(192, drawn.shape[1]))
         rows.append(with_captions(row, captions))
-    return np.concatenate(rows)
+    return with_title(np.concatenate(rows), batch.get("path", [""])[0])

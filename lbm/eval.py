@@ -123,9 +123,9 @@ def score(
     drawn: int = 0,
 ) -> Result:
     """Score a tracker on a data set, whose videos the ranks share: means in per cent, with the
-    frames per second of this rank, a row for each video, and pictures of the first `drawn`.
+    frames per second of one rank, a row for each video, and pictures of the first `drawn`.
     """
-    rows, pictures = [], {}
+    rows, pictures, names = [], {}, {}
     frames, seconds = 0, 0.0
     first, videos = tapvid_share(root, dataset, query_mode, dist.rank(), dist.world_size(), limit)
     for name, sample in tqdm(videos, desc=f"evaluate {dataset}", unit="video", disable=not bar):
@@ -137,14 +137,16 @@ def score(
         place = first + len(rows)
         if place < drawn:
             pictures[place] = held_out_row(sample, points, visible)
+            names[place] = str(name)
         truth = (sample[key] for key in ("tracks", "visible", "queries"))
         result = video_metrics(points, visible, *truth, query_mode, sample["known"])
         row = {"video": name, "points": len(sample["queries"])}
         row |= {key: 100 * result[key] for key in REPORTED}
         rows.append(row | {"error": result["error"]})
     rows = [row for part in dist.gather(rows) for row in part]
-    means = summary(rows) | {"fps": frames / max(seconds, 1e-9)}
-    return Result(means, {row["video"]: row for row in rows}, pictures)
+    total = dist.all_sum({"frames": frames, "seconds": seconds})
+    means = summary(rows) | {"fps": total["frames"] / max(total["seconds"], 1e-9)}
+    return Result(means, {row["video"]: row for row in rows}, pictures, names)
 
 
 def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:

@@ -125,7 +125,8 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            log.image(step, "train/tracks", draw_batch(micro_batches[-1], out))
+            with log.timed("drawing"):
+                log.image(step, "train/tracks", draw_batch(micro_batches[-1], out))
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -200,7 +201,7 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
         reference=reference_source(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
-        columns=["ground truth, middle", "ground truth, end", "tracks, middle", "tracks, end"],
+        columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
     )
 
 
@@ -249,6 +250,7 @@ def train_step(
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, batch, losses["loss"])
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

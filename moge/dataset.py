@@ -21,7 +21,8 @@ from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import safe_join
-from common.log import Logger
+from common.files.packed import address_of
+from common.log import Logger, set_of
 from common.sets import verdict
 from common.sets.survey import kept_rows
 
@@ -190,7 +191,9 @@ class MoGeDataset(EpochDataset):
         for _ in range(TRIES):
             sample = self.view(source, item, (width, height), rng)
             if sample:
-                return sample
+                sample["path"] = address_of(source.root / source.names[item].decode())
+                sets = [other.name for other in self.sources]
+                return sample | set_of(sets, self.sources.index(source))
             item = int(rng.integers(count))
         raise ValueError(f"{source.root}: five views in a row show no depth: check the data set")
 

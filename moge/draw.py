@@ -7,13 +7,14 @@ import cv2
 import numpy as np
 import torch
 
-from common.draw import colorize, contact_sheet, with_captions
+from common.draw import colorize, sample_sheet
 from common.files.ply import masked
 from common.images import write_image, write_ply
 
 from .nets.geometry import depth_to_points, points_to_normal
 
 OPENGL = np.float32([1, -1, -1])  # from x right, y down, z forward to x right, y up, z backward
+ERROR_LIMIT = "25 %"  # what red stands for in the error of a `comparison`
 
 
 def depth_picture(depth: np.ndarray, limits: tuple[float, float] | None = None) -> np.ndarray:
@@ -131,13 +132,13 @@ def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarr
     """Write what the model finds in training samples into folder/NNNN. Returns a picture of the
     first eight, a `comparison` a row, and the points and colours (n, 3) of the first.
     """
-    pictures, clouds = [], []
+    rows, clouds = [], []
     for number, sample in enumerate(samples):
         to = folder / f"{number:04d}"
         tokens = model.num_tokens_range[0]
         out = model.infer_image(sample["image"], num_tokens=tokens, apply_mask=False)
         row = comparison(sample["image"], sample["depth"], out)
-        pictures += row
+        rows.append((sample.get("name", ""), row))
         image, _, depth, normal, _, mask = row
         write_image(to / "image.jpg", image)
         write_image(to / "depth_vis.png", depth)
@@ -145,6 +146,5 @@ def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarr
         write_image(to / "mask.png", mask)
         np.save(to / "points.npy", out["points"])
         clouds.append((out["points"].reshape(-1, 3), sample["image"].reshape(-1, 3)))
-    captions = ["image", "ground truth", "depth", "normals", "error, 0 to 25 %", "mask"]
-    sheet = contact_sheet(pictures[:48], columns=len(captions), height=256)
-    return with_captions(sheet, captions), clouds[0]
+    captions = ["image", "ground truth", "depth", "normals", "error", "mask"]
+    return sample_sheet(rows[:8], captions, 256, ERROR_LIMIT), clouds[0]

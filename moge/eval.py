@@ -267,7 +267,7 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
     if len(results) > 1:
         for name, result in results.items():
             scores |= {f"{name}/{metric}": value for metric, value in result.items()}
-    return Result(scores, samples, pictures)
+    return Result(scores, samples, pictures, {row: name for name, row in places.items()})
 
 
 def changing_first(measures: list[Measure], state: TrainState) -> list[Measure]:

@@ -37,9 +37,9 @@ from common.zoo.lora import add_lora
 from . import earlier
 from .baselines import constant_plane
 from .dataset import open_data, with_replay
-from .draw import draw_predictions, draw_truth
+from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, reference_source, validate
-from .loss import check_table, total_loss
+from .loss import check_table, sample_losses, total_loss
 from .loss_table import losses_for
 from .model import MoGe
 from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
@@ -116,7 +116,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if shown and due(step, cfg.vis_every):
-            with log.writing():
+            with log.timed("drawing"), log.writing():
                 folder = log.folder / "vis" / f"step_{step:08d}"
                 picture, points = draw_predictions(state.ema or model, shown, folder)
                 log.image(step, "train/comparison", picture)
@@ -145,7 +145,21 @@ def _samples_to_show(dataset, cfg, log: Logger) -> list[dict]:
     shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
     with log.writing():
         draw_truth(shown, log.folder / "vis" / "gt")
+        _tell_size(cfg, log)
     return shown
+
+
+def _tell_size(cfg, log: Logger) -> None:
+    """Say how much vis/ will grow: a prediction takes about as much room as its ground truth."""
+    folders = [log.folder / "vis" / "gt" / f"{number:04d}" for number in range(cfg.num_vis_images)]
+    size = sum(path.stat().st_size for folder in folders for path in folder.iterdir())
+    times = log.last_step // cfg.vis_every - log.first_step // cfg.vis_every
+    if size and times:
+        log.text(
+            f"vis/ grows by about {size / 1e6:,.1f} MB every {cfg.vis_every} steps, and by"
+            f" {times * size / 1e9:,.2f} GB until step {log.last_step}: for less, lower"
+            f" num_vis_images ({cfg.num_vis_images}) or raise vis_every"
+        )
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
@@ -179,6 +193,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         reference=reference_source(),
         baseline=("constant plane", lambda sets: validate(constant_plane, sets, cfg, device)),
         columns=["image", "ground truth", "depth", "error"],
+        error_limit=ERROR_LIMIT,
     )
 
 
@@ -220,6 +235,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, batch, losses["loss"], sample_losses(losses, batch, cfg.loss))
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

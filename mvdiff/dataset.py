@@ -21,6 +21,7 @@ from torch.utils.data import Subset
 
 from common import data, replay
 from common.epochs import EpochDataset
+from common.files.packed import address_of
 from common.log import Logger
 from common.sets import verdict
 from common.sets.verdict import Finding
@@ -82,7 +83,15 @@ class MultiViewDataset(EpochDataset):
         item = data.epoch_item(self.seed, position, len(self))
         if attempt:
             item = int(rng.integers(len(self)))
-        return self.load(self.names[item], rng)
+        name = self.names[item]
+        return self.load(name, rng) | {"path": self._path_of(name)}
+
+    def _path_of(self, name: str) -> str:
+        """An object's folder, or its file in a prepared set; with a cache, only its name."""
+        if self.cache or not isinstance(self.source, Renderings):
+            return name
+        file = self.source.files(name)[0]
+        return address_of(file if self.source.is_prepared else file.parent)
 
     def load(self, name: str, rng: np.random.Generator) -> dict:
         """An object, with draws from `rng`. V views, R the resolution, D domains.

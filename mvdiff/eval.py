@@ -26,7 +26,7 @@ from tqdm import tqdm
 
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.draw import sheet_item, with_captions
+from common.draw import sample_sheet, sheet_item, with_captions
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.gpu import DEVICES
@@ -111,7 +111,16 @@ def validate(
     """What a method reaches on the validation objects, with pictures of the first `drawn`."""
     result = evaluate(generate, objects, device, cfg.seed, cfg.val.batch_size, drawn=drawn, say=say)
     samples = {row["object"]: row for row in result["objects"]}
-    return Result(result["mean"], samples, {i: [p] for i, p in enumerate(result["pictures"])})
+    rows = _named_pictures(result)
+    pictures = {number: row for number, (_, row) in enumerate(rows)}
+    names = {number: name for number, (name, _) in enumerate(rows)}
+    return Result(result["mean"], samples, pictures, names)
+
+
+def _named_pictures(result: dict) -> list[tuple[str, list[np.ndarray]]]:
+    """The rows for a `sample_sheet` of what `evaluate` has drawn: its first objects."""
+    drawn = zip(result["objects"], result["pictures"], strict=False)
+    return [(row["object"], [picture]) for row, picture in drawn]
 
 
 def sample_others(
@@ -143,7 +152,7 @@ def sample_others(
                 log.scalars(step, {f"{name}/{key}_cfg{guidance:.1f}": mean[key] for key in mean})
             if result["pictures"]:
                 caption = "input, samples; ground truth below"
-                image = with_captions(np.concatenate(result["pictures"]), [caption])
+                image = sample_sheet(_named_pictures(result), [caption], len(result["pictures"][0]))
                 log.image(step, f"{name}/cfg{guidance:.1f}", image)
         drawn = {}
         for name in list(pictures)[dist.rank() :: dist.world_size()]:

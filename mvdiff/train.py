@@ -36,7 +36,7 @@ from .augment import compose
 from .baselines import repeat_input
 from .dataset import open_data, read_pictures, reference_source, with_replay
 from .eval import sample_others, sampler, validate
-from .loss import group_errors, total_loss
+from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
 from .noise import add_noise, draw_step, object_generators
 from .weights import (
@@ -122,7 +122,8 @@ def main() -> None:
 
     def show(step: int, scores: bool = True) -> None:
         if held_out or others or pictures:
-            sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
+            with log.timed("validation" if scores else "drawing"):
+                sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
 
     unet.train()
     unused = UnusedHeads(unet, log.text)
@@ -212,6 +213,7 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         Measure("normal_deg", "error of the normals", "degrees"),
         Measure("psnr_unseen", "PSNR of the other views", "dB", higher_is_better=True),
     ]
+    rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
     return Validation(
         cfg,
         state,
@@ -221,9 +223,9 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
         reference=reference_source(cfg, frozen),
         baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
-        columns=["sampled, ground truth"],
+        columns=["input, samples; ground truth below"],
         given=0,
-        height=320,
+        height=max(320, rows * cfg.data.resolution),
     )
 
 
@@ -295,6 +297,8 @@ def train_step(
         loss = loss + losses["loss"].detach() / count
         logged = losses | group_errors(out, batch, diffusion.steps)
         state.log.add({f"loss/{name}": value for name, value in logged.items()})
+        each = sample_losses(out, batch, diffusion.prediction_type, **cfg.loss)
+        state.log.add_batch(step, batch, losses["loss"], each)
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

@@ -26,7 +26,8 @@ from common import data, dist, replay
 from common.epochs import EpochDataset
 from common.files import storage
 from common.files.disk import tell_once
-from common.log import Logger
+from common.files.packed import address_of
+from common.log import Logger, set_of
 from common.sets.survey import kept_rows
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
@@ -69,6 +70,7 @@ class Mixture(EpochDataset):
     aug_crop: int = 16  # pixels, at most, by which a view is enlarged before it is cut
     views: int = 4  # of a sample of `[i]`
     size: Size = (224, 224)  # their width and height, multiples of 14
+    names: list[str] | None = None  # of the data sets, for the log; None: those of their folders
 
     def __post_init__(self) -> None:
         if isinstance(self.readers, str | Path):
@@ -111,7 +113,11 @@ class Mixture(EpochDataset):
         reader = self.readers[data.rng(self.seed, position).choice(len(shares), p=shares)]
         rng = data.rng(self.seed, position, attempt)
         item = int(rng.integers(len(reader)))
-        return self.sample(reader, item, views, (width, height), rng)
+        sample = self.sample(reader, item, views, (width, height), rng)
+        frames = " ".join(map(str, sorted(set(sample["frames"]))))
+        sample["path"] = f"{address_of(reader.sequences[item])} (frames {frames})"
+        names = self.names or [other.root.name for other in self.readers]
+        return sample | set_of(names, self.readers.index(reader))
 
     def sample(self, reader: Reader, item: int, views: int, size: Size, rng: Generator) -> dict:
         """Views of a sequence in random order: images (N, H, W, 3) uint8 RGB, depth (N, H, W)
@@ -239,7 +245,8 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     if problems:
         raise ValueError("; ".join(problems))
     options = (cfg.data.augment, cfg.data.aug_focal, cfg.data.aug_crop)
-    return Mixture(readers, weights, cfg.seed, *options), held_out
+    names = [name for name in wanted if cfg.data.weights[name]]
+    return Mixture(readers, weights, cfg.seed, *options, names=names), held_out
 
 
 def sequences_of(samples: Iterable[Mixture]) -> Iterator[str]:
@@ -286,7 +293,7 @@ def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
 
     def other(folder: Path, generated: bool) -> Mixture:
         reader = open_reader("tartanair" if generated else "folder", folder)
-        return replace(dataset, readers=[reader], weights=[1.0])
+        return replace(dataset, readers=[reader], weights=[1.0], names=None)
 
     scenes = "--scenes 32 --val_scenes 0 --size 120x160"
     return replay.with_replay(dataset.read, cfg, log, "pi3", scenes, other)

@@ -6,7 +6,7 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.draw import colorize, contact_sheet, with_captions
+from common.draw import colorize, contact_sheet, with_captions, with_title
 
 from .nets.geometry import transform
 
@@ -139,8 +139,8 @@ def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:
     rows = []
     for name, row in {"image": images, "true depth": maps[:count], "depth": maps[count:]}.items():
         sheet = contact_sheet([*row], columns=count, height=max(160, images.shape[1]))
-        rows.append(with_captions(sheet, [f"{name}, view {view}" for view in range(count)]))
-    return np.concatenate(rows)
+        rows.append(with_captions(sheet, [f"{name}\nview {view}" for view in range(count)]))
+    return with_title(np.concatenate(rows), batch.get("path", [""])[0])
 
 
 def points_of(batch: dict, out: dict[str, Tensor]) -> list[np.ndarray]:

@@ -151,7 +151,7 @@ def validate(
     """
     size = cfg.val.resolution or cfg.data.resolution or (518, 336)
     device = next(state.model.parameters()).device
-    rows, pictures, bad = {}, {}, []
+    rows, pictures, names, bad = {}, {}, {}, []
     for name, samples in sets.items():
         count = REFERENCE if name == "reference" else cfg.val.samples[name]
         # A sharded model needs all ranks: each passes the same number of samples, some for nothing.
@@ -162,6 +162,7 @@ def validate(
         for position, batch in zip(positions, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]
+            sequence = batch["sequence"][0]
             batch = ready(data.to_device(batch, device))
             out = predict(state.model, batch["images"], state.dtype)
             losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
@@ -178,6 +179,7 @@ def validate(
                 maps = both_depths(truth["depth"][:2], depth[:2])
                 columns = (truth["images"][:2], maps[:2], maps[2:])
                 pictures[position] = [contact_sheet(list(pair), columns=2) for pair in columns]
+                names[position] = sequence
     if bad:
         state.log.warn(f"{len(bad)} bad validation samples replaced, the first: {bad[0]}")
     rows = dict(sorted(item for part in dist.gather(rows) for item in part.items()))
@@ -187,7 +189,7 @@ def validate(
             own = [row for (source, _), row in rows.items() if source == name]
             means |= {f"{name}/{key}": value for key, value in summary(own).items()}
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
-    return Result(means, samples, pictures)
+    return Result(means, samples, pictures, names)
 
 
 def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list[Measure]:

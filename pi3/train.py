@@ -119,8 +119,9 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            log.image(step, "train/image_truth_depth", draw_batch(micro_batches[-1], out))
-            log.points(step, "train/scene", *points_of(micro_batches[-1], out))
+            with log.timed("drawing"):
+                log.image(step, "train/image_truth_depth", draw_batch(micro_batches[-1], out))
+                log.points(step, "train/scene", *points_of(micro_batches[-1], out))
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -273,6 +274,7 @@ def train_step(
             state.scaler.scale(losses["loss"] * accepted / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, micro_batch, losses["loss"])
         state.log.add({"train/clipped": 1 - accepted.float()})
 
     state.scaler.unscale_(state.optimizer)
@@ -285,9 +287,7 @@ def train_step(
         group["lr"] = rate_at(done, total_steps, group["base_lr"])
         if cfg.cycle_momentum:
             group["betas"] = (beta1_at(done, total_steps), cfg.betas[1])
-    sequences = {name for batch in micro_batches for name in batch["sequence"]}
-    where = f"step {step}, sequences {', '.join(sorted(sequences)[:8])}"
-    state.guard.check(state.optimizer, loss, grad_norm, where)
+    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
     return out

@@ -19,7 +19,8 @@ from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
-from common.log import Logger
+from common.files.packed import address_of
+from common.log import Logger, set_of
 from common.sets import verdict
 
 from . import augment
@@ -189,7 +190,7 @@ class StereoDataset(EpochDataset):
         width = round((area * aspect) ** 0.5 / 32) * 32
         return max(64, height), max(64, width)
 
-    def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
+    def read(self, position: int, attempt: int = 0) -> dict:
         """The sample of a position; with attempt > 0 another in place of the one that failed. A
         pair with hardly any ground truth is replaced here, as that is no fault of a file.
         """
@@ -200,7 +201,7 @@ class StereoDataset(EpochDataset):
                 tell_once("some pairs have hardly any ground truth: others are drawn instead")
         return self._draw(position, attempt + _TRIES - 1)
 
-    def _draw(self, position: int, attempt: int) -> dict[str, np.ndarray]:
+    def _draw(self, position: int, attempt: int) -> dict:
         rng = data.rng(self.seed, position, 0, attempt)
         source = self.sets[rng.choice(len(self.sets), p=self.shares)]
         if len(self.sets) == 1 and attempt == 0:
@@ -208,7 +209,9 @@ class StereoDataset(EpochDataset):
         else:
             item = rng.integers(len(source.pairs))
         crop = self.crop_at(position // self.samples_per_step)
-        return self.sample(source, source.pairs[item], crop, rng)
+        pair = source.pairs[item]
+        sample = self.sample(source, pair, crop, rng) | {"path": address_of(pair.left)}
+        return sample | set_of([other.name for other in self.sets], self.sets.index(source))
 
     def sample(
         self, source: StereoSet, pair: Pair, crop: tuple[int, int], rng: np.random.Generator

@@ -9,6 +9,8 @@ import numpy as np
 from common.draw import colorize
 from common.images import write_image
 
+ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`
+
 
 def draw_disparity(disparity: np.ndarray, like: np.ndarray | None = None) -> np.ndarray:
     """(H, W) -> (H, W, 3) uint8: far is blue, near red, none (0) black; colours as of `like`."""

@@ -187,6 +187,7 @@ def validate(
             found = draw_disparity(disparity, like=truth)
             error = draw_error(disparity, truth, truth > 0)
             result.pictures[rows[pair.left]] = [left, draw_disparity(truth), found, error]
+            result.names[rows[pair.left]] = pair.name
 
     for source in sets:
         # All of the reference, as small losses matter there

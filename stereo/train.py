@@ -23,7 +23,7 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
-from common.draw import contact_sheet, with_captions
+from common.draw import sample_sheet
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
@@ -36,7 +36,7 @@ from . import earlier
 from .baselines import sgbm
 from .dataset import StereoDataset, open_data, open_held_out, reference_source
 from .dataset import with_replay as replay_pairs
-from .draw import points_of, write_sample
+from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import predictor, validate
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
@@ -100,7 +100,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            with log.writing():
+            with log.timed("drawing"), log.writing():
                 draw_samples(state, dataset, cfg, step)
             model.train()
         if state.guard.stopping:
@@ -154,6 +154,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         reference=reference_source(),
         baseline=("SGBM (OpenCV)", lambda sets: validate(sgbm, sets, cfg)),
         columns=["left", "ground truth", "disparity", "error"],
+        error_limit=ERROR_LIMIT,
     )
 
 
@@ -185,6 +186,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, batch, losses["loss"])
         state.log.add(training_metrics(out, batch))
 
     state.scaler.unscale_(state.optimizer)
@@ -204,17 +206,18 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
 def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> None:
     run = predictor((state.ema or state.model).eval(), cfg.val.iters, state.dtype)
     samples = data.Guarded(dataset.read)
-    pictures = []
+    rows = []
     for number in range(cfg.num_vis_images):
         sample = samples[2**40 + number]  # no step of the training gets there
         disparity = run(sample["left_image"], sample["right_image"])
         row = write_sample(state.log.folder / "vis", step, number, sample, disparity)
-        pictures += row if number < 4 else []
+        if number < 4:
+            rows.append((sample["name"], row))
         if number == 0:
             points, colours = points_of(disparity, sample["left_image"])
             state.log.points(step, "vis/points", points, colours, [np.eye(4)])
-    captions = ["left", "right", "ground truth", "disparity", "error, 0 to 4 px"]
-    sheet = with_captions(contact_sheet(pictures, columns=len(captions), height=160), captions)
+    captions = ["left", "right", "ground truth", "disparity", "error"]
+    sheet = sample_sheet(rows, captions, 160, ERROR_LIMIT)
     state.log.image(step, "train/comparison", sheet)
     state.log.image(step, "vis/left_right_truth_prediction_error", sheet)  # its released tag
     state.model.train()

@@ -41,7 +41,7 @@ def samples(name, root, wrap) -> list[dict]:
     if name == "lbm":
         return [KubricDataset(root / "movi_f", size=wrap([32, 32]), frames=2, points=4)[0]]
     if name == "stereo":
-        options = wrap({"image_augmentation": ["jittering"], "exclude": ["x"], "without": ["y"]})
+        options = wrap({"image_augmentation": ["jittering"], "without": ["y"]})
         sets = wrap([StereoSet(root / "train", **options)])
         dataset = StereoDataset(sets, labels=wrap(["stereo"]), image_sizes=wrap([[64, 32]]))
         return [dataset[0], dataset.read(0)["name"]]
