@@ -1,5 +1,7 @@
 """Drawing results: colour maps, contact sheets, and point clouds for TensorBoard's 3-D view."""
 
+import hashlib
+import os
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -225,18 +227,26 @@ def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, pose
 
 
 def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
-    """Write {tag: what `show_points` takes} to a folder for TensorBoard, in place of the points of
-    an earlier call, and say how to look. Other logs in the folder stay.
+    """Write {tag: what `show_points` takes} to a folder for TensorBoard, and say how to look. Each
+    tag has an event file, which replaces its earlier one. Other logs in the folder stay.
     """
     if not scenes:
         return
-    outputs = Outputs(folder, "infer.py", overwrite=True)  # nobody else writes such a name
-    item = Item("points", (), ["events.out.*.points"], partial(_unrecorded_points, Path(folder)))
     from torch.utils.tensorboard import SummaryWriter  # takes a second to import
 
-    with outputs.writing(item), SummaryWriter(folder, filename_suffix=".points") as board:
-        for tag, scene in scenes.items():
+    # Nobody else writes such names. They contain the time, so replacing a file removes the old one.
+    outputs = Outputs(folder, "infer.py", overwrite=True, say=lambda line: None)
+    for tag, scene in scenes.items():
+        ending = f".{hashlib.sha256(os.fsencode(tag)).hexdigest()[:8]}.points"
+        item = Item(f"points of {tag}", (), [f"events.out.*{ending}"])
+        with outputs.staging(item) as stage, SummaryWriter(stage, filename_suffix=ending) as board:
             show_points(board, 0, tag, *scene)
+
+    # Earlier versions wrote all tags into one file
+    former = Item("points", unrecorded=partial(_unrecorded_points, Path(folder)))
+    content = b"".join(Path(folder, name).read_bytes() for name in outputs.files_of(former))
+    if any(os.fsencode(f"{tag}_VERTEX") in content for tag in scenes):
+        outputs.remove(former)
     print(f"the points in 3-D: tensorboard --logdir {system.quote(folder)}")
 
 
@@ -244,7 +254,7 @@ def _unrecorded_points(folder: Path) -> Iterator[str]:
     """The logs in a folder that begin with a point cloud, as those of a training do not."""
     for path in folder.glob("events.out.*"):
         with open(path, "rb") as file:
-            if b"_VERTEX" in file.read(512):
+            if path.suffix != ".points" and b"_VERTEX" in file.read(512):
                 yield path.name
 
 

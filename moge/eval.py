@@ -340,20 +340,27 @@ def table(results: dict[str, dict[str, float]]) -> str:
     return "\n".join(lines)
 
 
-def write_image_results(args, about: dict, sample: dict, predictions: dict) -> None:
-    """What the command line asks for of an image: --dump_gt, --dump_pred, --pictures."""
+def write_image_results(
+    args, about: dict, sample: dict, predictions: dict, staged: dict[Path, Path] | None = None
+) -> None:
+    """What the command line asks for of an image: --dump_gt, --dump_pred, --pictures.
+    staged: {file: where to write it instead}.
+    """
+    staged = staged or {}
     place = Path(about["set"]) / about["image"]
     dumped = {"gt": sample} if args.dump_gt else {}
     dumped |= predictions if args.dump_pred else {}
     for name, values in dumped.items():
         path = args.out[-1].with_suffix("") / place / f"{name}.npz"
+        path = staged.get(path, path)
         path.parent.mkdir(parents=True, exist_ok=True)
         maps = {k: np.asarray(v) for k, v in values.items() if isinstance(v, np.ndarray | Tensor)}
         np.savez_compressed(path, **maps)
     for pred in predictions.values():
         if args.pictures and "mask" in pred:
             row = contact_sheet(held_out_row(sample, pred), columns=6)
-            write_image(args.pictures / f"{str(place).replace('/', '_')}.jpg", row)
+            path = args.pictures / f"{place.as_posix().replace('/', '_')}.jpg"
+            write_image(staged.get(path, path), row)
 
 
 def _image_outputs(
@@ -498,9 +505,11 @@ def main() -> None:
 
     def write(about: dict, sample: dict, predictions: dict) -> None:
         with ExitStack() as stack:
+            staged = {}
             for outputs, item in files[about["set"], about["image"]]:
-                stack.enter_context(outputs.writing(item))
-            write_image_results(args, about, sample, predictions)
+                stage = stack.enter_context(outputs.staging(item))
+                staged[outputs.folder / item.name] = stage / item.name
+            write_image_results(args, about, sample, predictions, staged)
 
     rows = []
     for entry in sets:

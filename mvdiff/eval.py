@@ -347,8 +347,8 @@ def main() -> None:
             raise ValueError(f"{args.data}: not one object could be read")
         pictures = results[name].pop("pictures")
         if pictures and dist.is_main():
-            with outputs.writing(drawings[name]):
-                write_image(args.picture_dir / drawings[name].name, np.concatenate(pictures))
+            with outputs.staging(drawings[name]) as stage:
+                write_image(stage / drawings[name].name, np.concatenate(pictures))
     objects = len(results[name]["objects"])
     compared = None
     if benchmark:

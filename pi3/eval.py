@@ -17,6 +17,7 @@ import sys
 from argparse import ArgumentParser, BooleanOptionalAction, Namespace
 from collections.abc import Callable
 from contextlib import nullcontext
+from copy import copy
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -425,8 +426,10 @@ def main() -> None:
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
 
     def score(item: int) -> dict:
-        with outputs.writing(drawings[item]) if args.pictures else nullcontext():
-            return score_sequence(model, reader, item, *chosen[item], args, dtype)
+        with outputs.staging(drawings[item]) if args.pictures else nullcontext() as stage:
+            options = copy(args)
+            options.pictures = stage
+            return score_sequence(model, reader, item, *chosen[item], options, dtype)
 
     rows, problems = score_all(items, score)
     compared = None

@@ -352,8 +352,8 @@ def main() -> None:
     if args.exclude:
         bad = [row["pair"] for row in last["per_pair"] if not row["bp2"] <= args.exclude_above]
         lines = [f"{name}\n" for name in [*bad, *last["unreadable"]]]
-        with outputs.writing(item):
-            args.exclude.write_text("".join(lines), encoding="utf-8")
+        with outputs.staging(item) as stage:
+            (stage / item.name).write_text("".join(lines), encoding="utf-8")
         print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
         print(f"left out: {reason}")
