@@ -34,7 +34,7 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import earlier
+from . import earlier, official
 from .baselines import constant_plane
 from .dataset import open_data, with_replay
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
@@ -132,6 +132,7 @@ def main() -> None:
 
 def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE)
+    official.translate(cfg)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
 
