@@ -91,7 +91,7 @@ def test_the_best_weights_are_kept(init, tmp_path):
     rows = [row for row in runs.metrics(tmp_path).values() if "val/error" in row]
     assert [row["val/error"] for row in rows[-3:]] == [6, 1, 4]
     assert ("reference/error" in rows[0]) == (tmp_path / "checkpoint" / "start.pt").exists()
-    assert len(rows) == (4 if init else 3) and len(rows[0]) == (3 if init else 2)
+    assert len(rows) == (4 if init else 3) and len(rows[0]) == (4 if init else 3)
 
 
 def test_a_run_that_was_stopped_before_its_validation_makes_up_for_it(tmp_path):
@@ -144,7 +144,7 @@ def test_samples_are_drawn_side_by_side(tmp_path):
     run.at(20, 5.0)
     run.end()
     sheet = read_image(tmp_path / "vis" / "step_00000020" / "val_before_best_last.png")
-    assert sheet.shape == (20 + 160, 4 * 204 - 4, 3)
+    assert sheet.shape == (2 * 20 + 160, 4 * 204 - 4, 3)
     assert [sheet[100, 204 * i + 100, 0] for i in range(4)] == [250, 0, 180, 100]
 
 
