@@ -128,12 +128,13 @@ def line_of(root: Path, folder: Path, usable: list, faults: Sequence[str] = ()) 
     return f"{name}\t{json.dumps(usable)}\t{json.dumps(summary)}"
 
 
-@cache  # a request for each sequence, where it is far away
 def is_metric(folder: Path) -> bool:
     """Whether lengths are in metres. tools/data.py notes where it had photographs alone."""
     note = folder / "scene.json"
-    if storage.is_file(note):
-        return storage.read_json(note).get("metric", True)
-    if not storage.is_dir(folder):  # perhaps only for a moment: no answer must be cached
-        raise FileNotFoundError(f"{folder}: no such folder")
-    return True
+    # That there is no note is not cached: its disk may be missing only for a moment
+    return _says_metric(note) if storage.is_file(note) else True
+
+
+@cache  # a request for each sequence, where it is far away
+def _says_metric(note: Path) -> bool:
+    return storage.read_json(note).get("metric", True)
