@@ -13,11 +13,12 @@ Window = tuple[float, float, float, float]  # left, top, right, bottom, in pixel
 
 def make_poses(rotation: Tensor, translation: Tensor) -> Tensor:
     """Rotations (..., 3, 3) and translations (..., 3) -> poses (..., 4, 4)."""
-    poses = translation.new_zeros(*translation.shape[:-1], 4, 4)
-    poses[..., :3, :3] = rotation
-    poses[..., :3, 3] = translation
-    poses[..., 3, 3] = 1
-    return poses
+    # Assigning to slices would export as ScatterND, in a form that TensorRT 10.1 refuses.
+    batch = translation.shape[:-1]
+    rotation = rotation.to(translation).expand(*batch, 3, 3)
+    upper = torch.cat([rotation, translation[..., None]], -1)
+    last_row = torch.eye(4, dtype=upper.dtype, device=upper.device)[3:]
+    return torch.cat([upper, last_row.expand(*batch, 1, 4)], -2)
 
 
 def inverse_poses(poses: Tensor) -> Tensor:
