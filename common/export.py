@@ -5,6 +5,8 @@ import json
 import logging
 import os
 import warnings
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -14,6 +16,7 @@ from . import system
 from .files.outputs import InTheWay, check_file, replacing
 
 OPSET = 18
+_IR_VERSION = 8  # all that this opset needs; onnxruntime 1.16 and 1.17 refuse PyTorch's 10
 FOLDED = 10**9  # constants of up to this size are computed now, and not whenever the file runs
 
 
@@ -69,6 +72,8 @@ def export(
     logging.getLogger("onnxscript").setLevel(logging.ERROR)  # it names what it cannot compute now
     limits_of_size = {"input_size_limit": FOLDED, "output_size_limit": FOLDED}
     package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
+    _drop_debug_notes(file.model)
+    file.model.ir_version = _IR_VERSION
     for name, value in about.items():
         file.model.metadata_props[name] = json.dumps(value)
     weights = path.with_name(f"{path.name}.data")  # where PyTorch puts more than 1.5 GiB of them
@@ -87,6 +92,14 @@ def export(
     if has_weights:
         size = weights.stat().st_size / 2**20
         print(f"{weights}: {size:.1f} MiB of weights; keep both files in one folder")
+
+
+def _drop_debug_notes(model) -> None:
+    """Remove PyTorch's notes on each node and value: they hold stack traces with absolute paths."""
+    for graph in model.graphs():
+        results = [value for node in graph for value in node.outputs]
+        for part in (graph, *graph, *graph.inputs, *graph.initializers.values(), *results):
+            part.metadata_props.clear()
 
 
 def _names(path: Path, weights: Path) -> bool:
@@ -136,8 +149,31 @@ class OnnxFile:
             reason = " ".join(str(error).split())
             remedy = f"export it again, or copy {Path(path).name}.data too if the export wrote one"
             raise ValueError(f"{path} cannot be loaded: {remedy} ({reason})") from error
-        about = self.session.get_modelmeta().custom_metadata_map
-        self.about = {name: json.loads(value) for name, value in about.items()}
+        self.about = {}
+        for name, text in self.session.get_modelmeta().custom_metadata_map.items():
+            with suppress(json.JSONDecodeError):  # added by another tool, such as a quantizer
+                self.about[name] = json.loads(text)
+
+    def require(
+        self, system: str, ranks: Sequence[int], outputs: Sequence[str], about: Sequence[str] = ()
+    ) -> None:
+        """ValueError unless the file is like those of a system's export.py: with inputs of these
+        numbers of axes, and at least these outputs and keys of metadata.
+        """
+        foreign = f"{self.path} is not a file of {system}/export.py"
+        remedy = "export the checkpoint with that script"
+        taken, given = self.session.get_inputs(), self.session.get_outputs()
+        missing = [f"output '{name}'" for name in outputs if name not in [it.name for it in given]]
+        missing += [f"metadata '{key}'" for key in about if key not in self.about]
+        if missing:
+            raise ValueError(f"{foreign}, as it has no {missing[0]}: {remedy}")
+        if [len(slot.shape) for slot in taken] != list(ranks):
+            inputs = ", ".join(f"{slot.name} {slot.shape}" for slot in taken)
+            raise ValueError(f"{foreign}, as it takes {inputs}: {remedy}")
+        for slot in taken:
+            if slot.type not in ("tensor(float)", "tensor(bool)"):
+                remedy = "keep the inputs in float32 when converting it (keep_io_types=True)"
+                raise ValueError(f"{self.path} takes {slot.name} as {slot.type}: {remedy}")
 
     def __call__(self, *inputs: Tensor) -> dict[str, Tensor]:
         arrays = {}

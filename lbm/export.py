@@ -103,6 +103,7 @@ class OnnxLBM:
 
     def __init__(self, path: str | Path):
         self.file = OnnxFile(path)
+        self.file.require("lbm", (4, 2, 1, 2, 3, 3, 2), list(LIMITS), ("memory_size", "embed_dim"))
 
     def follow(
         self, frames: Iterable[Tensor], queries: Tensor, spatial_penalty: float | None = None
@@ -148,7 +149,7 @@ def export_model(model: LBM, path: Path, checkpoint: str = "") -> None:
     free = {name: {0: "points"} for name in ("queries", "new", *STATE)}
     free["frame"] = {2: "height", 3: "width"}
     about = {
-        "checkpoint": checkpoint,
+        "checkpoint": Path(checkpoint).name,
         "input_size": model.input_size,
         "memory_size": model.memory_size,
         "embed_dim": inputs["token"].shape[1],

@@ -29,6 +29,7 @@ from .nets.dinov2 import DINOv2
 from .weights import file_of, load_model
 
 INNER = {"v1": "canvas", "v2": "grid"}  # what the size is called at which a version sees images
+_ATTRIBUTES = ("version", "num_tokens_range", "mask_threshold")  # stored as metadata
 # Largest differences from PyTorch, absolute and relative; a random ViT-L has 5e-5
 LIMITS = {"points": (1e-3, 1e-3), "mask": (1e-3, 0), "normal": (1e-3, 0)}
 LIMITS |= {"metric_scale": (1e-3, 1e-3)}
@@ -110,6 +111,8 @@ class OnnxMoGe(MoGe):
 
     def __init__(self, path: str | Path):
         file = OnnxFile(path)
+        ranks = (4,) if file.about.get("size") else (4, 2)
+        file.require("moge", ranks, ["points"], (*_ATTRIBUTES, "size"))
         super().__init__("linear", file.about["num_tokens_range"])
         self.file = file
         self.version = file.about["version"]
@@ -130,11 +133,14 @@ def main() -> None:
     add("--out", required=True, type=Path, help="output file, *.onnx")
     words = "export for images of this size only"
     add("--size", type=config.number(int, PATCH), nargs=2, metavar=("H", "W"), help=words)
-    add("--num_tokens", type=config.number(int, 4), help="patches at that size; default: the most")
+    words = "patches of an image: fixed with --size, else the file's default; default: the most"
+    add("--num_tokens", type=config.number(int, 4), help=words)
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
+    if args.num_tokens and not args.size:
+        print(f"--num_tokens {args.num_tokens} becomes the file's default; --size would fix it")
     export_model(model, args.out, args.size, args.num_tokens, str(args.checkpoint))
 
 
@@ -147,21 +153,22 @@ def export_model(
 ) -> None:
     """Write a network's file. size, num_tokens: as on the command line."""
     model = model.eval().requires_grad_(False)
-    about = {"checkpoint": checkpoint, "size": size}
-    about |= {key: getattr(model, key) for key in ("version", "num_tokens_range", "mask_threshold")}
+    about = {"checkpoint": Path(checkpoint).name, "size": size}
+    about |= {key: getattr(model, key) for key in _ATTRIBUTES}
     low, high = model.num_tokens_range
+    tokens = about["num_tokens"] = num_tokens or high
     if size:
-        tokens = about["num_tokens"] = num_tokens or high
         other = {"image": torch.rand(1, 3, *size)}
         checks = [(other, model(other["image"], tokens))]
         graph = OneSize(model, tuple(size), tokens)
         inputs = {"image": torch.rand(2, 3, *size)}
         free = {"image": {0: "batch"}}
     else:
+        about["num_tokens_range"] = (min(low, tokens), tokens)  # `infer` defaults to the upper end
         inner = INNER[model.version]
         image = torch.rand(1, 3, 150, 100)
-        other = {"image": image, inner: torch.zeros(model.inner_size((150, 100), high))}
-        checks = [(other, model(image, high))]
+        other = {"image": image, inner: torch.zeros(model.inner_size((150, 100), tokens))}
+        checks = [(other, model(image, tokens))]
         graph = AnySize(model)
         grid = torch.zeros(model.inner_size((120, 160), low))
         inputs = {"image": torch.rand(2, 3, 120, 160), inner: grid}

@@ -20,7 +20,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import config, dist
-from common.export import check_out, export
+from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, Pi3, Pi3X
@@ -88,6 +88,20 @@ class Graph(nn.Module):
         return {name: out[name] for name in LIMITS if name in out}
 
 
+class OnnxPi3(OnnxFile):
+    """A file of this script in place of a network. size: its (height, width), None if any."""
+
+    def __init__(self, path: str | Path):
+        super().__init__(path)
+        self.require("pi3", (5,), ("points", "local_points", "camera_poses"))
+        height, width = self.session.get_inputs()[0].shape[-2:]
+        self.size = None
+        self.pixel_limit = self.about.get("pixel_limit", 255_000)
+        if isinstance(height, int) and isinstance(width, int):
+            self.size = (height, width)
+            self.pixel_limit = height * width
+
+
 def export_model(
     model: Pi3, path: Path, size: tuple[int, int] | None = None, checkpoint: str = ""
 ) -> None:
@@ -98,7 +112,7 @@ def export_model(
     others = torch.rand(1, 4, 3, *(size or (2 * PATCH, 5 * PATCH)))
     checks = [({"images": others}, model(others))]
     pixel_limit = size[0] * size[1] if size else model.pixel_limit
-    about = {"checkpoint": checkpoint, "size": size, "pixel_limit": pixel_limit}
+    about = {"checkpoint": Path(checkpoint).name, "size": size, "pixel_limit": pixel_limit}
     export(path, Graph(model, size), {"images": images}, {"images": free}, checks, LIMITS, about)
 
 

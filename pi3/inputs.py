@@ -19,7 +19,7 @@ from common.files.video import VideoReader
 from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
 
 from .model import resized
-from .nets.geometry import scale_intrinsics
+from .nets.geometry import inference_size, scale_intrinsics
 from .nets.given import Given, known_views
 from .results import PICTURES
 
@@ -92,17 +92,33 @@ def files_by_name(paths: list[Path], interval: int | None) -> dict[str, Path]:
     return dict(zip(result_names(paths), paths, strict=True))
 
 
+def whole_shape(first: tuple[int, ...], fixed: tuple[int, int] | None) -> tuple[int, ...]:
+    """The shape of the images that the network sees uncropped: the first one's, unless an ONNX file
+    has a `fixed` (height, width) of another aspect ratio.
+    """
+    if fixed is None:
+        return first
+    height, width = fixed
+    suitable = inference_size((first[1], first[0]), height * width)
+    return first if suitable == (width, height) else (height, width, 3)
+
+
 def to_one_size(
-    inputs: Iterable[tuple[str, np.ndarray]], pixel_limit: int
+    inputs: Iterable[tuple[str, np.ndarray]], pixel_limit: int, fixed: tuple[int, int] | None = None
 ) -> tuple[np.ndarray, dict[str, tuple[int, ...]]]:
-    """Images (N, H, W, 3) of the size that suits the first one, and {name: shape before}."""
+    """Images (N, H, W, 3) of the size that suits the first one, and {name: shape before}.
+    fixed: the (H, W) of an ONNX file, whose pixels are the `pixel_limit`.
+    """
     images, shapes = [], {}
     for name, image in inputs:
         shapes[name] = image.shape
-        first = next(iter(shapes.values()))
-        images.append(resized(image, first, pixel_limit))
-    cropped = sum(shape != first for shape in shapes.values())
-    if cropped:
+        whole = whole_shape(next(iter(shapes.values())), fixed)
+        images.append(resized(image, whole, pixel_limit))
+    cropped = sum(shape != whole for shape in shapes.values())
+    if cropped and fixed:
+        ratio = f"the aspect ratio of the ONNX file, {fixed[1]}x{fixed[0]}"
+        print(f"{cropped} images are cropped to {ratio}: export with another --size to avoid that")
+    elif cropped:
         print(f"{cropped} images differ in size from the first one: cropped to its aspect ratio")
     return np.stack(images), shapes
 

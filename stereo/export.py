@@ -53,6 +53,7 @@ class OnnxStereo:
 
     def __init__(self, path: str | Path):
         self.file = OnnxFile(path)
+        self.file.require("stereo", (4, 4), ["disparity"])
         self.device = self.file.device
 
     def __call__(self, left: Tensor, right: Tensor, *_, **__) -> dict[str, list[Tensor]]:
@@ -74,7 +75,8 @@ def export_model(
     checks = [(other, {"disparity": out["preds"][-1]})]
     inputs = {"left": left[1:], "right": right[1:]}
     free = {"left": {0: "batch"}, "right": {0: "batch"}}
-    about = {"checkpoint": checkpoint, "size": size, "iters": iters, "max_disp": model.max_disp}
+    about = {"checkpoint": Path(checkpoint).name, "size": size}
+    about |= {"iters": iters, "max_disp": model.max_disp}
     export(path, Graph(model, size, iters), inputs, free, checks, LIMITS, about)
 
 

@@ -11,6 +11,9 @@ import importlib
 import json
 import re
 import shlex
+import shutil
+import subprocess
+import sys
 import time
 from functools import partialmethod
 from pathlib import Path
@@ -20,13 +23,15 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, call
+from runs import ROOT, call, section
 from torch import nn
 from videos import make_video
 
 from common import config, export as exporting
-from common.images import read_video, write_image
+from common.images import read_image, read_video, write_image
+from common.zoo.pretrained import ENCODER
 
+EXAMPLES_IMPORT = {"json", "math", "av", "cv2", "numpy", "onnxruntime"}
 MOGE_ENCODER = {"embed_dim": 16, "depth": 1, "num_heads": 2, "img_size": 56}
 MOGE_HEAD = {"dim_res_blocks": [32, 32], "num_res_blocks": [0, 1], "resamplers": "bilinear"}
 MOGE_V1 = {
@@ -126,7 +131,8 @@ def keep(path, graph, inputs, free, checks, limits, about) -> None:
     slots = []
     for name, value in inputs.items():
         shape = [free.get(name, {}).get(axis, length) for axis, length in enumerate(value.shape)]
-        slots.append(SimpleNamespace(name=name, shape=shape))
+        kind = "tensor(bool)" if value.dtype == torch.bool else "tensor(float)"
+        slots.append(SimpleNamespace(name=name, shape=shape, type=kind))
     outputs = [SimpleNamespace(name=name) for name in limits if name in checks[0][1]]
     about = {name: json.dumps(value) for name, value in about.items()}
     Session.kept[Path(path).resolve()] = (program.module(), slots, outputs, about)
@@ -159,27 +165,60 @@ def save(network: nn.Module, arguments: dict, path) -> None:
     torch.save({"model": network.state_dict(), "config": arguments}, path)
 
 
-def run_commands(system: str, export: str = "", infer: str = "") -> None:
-    """A system's commands in docs/onnx.md, here and for model.pt, with further arguments."""
-    section = (ROOT / "docs" / "onnx.md").read_text().split(f"\n## {system}\n")[1]
-    block = section.split("```sh\n")[1].split("```")[0]
-    block = re.sub(r"--checkpoint \S+", "--checkpoint model.pt", block)
-    lines = [shlex.split(line, comments=True) for line in block.splitlines()]
+def printed(system: str, language: str) -> str:
+    """A system's code block in docs/onnx.md."""
+    return section("onnx", system).split(f"```{language}\n")[1].split("```")[0]
+
+
+def run_commands(system: str, export: str = "", infer: str = "", checkpoint="model.pt") -> None:
+    """A system's commands in docs/onnx.md, here and for a checkpoint, with further arguments."""
+    lines = [shlex.split(line, comments=True) for line in printed(system, "sh").splitlines()]
     assert [line[1] for line in lines] == [f"{system}/export.py", f"{system}/infer.py"]
-    assert call(module(f"{system}.export").main, *lines[0][2:], *export.split()) == 0
+    words = [*lines[0][2:], "--checkpoint", checkpoint, *export.split()]
+    assert call(module(f"{system}.export").main, *words) == 0
     assert call(module(f"{system}.infer").main, *lines[1][2:], *infer.split()) == 0
 
 
-def run_python(system: str, **replaced: str) -> dict:
-    """The names that a system's Python in docs/onnx.md defines, when it runs here."""
-    section = (ROOT / "docs" / "onnx.md").read_text().split(f"\n## {system}\n")[1]
-    code = section.split("```python\n")[1].split("```")[0]
-    for old, new in replaced.items():
-        assert old in code
-        code = code.replace(old, new)
+WITHOUT_TORCH = """
+import sys
+import numpy as np
+
+sys.modules["torch"] = None  # so that importing it fails
+values = {}
+exec(sys.argv[1], values)
+np.savez("values.npz", **{name: it for name, it in values.items() if isinstance(it, np.ndarray)})
+"""
+
+
+def run_python(system: str) -> dict:
+    """The arrays of a system's Python in docs/onnx.md, run as printed; for a real file, in a
+    process that cannot import torch.
+    """
+    code = printed(system, "python")
+    if module("onnxruntime").InferenceSession is not Session:
+        subprocess.run([sys.executable, "-c", WITHOUT_TORCH, code], check=True)
+        return dict(np.load("values.npz"))
+    assert set(re.findall(r"(?m)^(?:import|from) (\w+)", code)) <= EXAMPLES_IMPORT
     values = {}
     exec(code, values)
     return values
+
+
+def as_batch(path: str) -> torch.Tensor:
+    """An image file as (1, 3, H, W) in 0..255."""
+    return torch.tensor(read_image(path)).permute(2, 0, 1)[None].float()
+
+
+def assert_portable(path) -> None:
+    """Nothing that onnxruntime 1.16 or TensorRT 10.1 is known to refuse, and none of our paths."""
+    onnx = module("onnx")
+    model = onnx.load(path)
+    onnx.checker.check_model(model)
+    assert model.ir_version == 8
+    assert "ScatterND" not in {node.op_type for node in model.graph.node}
+    content = Path(path).read_bytes()
+    for text in ("pkg.torch", ROOT, Path(path).resolve().parent):
+        assert content.count(str(text).encode()) == 0, text
 
 
 def list_files(folder) -> list:
@@ -224,15 +263,56 @@ def test_moge_v1(tmp_path, monkeypatch):
     save(network, MOGE_V1, "model.pt")
     write_image("photo.jpg", picture(45, 60))
     write_image("photos/a.png", picture(70, 51, 1))
-    run_commands("moge")
-    words = "--checkpoint model.pt photos --out expected".split()
+    run_commands("moge", export="--num_tokens 20", checkpoint=tmp_path / "model.pt")
+    words = "--checkpoint model.pt photos --out expected --num_tokens 20".split()
     assert call(module("moge.infer").main, *words) == 0
     assert_same_files(tmp_path / "geometry", tmp_path / "expected")
-    values = run_python("moge", **{"2500": "20"})
+    values = run_python("moge")
     with torch.no_grad():
-        expected = network(torch.from_numpy(values["image"]), 20)
-    np.testing.assert_allclose(values["points"], expected["points"], atol=1e-4)
-    assert values["out"]["depth"].shape == (1, 45, 60)
+        expected = network(as_batch("photo.jpg") / 255, 20)
+    np.testing.assert_allclose(values["points"], expected["points"][0], atol=1e-4)
+    assert values["depth"].shape == (45, 60)
+    assert_portable("model.onnx")
+    quantize = module("onnxruntime.quantization").quantize_dynamic
+    quantize("model.onnx", "int8.onnx", op_types_to_quantize=["MatMul"])
+    found = module("moge.export").OnnxMoGe("int8.onnx")(as_batch("photo.jpg") / 255, 20)
+    assert 0 < (found["points"] - expected["points"]).abs().mean() < 0.01
+
+
+def write_constants(path, inputs: dict, outputs: dict, about: dict, dtype=np.float32) -> None:
+    """An ONNX file that takes {name: shape} and always returns {name: array}."""
+    onnx = module("onnx")
+    make = onnx.helper
+    kind = make.np_dtype_to_tensor_dtype(np.dtype(dtype))
+    taken = [make.make_tensor_value_info(name, kind, shape) for name, shape in inputs.items()]
+    given = [make.make_tensor_value_info(name, kind, None) for name in outputs]
+    values = [onnx.numpy_helper.from_array(dtype(it), name) for name, it in outputs.items()]
+    graph = make.make_graph([], "constants", taken, given, values)
+    model = make.make_model(graph, ir_version=8, opset_imports=[make.make_opsetid("", 18)])
+    make.set_model_props(model, {name: json.dumps(value) for name, value in about.items()})
+    onnx.save(model, path)
+
+
+def seen_points(depth: np.ndarray, focal: float) -> np.ndarray:
+    """The points (H, W, 3) of a depth map in a camera with a central principal point."""
+    height, width = depth.shape
+    v, u = np.mgrid[:height, :width] + 0.5
+    return np.stack([(u - width / 2) * depth / focal, (v - height / 2) * depth / focal, depth], -1)
+
+
+@pytest.mark.parametrize("inner", [{"grid": (6, 8)}, {"canvas": (84, 112)}, {}])
+def test_the_moge_example_recovers_a_known_depth_and_camera(inner, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_image("photo.jpg", picture(42, 56) if inner else picture(90, 120))
+    depth = 2 + picture(42, 56)[..., 0] / 50
+    mask = depth < 6
+    points = np.where(mask[..., None], seen_points(depth, 70) / 4 - (0, 0, 0.8), 99)
+    outputs = {"points": [points], "mask": [mask], "metric_scale": [4]}
+    about = {"num_tokens_range": [12, 48], "mask_threshold": 0.5}
+    write_constants("model.onnx", {"image": (1, 3, 42, 56)} | inner, outputs, about)
+    values = run_python("moge")
+    np.testing.assert_allclose(values["depth"], np.where(mask, depth, np.inf), rtol=1e-5)
+    np.testing.assert_allclose(values["intrinsics"][:2], [[70, 0, 28], [0, 70, 21]], rtol=1e-5)
 
 
 @pytest.mark.parametrize("size", [(60, 76), pytest.param(None, marks=pytest.mark.slow)])
@@ -262,11 +342,36 @@ def test_pi3(way, tmp_path, monkeypatch):
     words = f"--checkpoint model.pt photos --out expected {small}".split()
     assert call(module("pi3.infer").main, *words) == 0
     assert_same_files(tmp_path / "scene", tmp_path / "expected")
-    values = run_python("pi3", **{"518, 392": "56, 28"})
+    assert_cameras(run_python("pi3"), network)
+
+
+def assert_cameras(values: dict, network: nn.Module) -> None:
+    """The results of pi3's example are the network's."""
+    images = torch.from_numpy(values["images"])
+    colour = as_batch("a.png")[0].mean((1, 2)) / 255
+    np.testing.assert_allclose(images[0, 0].mean((1, 2)), colour, atol=5e-3)
     with torch.no_grad():
-        expected = network(torch.from_numpy(values["images"]))
-    np.testing.assert_allclose(values["points"], expected["points"], atol=1e-4)
-    np.testing.assert_allclose(values["poses"], expected["camera_poses"], atol=1e-4)
+        expected = network(images)
+    local_points = expected["local_points"][0]
+    intrinsics = module("pi3.nets.geometry").intrinsics_from_points(local_points)
+    np.testing.assert_allclose(values["points"], expected["points"][0], atol=1e-4)
+    np.testing.assert_allclose(values["depth"], local_points[..., 2], atol=1e-4)
+    np.testing.assert_allclose(values["poses"], expected["camera_poses"][0], atol=1e-4)
+    np.testing.assert_allclose(values["intrinsics"], intrinsics, atol=1e-2)
+
+
+class Poses(nn.Module):
+    def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"y": module("pi3.nets.geometry").make_poses(x[:, :3, :3], x[:, :3, 3])}
+
+
+def test_poses_export_without_scatter(tmp_path):
+    poses = torch.rand(5, 4, 4)
+    poses[:, 3] = torch.tensor([0, 0, 0, 1])
+    checks = [({"x": poses[:2]}, {"y": poses[:2]})]
+    free, limits = {"x": {0: "views"}}, {"y": (0, 0)}
+    exporting.export(tmp_path / "x.onnx", Poses(), {"x": poses}, free, checks, limits, {})
+    assert_portable(tmp_path / "x.onnx")
 
 
 class RotaryBlock(nn.Module):
@@ -307,11 +412,15 @@ def test_stereo(way, tmp_path, monkeypatch):
     words = "left.png right.png --checkpoint model.pt --out expected --iters 1 --format npz".split()
     assert call(module("stereo.infer").main, *words) == 0
     assert_same_files(tmp_path / "disparity", tmp_path / "expected")
-    values = run_python("stereo", **{"640, 480": "64, 32"})
-    left, right = (torch.from_numpy(values["inputs"][name]) for name in ("left", "right"))
+    write_image("left.png", picture(32, 64).repeat(2, 1))  # twice as wide as the file's
+    write_image("right.png", np.roll(picture(32, 64), -4, 1).repeat(2, 1))
+    values = run_python("stereo")
+    left, right = as_batch("left.png")[..., ::2], as_batch("right.png")[..., ::2]
     with torch.no_grad():
         expected = network(left, right, 1)["preds"][-1][0, 0]
-    np.testing.assert_allclose(values["disparity"], expected, atol=1e-3)
+    np.testing.assert_allclose(values["resized"], expected, atol=1e-3)
+    assert values["disparity"].shape == (32, 128)
+    assert values["disparity"].mean() == pytest.approx(2 * expected.mean().item(), abs=2e-3)
     file = exporting.OnnxFile("stereo.onnx")
     assert file(left.repeat(3, 1, 1, 1), right.repeat(3, 1, 1, 1))["disparity"].shape[0] == 3
     with pytest.raises(ValueError, match=r"left must be .* export for this size"):
@@ -334,14 +443,50 @@ def test_lbm(way, tmp_path, monkeypatch):
     assert call(module("lbm.infer").main, *words) == 0
     assert_same_files(tmp_path / "tracks", tmp_path / "expected")
     assert np.load("expected/tracks.npz")["visible"].any()
-    values = run_python("lbm", **{"256": "32", "memory = 20": "memory = 4"})
+    values = run_python("lbm")
     queries = torch.tensor([[[0, 100.0, 80.0], [0, 200.0, 150.0]]])
     network = network.with_memory_size(4)
     network.transformer.visibility_threshold = 0.4
     frames = np.stack(list(read_video(tmp_path / "clip.mp4")))
     video = torch.from_numpy(frames).permute(0, 3, 1, 2)[None]
     expected = network.inference(video, queries)["points"][0]
-    np.testing.assert_allclose(np.stack(values["tracks"]), expected, atol=1e-3)
+    np.testing.assert_allclose(values["tracks"], expected, atol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", ["small", "base"])
+@pytest.mark.parametrize("system", ["lbm", "stereo", "moge", "pi3"])
+def test_the_page_with_the_included_models(system, name, tmp_path, monkeypatch, fetch):
+    fetch(ENCODER)
+    monkeypatch.chdir(tmp_path)
+    demo = ROOT / "demo"
+    shutil.copy(demo / "room.jpg", "photo.jpg")
+    for i, file in enumerate(("a.png", "b.png")):
+        write_image(file, read_image(demo / "walk" / f"{i}.jpg"))
+        write_image(f"photos/{file}", read_image(file))
+    for side in ("left", "right"):
+        write_image(f"{side}.png", cv2.resize(read_image(demo / f"{side}.jpg"), (192, 128)))
+    make_video("clip.mp4", [read_image(file) for file in sorted((demo / "clip").iterdir())[:6]])
+    run_commands(system, "--size 128 192 --iters 2" if system == "stereo" else "", checkpoint=name)
+    values = run_python(system)
+    network = module(f"{system}.weights").load_model(name).requires_grad_(False)
+    if system == "lbm":
+        frames = np.stack(list(read_video(tmp_path / "clip.mp4")))
+        video = torch.from_numpy(frames).permute(0, 3, 1, 2)[None]
+        queries = torch.tensor([[[0, 100.0, 80.0], [0, 200.0, 150.0]]])
+        expected = network.with_memory_size(20).inference(video, queries)
+        np.testing.assert_allclose(values["tracks"], expected["points"][0], atol=1e-3)
+        np.testing.assert_array_equal(values["visibility"], expected["visible"][0])
+    elif system == "stereo":
+        expected = network(as_batch("left.png"), as_batch("right.png"), 2)["preds"][-1]
+        np.testing.assert_allclose(values["disparity"], expected[0, 0], atol=1e-3)
+    elif system == "moge":
+        expected = network.infer(read_image("photo.jpg"))
+        np.testing.assert_allclose(values["depth"], expected["depth"], rtol=0.01)
+    else:
+        assert_cameras(values, network)
+    assert_portable(next(tmp_path.glob("*.onnx")))
 
 
 # ------------------------------------------------------------------------------ what is refused
@@ -423,13 +568,34 @@ def test_a_damaged_file_is_refused_in_one_line(content, tmp_path):
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.parametrize("kind", ["OnnxLBM", "OnnxStereo", "OnnxMoGe", "OnnxPi3"])
+@pytest.mark.parametrize("has_outputs", [False, True])
+def test_a_foreign_file_is_refused_in_one_line(kind, has_outputs, tmp_path):
+    system = kind.removeprefix("Onnx").lower()
+    export = module(f"{system}.export")
+    outputs = {name: [0] for name in (export.LIMITS if has_outputs else ["disp"])}
+    write_constants(tmp_path / "x.onnx", {"image": (1, 3, 8, 8)}, outputs, {})
+    with pytest.raises(ValueError, match=rf"x\.onnx is not a file of {system}/export\.py, .*$"):
+        getattr(export, kind)(tmp_path / "x.onnx")
+
+
+def test_inputs_may_be_renamed_but_stay_float32(tmp_path):
+    path = tmp_path / "x.onnx"
+    inputs = dict.fromkeys(("left_image", "right_image"), (1, 3, 8, 8))
+    write_constants(path, inputs, {"disparity": [7]}, {})
+    assert module("stereo.export").OnnxStereo(path)(*torch.ones(2, 1, 3, 8, 8))["preds"] == [7]
+    write_constants(path, inputs, {"disparity": [7]}, {}, np.float16)
+    with pytest.raises(ValueError, match=r"left_image as tensor\(float16\): keep the inputs"):
+        module("stereo.export").OnnxStereo(path)
+
+
 def test_the_page_names_the_packages():
     requirements = re.search(r"pip install -r ([\w.-]+)", (ROOT / "docs" / "onnx.md").read_text())
     assert (ROOT / requirements[1]).exists()
 
 
 def test_missing_packages_are_named(tmp_path, monkeypatch):
-    monkeypatch.setitem(__import__("sys").modules, "onnxruntime", None)
+    monkeypatch.setitem(sys.modules, "onnxruntime", None)
     with pytest.raises(ValueError, match="pip install onnx onnxscript onnxruntime"):
         write(Traced(), tmp_path / "x.onnx")
 
@@ -459,8 +625,8 @@ def test_published_size(system, tmp_path):
         network = module("stereo.model").FoundationStereo()
         options = {"size": (480, 640), "iters": 16}
     elif system == "moge":
-        section = config.read(ROOT / "moge/configs/default.yaml").model
-        network = module("moge.weights").build(section)
+        arguments = config.read(ROOT / "moge/configs/default.yaml").model
+        network = module("moge.weights").build(arguments)
     else:
         network = module("pi3.model").Pi3(train_conf=True)
     start = time.perf_counter()
