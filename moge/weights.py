@@ -83,12 +83,18 @@ def has_refiner(names: Iterable[str]) -> bool:
     return any(name.split(".")[0] == "refiner" for name in names)
 
 
+def refuse_moge3(weights: dict[str, Tensor], about: dict, name: str | Path) -> None:
+    """ValueError if a file with this content is one of MoGe-3."""
+    is_ours = "config" in about
+    if has_refiner(weights) and not is_ours:
+        raise ValueError(f"{name} is {NO_MOGE3}: use weights of MoGe-2, such as `official`")
+
+
 def _read_supported(name: str | Path, allow: Iterable[str] = ()) -> tuple[dict[str, Tensor], dict]:
     """`read_network`. ValueError for MoGe-3, unless `allow` lets parts be left over."""
     weights, about = read_network(name)
-    is_ours = "config" in about
-    if has_refiner(weights) and not is_ours and not allow:
-        raise ValueError(f"{name} is {NO_MOGE3}: use weights of MoGe-2, such as `official`")
+    if not allow:
+        refuse_moge3(weights, about, name)
     return weights, about
 
 
