@@ -71,7 +71,7 @@ def sheet_item(folder: Path, *names: str) -> Item:
 def with_captions(sheet: np.ndarray, names: list[str], gap: int = 4) -> np.ndarray:
     """A contact sheet under the names of its columns, which may have several lines."""
     width = sheet.shape[1]
-    room = (width + gap) // len(names) - gap - 4
+    room = int(0.9 * width / len(names))
     columns = [name.split("\n") for name in names]
     size = min(_fitted_size(line, width, room) for lines in columns for line in lines)
     strips = [_strip(width) for _ in max(columns, key=len)]

@@ -157,8 +157,8 @@ def _tell_size(cfg, log: Logger) -> None:
     times = log.last_step // cfg.vis_every - log.first_step // cfg.vis_every
     if size and times:
         log.text(
-            f"vis/ grows by about {size / 1e6:,.1f} MB every {cfg.vis_every} steps, and by"
-            f" {times * size / 1e9:,.2f} GB until step {log.last_step}: for less, lower"
+            f"vis/ grows by about {size / 1e6:.3g} MB every {cfg.vis_every} steps, and by"
+            f" {times * size / 1e9:.3g} GB until step {log.last_step}: for less, lower"
             f" num_vis_images ({cfg.num_vis_images}) or raise vis_every"
         )
 

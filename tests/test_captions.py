@@ -28,11 +28,12 @@ def captions(monkeypatch):
 def test_lbm_names_rows_and_frames(captions):
     tracks, visible = torch.full((1, 8, 1, 2), 5.0), torch.ones(1, 8, 1, dtype=torch.bool)
     batch = {"video": torch.zeros(1, 8, 16, 16, 3, dtype=torch.uint8), "valid": visible[:, 0]}
-    batch |= {"tracks": tracks, "visible": visible}
+    batch |= {"tracks": tracks, "visible": visible, "path": ["clips/7"]}
     image = lbm.draw.draw_batch(batch, {"points": tracks, "visibility": visible.float()})
     rows = ("ground truth", "predicted")
-    assert captions == [f"{row}, frame {number}" for row in rows for number in (0, 2, 4, 6)]
-    assert image.shape == (2 * (20 + 192), 4 * 196 - 4, 3)
+    cells = [f"{row} frame {number}" for row in rows for number in (0, 2, 4, 6)]
+    assert " ".join(captions) == " ".join([*cells, "clips/7"])
+    assert image.shape == (5 * 30 + 2 * 192, 4 * 196 - 4, 3)
 
 
 def test_pi3_names_rows_and_views(captions):
@@ -40,11 +41,25 @@ def test_pi3_names_rows_and_views(captions):
     batch["depth"] = torch.ones(1, 2, 8, 8)
     pi3.draw.draw_batch(batch, {"local_points": torch.ones(1, 2, 8, 8, 3)})
     rows = ("image", "true depth", "depth")
-    assert captions == [f"{row}, view {view}" for row in rows for view in (0, 1)]
+    assert " ".join(captions) == " ".join(f"{row} view {view}" for row in rows for view in (0, 1))
 
 
 def test_moge_names_its_columns(captions, tmp_path):
     sample = {"image": np.zeros((28, 28, 3), np.uint8), "depth": np.ones((28, 28), np.float32)}
+    sample["name"] = "set/7"
     image, _ = moge.draw.draw_predictions(load_model("small"), [sample], tmp_path)
-    assert captions == ["image", "ground truth", "depth", "normals", "error, 0 to 25 %", "mask"]
-    assert image.shape == (20 + 256, 6 * 260 - 4, 3)
+    columns = ["image", "ground truth", "depth", "normals", "error", "mask"]
+    assert captions == ["0", "25 %", "set/7", *columns]
+    assert image.shape == (3 * 59 + 256, 6 * 260 - 4, 3)
+
+
+@pytest.mark.parametrize("width", [400, 4000])
+def test_captions_are_readable_on_a_card_of_400_pixels(width):
+    image = draw.with_captions(np.full((1, width, 3), 255, np.uint8), ["H"] * 4)
+    assert (image < 128).any((1, 2)).sum() * 400 / width >= 8
+
+
+def test_a_long_name_keeps_its_end_and_stays_in_its_columns(captions):
+    image = draw.with_title(np.full((1, 800, 3), 255, np.uint8), 40 * "folder/" + "0007", 0.5)
+    assert captions[0].startswith("...") and captions[0].endswith("folder/0007")
+    assert (image[:, 400:] == 255).all()

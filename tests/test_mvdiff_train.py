@@ -149,7 +149,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     assert names <= logged.keys()
     shown = np.array(Image.open(two / "vis" / "step_00000002" / "val_samples.png"))
     # Two objects below captions, each with normals, colours and their truth, 2.5 times as large
-    assert shown.shape == (20 + 2 * 320 + 4, 5 * 32 * 2.5, 3)
+    assert shown.shape == (2 * 20 + 2 * (20 + 320) + 4, 5 * 32 * 2.5, 3)
     assert (two / "vis" / "step_00000002" / "pictures_owl_cfg2.0.png").exists()
 
     # One process and one object at a time: the figures are those of the training's two processes.

@@ -365,7 +365,7 @@ def test_official_names_of_keys(tmp_path):
         ("train.max_img_per_gpus=3", "unknown key 'train.max_img_per_gpus': did you mean"),
         ("train=lowres", "lowres.yaml"),
         ("checkpoint=77", "00000077.pt is missing"),
-        ("lr=1e30", "sequences scene00"),
+        ("lr=1e30", "Easy/P000 (frames "),
     ],
 )
 def test_wrong_input_is_named(make, tmp_path, monkeypatch, word, message):
