@@ -155,6 +155,7 @@ def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
         longer = track.with_memory_size(cfg.val.memory_size or MEMORY_SIZE[cfg.val.dataset])
         track = tracker(longer, track.device)
     limit = cfg.val.videos if root == cfg.val.root else None  # the reference needs them all
+    storage.wait_for(root)
     return score(track, root, cfg.val.dataset, limit=limit, drawn=drawn)
 
 

@@ -174,9 +174,9 @@ class MoGeDataset(EpochDataset):
             return self.draw(key, attempt)
         position, width, height = key
         key = (data.epoch_item(self.seed, position, self.samples), width, height)
-        if key not in self.kept:
-            self.kept[key] = self.draw(key, attempt)
-        return self.kept[key]
+        if (key, attempt) not in self.kept:
+            self.kept[key, attempt] = self.draw(key, attempt)
+        return self.kept[key, attempt]
 
     def draw(self, key: tuple[int, int, int], attempt: int) -> dict:
         """A random view of a random instance, by the key's position."""

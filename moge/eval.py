@@ -225,7 +225,7 @@ def score(
         rng = None if crop_seed is None else data.rng(crop_seed, number)
         about = {"set": entry["name"], "image": image}
         try:
-            sample = read_sample(entry, image, rng)
+            sample = storage.read_patiently(entry["path"], read_sample, entry, image, rng)
         except (OSError, ValueError) as error:
             tqdm.write(f"left out: {image}: {error}", file=sys.stderr)
             rows += [about | {"method": name, "left_out": str(error)} for name in methods]

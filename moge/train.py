@@ -95,7 +95,8 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, dataset.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    keys = dataset.plan(cfg, *run.data_steps(last_step))
+    batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     shown = _samples_to_show(dataset, cfg, log)

@@ -212,6 +212,7 @@ class MultiViewDataset(EpochDataset):
         gives one domain, the other one's are absent. `noise.noisy_batch` takes batches of them.
         """
         position = self.checked(position)
+        self.check_epoch()
         name = self.names[data.epoch_item(self.seed, position, len(self))]
         rng = data.rng(self.seed, self.epoch * len(self) + position, 0)
         sample = data.stack([self.load(name, rng)])

@@ -27,6 +27,7 @@ from tqdm import tqdm
 from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.draw import sample_sheet, sheet_item, with_captions
+from common.files import storage
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.gpu import DEVICES
@@ -69,6 +70,7 @@ def evaluate(
     Returns {metric: value} as "mean" and "error", the standard error; the figures of each of the
     "objects"; and "pictures", uint8 (H, W, 3), of the first `drawn`. bar: title of a progress bar.
     """
+    load = lambda name: dataset.load(name, np.random.default_rng(0))
     mine = range(len(dataset))[:limit][dist.rank() :: dist.world_size()]
     rows = []
     for start in tqdm(range(0, len(mine), batch_size), desc=bar, disable=not bar):
@@ -76,7 +78,7 @@ def evaluate(
         samples = []
         for i in mine[start : start + batch_size]:
             try:
-                loaded = dataset.load(dataset.names[i], np.random.default_rng(0))
+                loaded = storage.read_patiently(dataset.root, load, dataset.names[i])
                 samples.append(loaded | {"index": i, "seed": seed + i})
             except (OSError, ValueError) as error:
                 say(f"WARNING: object left out: {error}")

@@ -113,7 +113,8 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    keys = data.plan(cfg, *run.data_steps(last_step))
+    batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     if dist.is_main():
         _keep_pipeline(log.folder / "pipeline", run)

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from copy import copy
 from importlib.util import spec_from_file_location
+from functools import partial
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -37,6 +38,7 @@ from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.gpu import DEVICES
 from common.draw import contact_sheet, sheet_item
+from common.files import storage
 from common.files.faults import noting
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
@@ -159,7 +161,8 @@ def validate(
         rounds = math.ceil(count / dist.world_size())
         positions = range(dist.rank(), rounds * dist.world_size(), dist.world_size())
         keys = [[(min(position, count - 1), cfg.val.image_num, *size)] for position in positions]
-        loader = data.loader(data.Guarded(samples.read), keys, cfg.workers)
+        read = partial(storage.read_patiently, samples.readers[0].root, samples.read)
+        loader = data.loader(data.Guarded(read), keys, cfg.workers)
         for position, batch in zip(positions, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]

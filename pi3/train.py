@@ -99,7 +99,8 @@ def main() -> None:
     read = with_replay(dataset, cfg, log)
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
-    batches = data.Batches(read, plan(cfg, step, last_step), step, cfg, log)
+    keys = plan(cfg, step, last_step)
+    batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
     model.train()

@@ -65,6 +65,7 @@ class StereoSet:
         jitter: str = "raft",
         **files,
     ):
+        self.path = path
         self.name = name or Path(path).name
         self.pairs = list_pairs(path, split=split, **files)
         self.incomplete = self.pairs.incomplete()

@@ -23,6 +23,7 @@ from tqdm import tqdm
 
 from common import config, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.files import storage
 from common.files.outputs import add_overwrite
 from common.files.results import check_results
 from common.gpu import DEVICES
@@ -133,25 +134,31 @@ def score(
     max_disparity: float = math.inf,
     bar: bool = False,
     write: Callable | None = None,
+    root: str | None = None,
 ) -> dict:
     """Metrics of a method over pairs, which the ranks share: those of `metrics.summary`, "seconds"
     for a pair, "per_pair", a row for each with ground truth, and "unreadable", {name: reason}.
 
     mask: noc: only what both cameras see, where a set has such a mask. write(pair, left, truth,
-    disparity): called for each pair of this rank.
+    disparity): called for each pair of this rank. root: of the set, to wait for if it disappears.
     """
+
+    def read(pair: Pair) -> tuple[np.ndarray, ...]:
+        left, right = read_views(pair)
+        truth = read_truth(pair)
+        check_size(pair, truth, left)
+        counts = (truth > 0) & (truth < max_disparity)
+        if mask == "noc" and pair.mask:
+            counts &= read_seen(pair)
+        return left, right, truth, counts
+
     rows, unreadable = [], {}
     seconds = 0.0
     mine = pairs[dist.rank() :: dist.world_size()]
     for number, pair in enumerate(tqdm(mine, desc="evaluate", unit="pair", disable=not bar)):
         watch.at(number, f"evaluate {pair.name}")
         try:
-            left, right = read_views(pair)
-            truth = read_truth(pair)
-            check_size(pair, truth, left)
-            counts = (truth > 0) & (truth < max_disparity)
-            if mask == "noc" and pair.mask:
-                counts &= read_seen(pair)
+            left, right, truth, counts = storage.read_patiently(root, read, pair)
         except (ValueError, OSError) as error:
             unreadable[pair.name] = str(error)
             continue
@@ -192,7 +199,7 @@ def validate(
     for source in sets:
         # All of the reference, as small losses matter there
         count = None if source.name == "reference" else cfg.val.pairs
-        scored = score(run, source.pairs[:count], source.mask, limit, write=draw)
+        scored = score(run, source.pairs[:count], source.mask, limit, write=draw, root=source.path)
         for reason in scored["unreadable"].values():
             say(f"WARNING: validation pair left out: {reason}")
         for row in scored["per_pair"]:

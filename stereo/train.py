@@ -81,7 +81,8 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
-    batches = data.Batches(read, data.plan(cfg, *run.data_steps(last_step)), step, cfg, log)
+    keys = data.plan(cfg, *run.data_steps(last_step))
+    batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     model.train()
@@ -208,7 +209,12 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
     samples = data.Guarded(dataset.read)
     rows = []
     for number in range(cfg.num_vis_images):
-        sample = samples[2**40 + number]  # no step of the training gets there
+        try:
+            sample = samples[2**40 + number]  # no step of the training gets there
+        except data.Unreadable as error:  # the training itself waits for the data, or saves
+            state.log.text(f"WARNING: no images at step {step}: {error}")
+            state.model.train()
+            return
         disparity = run(sample["left_image"], sample["right_image"])
         row = write_sample(state.log.folder / "vis", step, number, sample, disparity)
         if number < 4:
