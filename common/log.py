@@ -75,6 +75,7 @@ class Logger:
         self.main = dist.is_main() if main is None else main
         self.started = False
         self.failed = False
+        self._reported = -math.inf  # when a failed write was last reported
         self.early_lines = []
         self.lock: Any = None  # an open file, see `lock`
         self.board: Any = None  # TensorBoard
@@ -117,12 +118,13 @@ class Logger:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """A block that writes logs or images. A full disk is reported once, and ends no run."""
+        """A block that writes logs or images. A full disk ends no run, and is reported hourly."""
         try:
             yield
         except OSError as error:
-            if not self.failed:
-                self.failed = True
+            self.failed = True
+            if time.monotonic() - self._reported > 3600:
+                self._reported = time.monotonic()
                 line = f"ERROR: cannot log in {self.folder}: {error}; training continues"
                 _print(line, sys.stderr)
 

@@ -113,7 +113,7 @@ class MoGeDataset(EpochDataset):
         self.sources = [Source(entry, section) for entry in entries]
         self.section = section
         self.samples = section["samples"]
-        self.kept: dict[tuple[int, int, int], dict] = {}
+        self.kept: dict[tuple, dict] = {}  # by key and attempt
         self.seed = seed
         self.normals = normals
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import chain
@@ -210,6 +210,7 @@ def score(
     oracle: bool = False,
     crop_seed: int | None = None,
     write: Callable | None = None,
+    bar: bool = True,
 ) -> list[dict]:
     """Rows {"set", "image", "method", "seconds", "metric.kind": value, ...}, or with "left_out",
     why, for images without readable depth. The ranks share the images, and each gets all rows.
@@ -220,14 +221,16 @@ def score(
         device = torch.device("cpu")
     rows = []
     mine = entry["images"][dist.rank() :: dist.world_size()]
-    for number, image in tqdm(mine, entry["name"], unit="image", disable=not dist.is_main()):
+    bar = bar and dist.is_main()
+    for number, image in tqdm(mine, entry["name"], unit="image", disable=not bar):
         watch.at(number, f"evaluate {image}")
         rng = None if crop_seed is None else data.rng(crop_seed, number)
         about = {"set": entry["name"], "image": image}
         try:
             sample = storage.read_patiently(entry["path"], read_sample, entry, image, rng)
         except (OSError, ValueError) as error:
-            tqdm.write(f"left out: {image}: {error}", file=sys.stderr)
+            with suppress(OSError):  # a full disk must not end a training run
+                tqdm.write(f"left out: {image}: {error}", file=sys.stderr)
             rows += [about | {"method": name, "left_out": str(error)} for name in methods]
             continue
         gt = data.to_device(sample, device)
@@ -259,7 +262,7 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
     for entry in sets:
         if entry["name"] != "reference":  # which needs them all, to tell small losses
             entry = entry | {"images": entry["images"][: cfg.val.images]}
-        rows = score({"model": method}, entry, device, write=draw)
+        rows = score({"model": method}, entry, device, write=draw, bar=sys.stderr.isatty())
         results[entry["name"]] = means(rows)
         results[entry["name"]].pop("seconds", None)
         samples |= {f"{row['set']}/{row['image']}": row for row in rows if "left_out" not in row}

@@ -18,8 +18,8 @@ from argparse import ArgumentParser, BooleanOptionalAction, Namespace
 from collections.abc import Callable
 from contextlib import nullcontext
 from copy import copy
-from importlib.util import spec_from_file_location
 from functools import partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above

@@ -112,10 +112,9 @@ def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path,
     for number, pair in enumerate(pairs):
         shutil.copy(pair.left, root / "left" / f"{number}.jpg")
         shutil.copy(pair.right, root / "right" / f"{number}.jpg")
-        offset = 100 if number == 2 else 0
+        offset = 60 if number == 2 else 0
         np.save(root / "disparity" / f"{number}.npy", read_truth(pair, "left") + offset)
     options = {"max_steps": 8, "log_every": 2, "save_every": 0, "data.max_disparity": 400}
-    options["loss"] = "{stereo: {error: {function: disparity_l1_loss}}}"  # of any disparity
     words = SYSTEMS["stereo"].words(tmp_path, tmp_path / "run", QUICK, options)
     (tmp_path / "slow.py").write_text(SLOW_SECOND_RANK)
     runs.run(tmp_path / "slow.py", *words[1:], ranks=2)
