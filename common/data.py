@@ -218,8 +218,8 @@ class Batches:
             while not self._end and len(self._ready) <= ahead:
                 self._ready.append([self._next_batch() for _ in range(self.cfg.accumulation)])
                 watch.at(self.next_step, "data")
-        except StopIteration as end:
-            self._end = end
+        except StopIteration:
+            self._end = StopIteration()  # without a traceback, which would keep the model alive
         except Exception as error:
             if not self._guard or len(self._ready) < ahead:  # the latter: no step was made yet
                 raise

@@ -18,6 +18,7 @@ from pathlib import Path
 import torch
 
 from common import checkpoint, data, dist, state, watch
+from common.files import storage
 
 
 def inject(faults: dict) -> None:
@@ -105,6 +106,25 @@ def put_full_disk(first: int, last: int, again: int = 10**9, limit: int = 65536)
     at_place(first, "train step", 0, None, lambda: allow(limit))
     at_place(last, "train step", 0, None, lambda: allow(resource.RLIM_INFINITY))
     at_place(again, "train step", 0, None, lambda: allow(limit))
+
+
+def put_missing(step: int, path: str, phase: str = "train step") -> None:
+    """A file or folder disappears, until the test renames PATH.away back."""
+    at_place(step, phase, 0, None, lambda: os.rename(path, f"{path}.away"))
+
+
+def put_unreadable(step: int, rank: int) -> None:
+    """From this step on, one rank can read no sample."""
+
+    def getitem(original, samples, key):
+        raise data.Unreadable("its disk is gone")
+
+    at_place(step, "train step", rank, None, lambda: wrap(data.Guarded, "__getitem__", getitem))
+
+
+def put_patience(seconds: float) -> None:
+    """How long the run waits for data, and for room on the disk."""
+    storage.PATIENCE = data._BRIEF_WAIT = checkpoint._LAST_WAIT = seconds
 
 
 def put_gradient(rank: int, factors: dict[str, float]) -> None:

@@ -210,6 +210,27 @@ def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
 
 
 @each("pi3")
+def test_a_rank_without_data_has_all_save_first(name, lab, straight):
+    faults = {"unreadable": {"step": 0, "rank": 1}, "patience": 0}
+    output = lab.run("run", {"save_every": 100}, faults=faults, code=None)
+    assert "error: its disk is gone; the run is saved at step 3" in output, output[-3000:]
+    assert "resumed at step 3" in lab.run("run")
+    mine, whole = (checkpoint(folder, STEPS) for folder in (lab.folder / "run", straight))
+    assert difference(mine, whole) == []
+
+
+@each("pi3")
+def test_a_validation_waits_for_its_data(name, lab, straight):
+    data = shutil.copytree(lab.data, lab.folder / "data")
+    missing = {"missing": {"step": 3, "path": str(data)}}
+    run = lab.start("run", lab.system.validate, data=data, faults=missing)
+    run.wait_for("has disappeared")
+    os.rename(f"{data}.away", data)
+    run.end()
+    assert logged(lab.folder / "run") == logged(straight)
+
+
+@each("pi3")
 def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
     """On rank 1 alone: the gradient overflows at update 2, the loss is not a number at update 3,
     and from update 5 on always.
@@ -283,7 +304,7 @@ def test_full_disk_while_saving(name, lab):
     """A save that fails is told and made up for by the next; where the last one fails, the run's
     end is not a good one.
     """
-    full = {"full_disk": {"first": 1, "last": 3, "again": 5}}
+    full = {"full_disk": {"first": 1, "last": 3, "again": 5}, "patience": 0}
     output = lab.run("run", {"max_steps": 6}, faults=full, code=None, ranks=1)
     assert output.count("checkpoint 2 was NOT saved") == 1 and "training continues" in output
     assert "checkpoint 6 was NOT saved" in output and lab.newest("run") == 4
@@ -376,7 +397,7 @@ def test_broken_samples_are_replaced_counted_and_limited(name, lab):
     pictures[0].write_bytes(pictures[0].read_bytes()[:100])
     pictures[1].write_bytes(b"")
     pictures[2].unlink()
-    output = lab.run("run", data=data, ranks=1)
+    output = lab.run("run", data=data, ranks=1, faults={"patience": 0})
     assert output.count("bad sample replaced") >= 2, output[-3000:]
     rows = metrics(lab.folder / "run")
     assert rows[STEPS]["train/bad_samples"] >= 1

@@ -718,6 +718,25 @@ def test_it_resumes_exactly(system, data, out):
     assert "holds a run with tiny=True" in refusal(system, data, killed)
 
 
+def test_a_resume_reports_a_new_length_and_hides_lost_steps(system, data, out, tmp_path):
+    copied = shutil.copytree(out, tmp_path / "out")
+    with PLAIN[system].SummaryWriter(copied) as writer:
+        writer.add_scalar("loss", 1.0, 3)  # of a run that was killed before it saved
+    for number, path in enumerate(sorted(copied.glob("events.*"), key=os.path.getmtime)):
+        path.rename(copied / f"events.out.tfevents.0{number}")  # they are read by name
+    with mock.patch.dict(PLAIN[system].TINY, steps=1):
+        output = train(system, data, copied, "--tiny").output
+    assert "now have 1 steps; to keep the earlier length, pass --steps 2" in output
+    events = EventAccumulator(str(copied)).Reload()
+    assert [point.step for point in events.Scalars("loss")] == [1, 2]
+
+
+def test_its_files_follow_the_umask(out, tmp_path):
+    (tmp_path / "ordinary").touch()
+    modes = {path.stat().st_mode for path in out.rglob("*") if path.is_file()}
+    assert modes == {(tmp_path / "ordinary").stat().st_mode}
+
+
 @pytest.mark.parametrize("name", ["stereo", "moge", "mvdiff"])
 def test_weights_are_averaged(name, tmp_path_factory, tmp_path):
     words = [generated(tmp_path_factory, name), tmp_path, "--tiny", "--steps"]
