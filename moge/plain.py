@@ -290,6 +290,8 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
 
     if config or "image_mean" in weights:  # a whole MoGe
         network, arguments = kind_and_arguments(config or recipe["model"])
+        if "refiner" in arguments.keys() - known_arguments(network, arguments).keys():
+            raise ValueError(f"{recipe['init']} is MoGe-3, which is not supported: use MoGe-2")
         recipe = recipe | {"model": known_arguments(network, arguments)}
         model = build_model(recipe)
         load_weights(model, weights, recipe["init"])
