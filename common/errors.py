@@ -7,6 +7,7 @@ import sys
 import time
 import traceback
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,8 @@ def tell(error: Exception) -> bool:
     if example and not Path(example[0]).exists():
         line += f"; generate it with: python -m synth {example[1]} {example[0]}"
     report(f"error: {line}")
-    print(f"error: {line}", file=sys.stderr, flush=True)
+    with suppress(OSError):  # the terminal may be closed
+        print(f"error: {line}", file=sys.stderr, flush=True)
     return True
 
 
@@ -81,7 +83,8 @@ def report(text: str) -> None:
         details = {"py_callstack": text, "timestamp": str(int(time.time()))}
         content = {"message": {"message": text, "extraInfo": details}}
         path = Path(os.environ["TORCHELASTIC_ERROR_FILE"])
-        path.write_text(json.dumps(content), encoding="utf-8")
+        with suppress(OSError):  # its temporary folder may be full or gone
+            path.write_text(json.dumps(content), encoding="utf-8")
 
 
 def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:

@@ -258,6 +258,8 @@ def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:
             image, _ = decode(folder / name, cv2.IMREAD_UNCHANGED)
             if image.dtype != np.uint8:
                 yield image
+    if not storage.is_dir(folder):  # its disk is gone for now: the callers must not cache this
+        raise FileNotFoundError(f"{folder}: no such folder")
 
 
 @lru_cache(maxsize=256)
