@@ -63,8 +63,9 @@ class EpochDataset(Dataset):
 
     def rng(self, index: int) -> np.random.Generator:
         """The random numbers of a sample in this epoch."""
+        index = self.checked(index)
         self.check_epoch()
-        return data.rng(self.seed, self.checked(index), STREAM, self.epoch)
+        return data.rng(self.seed, index, STREAM, self.epoch)
 
     def locate(self, index: int, counts: list[int]) -> tuple[int, int]:
         """Which of several parts with so many samples has this one, and its index in that part."""

@@ -281,6 +281,7 @@ def angle(a: Tensor, b: Tensor) -> Tensor:
     return torch.atan2(length(cross(a, b)) + 1e-12, (a * b).sum(0))
 
 
+@in_float32
 def angle_loss(error: Tensor, lowest: float) -> Tensor:
     """`smooth` below 3 degrees; beyond 90, and below `lowest`, there is no gradient."""
     return smooth(error.clamp(math.radians(lowest), math.radians(90)), math.radians(3))

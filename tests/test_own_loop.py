@@ -1,15 +1,19 @@
 """The data sets and training loops of docs/python.md, as they are printed."""
 
+import mmap
 import re
+import warnings
 
 import pytest
 import torch
+from contract import foreign
 from runs import ROOT, difference
 from systems import SYSTEMS, tiny_data
 from torch.utils.data import DataLoader, Dataset
 
 from lbm.dataset import KubricDataset
 from moge.dataset import MoGeDataset
+from moge.weights import load_model
 from mvdiff.dataset import MultiViewDataset
 from pi3.dataset import Mixture
 from stereo.dataset import StereoDataset, StereoSet
@@ -36,7 +40,7 @@ def execute(tmp_path, tmp_path_factory, monkeypatch):
 
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_batch_goes_into_the_network_and_the_loss(name, execute):
-    (block,) = [block for block in blocks("python.md") if f"from {name}.dataset" in block]
+    block = next(block for block in blocks("python.md") if f"from {name}.dataset" in block)
     values = execute(block)
     assert 0 < values["losses"]["loss"] < 100
     if "backward" not in block:
@@ -65,6 +69,67 @@ def test_read_takes_the_documented_keys_and_gives_the_documented_arrays(execute)
     for name in SYSTEMS:
         row = re.search(rf"^\| {name} \| (.*)", page, re.M)[1]
         assert set(re.findall(r"`(\w+)`", row)) <= samples[name].keys()
+
+
+def test_a_frozen_teacher_trains_a_student(execute):
+    (block,) = [block for block in blocks("python.md") if "teacher" in block]
+    torch.manual_seed(0)
+    values = execute(block)
+    assert 0 < values["student"].weight.grad.norm() < torch.inf
+    assert not difference(values["teacher"].state_dict(), load_model("small").state_dict())
+
+
+@pytest.mark.filterwarnings("error:set_epoch")
+def test_lightning_trains_in_mixed_precision(execute):
+    (block,) = [block for block in blocks("python.md") if "lightning" in block]
+    module = execute(block)["module"]
+    assert module.dataset.epoch == 1
+    assert all(parameter.isfinite().all() for parameter in module.parameters())
+    assert difference(module.model.state_dict(), load_model("small").state_dict())
+
+
+def small_dataset(name: str, tmp_path_factory, containers=lambda options: options) -> Dataset:
+    kind, folder, options = {
+        "lbm": (KubricDataset, "movi_f", {"size": [64, 64], "frames": 2, "points": 16}),
+        "stereo": (StereoDataset, "train", {"image_sizes": [[64, 32]], "labels": ["stereo"]}),
+        "moge": (MoGeDataset, "", {"image_sizes": [[28, 28]], "image_augmentation": ["jittering"]}),
+        "pi3": (Mixture, "", {"views": 2, "size": [28, 28], "weights": [1.0]}),
+        "mvdiff": (MultiViewDataset, "", {"resolution": 32}),
+    }[name]
+    root = tiny_data(tmp_path_factory, name) / folder
+    if name == "mvdiff":
+        options["names"] = list(kind(root).names)
+    return kind(root, **containers(options))
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_data_sets_take_any_sequence(name, tmp_path_factory):
+    right = small_dataset(name, tmp_path_factory)[0]
+    found = small_dataset(name, tmp_path_factory, foreign)[0]
+    assert not difference(comparable(found), comparable(right))
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_a_second_epoch_without_set_epoch_warns_once(name, tmp_path_factory):
+    dataset = small_dataset(name, tmp_path_factory)
+    counts = []
+    for _ in range(3):
+        with warnings.catch_warnings(record=True) as said:
+            warnings.simplefilter("always")
+            list(dataset)
+        counts.append(sum("set_epoch" in str(warning.message) for warning in said))
+    assert counts == [0, 1, 0]
+
+
+@pytest.mark.filterwarnings("error:set_epoch")
+def test_workers_without_set_epoch_warn_once(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("common.epochs._worker_has_warned", mmap.mmap(-1, 1))
+    dataset = small_dataset("moge", tmp_path_factory)
+    loader = DataLoader(dataset, num_workers=1, multiprocessing_context="fork")
+    batches = iter(loader)
+    with pytest.raises(UserWarning, match="set_epoch"):
+        next(batches)
+    assert len(list(batches)) + 1 == len(list(loader)) == len(dataset)
 
 
 def test_persistent_workers_follow_the_epoch(tmp_path_factory):

@@ -1,4 +1,4 @@
-"""docs/python.md: every name can be imported, and takes the arguments that stand there."""
+"""docs/python.md: every name can be imported, and takes the arguments listed there, in order."""
 
 import inspect
 import re
@@ -14,9 +14,10 @@ PAGE = dict(re.findall(CALL, (ROOT / "docs" / "python.md").read_text()))
 @pytest.mark.parametrize("name", PAGE)
 def test_documented_names_take_their_arguments(name):
     today = inspect.signature(resolve_name(name)).parameters
-    takes_any = any(parameter.kind == parameter.VAR_KEYWORD for parameter in today.values())
-    for argument in filter(None, PAGE[name].split(", ")):
-        assert argument in today or takes_any, argument
+    positional = [key for key, value in today.items() if value.kind <= value.POSITIONAL_OR_KEYWORD]
+    positional = [key for key in positional if key != "self"]
+    documented = re.findall(r"\w+", PAGE[name])
+    assert documented == positional[: len(documented)]
 
 
 def test_the_page_names_what_the_original_documents_do():

@@ -54,7 +54,7 @@ def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
 ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
     ("docs/copying.md", "python"): 1,  # test_plain.py
-    ("docs/python.md", "python"): 6,  # test_own_loop.py
+    ("docs/python.md", "python"): 8,  # test_own_loop.py
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py
 }
 
