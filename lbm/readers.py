@@ -33,7 +33,10 @@ import numpy as np
 from PIL import Image
 
 from common import images as files
+from common import watch
+from common.errors import Failure
 from common.files import npy, storage
+from common.files.disk import tell_once
 from common.files.frames import list_frames
 from common.files.index import listed
 
@@ -205,7 +208,13 @@ def list_videos(root: str | Path, dataset: str) -> list[list[str]]:
         return [json.dumps(names_in(path)) for path in paths], paths
 
     key = zlib.crc32(repr([path.name for path in paths]).encode())
-    return [json.loads(line) for line in listed(paths[0].parent, f"{dataset}_{key:08x}", find)]
+    try:
+        lines = listed(paths[0].parent, f"{dataset}_{key:08x}", find)
+    except (OSError, Failure) as error:  # a full disk must not end a training at a validation
+        with watch.unlimited():
+            lines, _ = find()
+        tell_once(f"WARNING: the list of the videos in {root} was not cached: {error}")
+    return [json.loads(line) for line in lines]
 
 
 def resize_video(video: Sequence) -> np.ndarray:
