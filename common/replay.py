@@ -5,6 +5,7 @@
 from collections.abc import Callable
 from importlib import import_module, util
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from . import data, dist
@@ -33,12 +34,34 @@ def with_replay(
 
     def read_either(key: int | tuple[int, ...], attempt: int = 0) -> dict:
         position = key[0] if isinstance(key, tuple) else key
-        defaults = {"set": "own", "path": f"at position {position}"}  # a batch needs the same keys
-        if data.rng(cfg.seed, position, STREAM).random() < share:
-            return defaults | other(key, attempt) | {"set": "replay"}
-        return defaults | read(key, attempt)
+        replayed = data.rng(cfg.seed, position, STREAM).random() < share
+        return (other if replayed else read)(key, attempt)
 
     return read_either
+
+
+def with_named_replay(
+    dataset: Any, cfg: Any, log: Logger, system: str, options: str, open_other: Open
+) -> Callable[..., dict]:
+    """`with_replay` of a data set, with samples that are `named` as "own" or "replay"."""
+
+    def open_named(folder: Path, generated: bool) -> SimpleNamespace:
+        return SimpleNamespace(read=named(open_other(folder, generated), "replay"))
+
+    return with_replay(named(dataset, "own"), cfg, log, system, options, open_named)
+
+
+def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:
+    """`dataset.read`, whose samples have the "path" and the "set" that the log names them by. A
+    data set whose samples are arrays alone gives the path by `path_of(key, attempt)`.
+    """
+    path_of = getattr(dataset, "path_of", lambda key, attempt: f"at position {key}")
+    in_set = {"set": set_name} if set_name else {}
+
+    def read(key: int | tuple[int, ...], attempt: int = 0) -> dict:
+        return {"path": path_of(key, attempt), **in_set, **dataset.read(key, attempt)}
+
+    return read
 
 
 def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Open) -> Any:

@@ -71,14 +71,21 @@ class KubricDataset(EpochDataset):
         sample = self.sample(self.names[self.checked(index)], self.rng(index))
         return as_tensors(sample, channels_first=("video",))
 
-    def read(self, position: int, attempt: int = 0) -> dict:
-        """The sample of a position, with its "path"; attempt > 0: another, as the first failed."""
+    def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
+        """The sample of a position; with attempt > 0 another in place of the one that failed."""
+        return self.sample(*self._choose(position, attempt))
+
+    def path_of(self, position: int, attempt: int = 0) -> str:
+        """The folder that `read` takes this sample from."""
+        name, _ = self._choose(position, attempt)
+        return address_of(self.root / name)
+
+    def _choose(self, position: int, attempt: int) -> tuple[str, np.random.Generator]:
         rng, count = data.rng(self.seed, position, attempt), len(self)
         item = data.epoch_item(self.seed, position, count)
         if attempt and count > 1:
             item = (item + int(rng.integers(1, count))) % count
-        name = self.names[item]
-        return self.sample(name, rng) | {"path": address_of(self.root / name)}
+        return self.names[item], rng
 
     def sample(self, name: str, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """Read a sequence and augment it. ValueError or OSError names what cannot be used.
@@ -193,14 +200,14 @@ def open_data(cfg, **changed) -> KubricDataset:
 def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives clips of `data.replay_from`."""
     if not cfg.data.replay:
-        return dataset.read
+        return replay.named(dataset)
 
     def other(folder: Path, generated: bool) -> KubricDataset:
         root = folder / "movi_f" if generated else folder
         return open_data(cfg, root=root, check=False, exclude=None)
 
     scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
-    return replay.with_replay(dataset.read, cfg, log, "lbm", scenes, other)
+    return replay.with_named_replay(dataset, cfg, log, "lbm", scenes, other)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

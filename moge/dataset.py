@@ -245,4 +245,4 @@ def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
         return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
 
     scenes = "--scenes 200 --val_scenes 0"
-    return replay.with_replay(dataset.read, cfg, log, "moge", scenes, other)
+    return replay.with_named_replay(dataset, cfg, log, "moge", scenes, other)

@@ -79,15 +79,18 @@ class MultiViewDataset(EpochDataset):
 
     def read(self, position: int, attempt: int = 0) -> dict:
         """The sample of a position; attempt > 0: of another object, as the first one failed."""
+        return self.load(*self._choose(position, attempt))
+
+    def _choose(self, position: int, attempt: int) -> tuple[str, np.random.Generator]:
         rng = data.rng(self.seed, position, attempt)
         item = data.epoch_item(self.seed, position, len(self))
         if attempt:
             item = int(rng.integers(len(self)))
-        name = self.names[item]
-        return self.load(name, rng) | {"path": self._path_of(name)}
+        return self.names[item], rng
 
-    def _path_of(self, name: str) -> str:
-        """An object's folder, or its file in a prepared set; with a cache, only its name."""
+    def path_of(self, position: int, attempt: int = 0) -> str:
+        """The folder or file that `read` takes this sample from; with a cache, only its name."""
+        name, _ = self._choose(position, attempt)
         if self.cache or not isinstance(self.source, Renderings):
             return name
         file = self.source.files(name)[0]
@@ -332,7 +335,7 @@ def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
 def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives objects of `data.replay_from`."""
     if not cfg.data.replay or cfg.debug:
-        return dataset.read
+        return replay.named(dataset)
     if cfg.data.cache:
         raise ValueError("data.replay needs images, data.cache has none: set only one of them")
 
@@ -341,7 +344,7 @@ def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., di
 
     size = cfg.data.resolution
     scenes = f"--scenes 100 --size {size}x{size}"
-    return replay.with_replay(dataset.read, cfg, log, "mvdiff", scenes, other)
+    return replay.with_named_replay(dataset, cfg, log, "mvdiff", scenes, other)
 
 
 def reference_source(cfg, frozen: Frozen) -> tuple[str, str, replay.Open]:

@@ -296,7 +296,7 @@ def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
         return replace(dataset, readers=[reader], weights=[1.0], names=None)
 
     scenes = "--scenes 32 --val_scenes 0 --size 120x160"
-    return replay.with_replay(dataset.read, cfg, log, "pi3", scenes, other)
+    return replay.with_named_replay(dataset, cfg, log, "pi3", scenes, other)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

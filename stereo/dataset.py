@@ -312,7 +312,7 @@ def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callabl
         return open_data(cfg, pairs, [{"path": path, "label_type": dataset.sets[0].label_type}])
 
     scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
-    return replay.with_replay(dataset.read, cfg, log, "stereo", scenes, other)
+    return replay.with_named_replay(dataset, cfg, log, "stereo", scenes, other)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:
