@@ -24,7 +24,7 @@ TRAIN = "max_steps=1 workers=0 batch_size=1 accumulation=1 data.replay=0 val.kee
 SHORT = {  # `small` stands in for the teacher, which saves most of the time
     "lbm/infer.py": "--checkpoint small --grid 4",
     "stereo/infer.py": "--checkpoint small --iters 2",
-    "moge/infer.py": "--checkpoint small --no_ply --no_maps --threshold 0.2",
+    "moge/infer.py": "--checkpoint small --no_ply --no_maps",
     "lbm/train.py": "data.points=8 " + TRAIN,
     "stereo/train.py": "train_iters=1 val.iters=1 " + TRAIN,
     "moge/train.py": TRAIN,

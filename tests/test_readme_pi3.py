@@ -8,7 +8,7 @@ import shutil
 import cv2
 import pytest
 import torch
-from runs import ROOT, manual_commands, run
+from runs import ROOT, manual_commands, run, run_small
 from safetensors.torch import save_file
 from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
 from test_pi3_own import walk, write_colmap
@@ -86,7 +86,10 @@ def test_every_command_runs(place, monkeypatch):
         text = text.replace("checkpoint x ", "checkpoint x.pt ")
         text = text.replace("photos --conditions my_sequences/NAME", KNOWN)
         words = shlex.split(text)
-        if "synth" in words:  # the data above was made by it
+        if "synth" in words:
+            few = "--scenes 1 --val_scenes 1 --frames 2 --size 48x64".split()
+            run_small(text, few, {"data/tiny/pi3": place / "generated"})
+            assert list((place / "generated" / "val").rglob("*_left.png"))
             continue
         script = next(word for word in words if word in SCRIPTS)
         words = words[words.index(script) + 1 :]
@@ -102,8 +105,6 @@ def test_every_command_runs(place, monkeypatch):
                 words += ["val.samples.folder=2" if "folder" in text else "val.samples.tartanair=2"]
         elif script == "pi3/eval.py":
             words += ["--width", "56", "--max_points", "500", "--min_frames", "2"]
-            words += ["--align", "median"]  # the default takes a thousand steps
-            words += ["--no_check"]  # train.py does it here
         elif script == "pi3/infer.py":
             words += ["--pixel_limit", "3000", "--chunk", "2", "--overlap", "1"]
             if "demo/" in text:  # the first command; three of its photographs

@@ -16,8 +16,8 @@ README = ROOT / "stereo" / "README.md"
 SMALL = """--model.vit_size null --model.max_disp 32 --model.hidden_dims [16,16,16]
     --model.volume_dim 8 --model.n_gru_layers 2 --model.cnn_dims [16,24,32,40]
     --model.cnn_depths [1,1,1,1] --data.image_sizes [[64,64]] --accumulation 1 --train_iters 1
-    --max_steps 1 --workers 0 --batch_size 1 --val.datasets [] --vis_every 0 --data.check false
-    --data.replay 0 --amp off --total_batch_size null"""
+    --max_steps 1 --workers 0 --batch_size 1 --val.datasets [] --vis_every 0
+    --data.replay 0 --total_batch_size null"""
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,6 @@ def test_every_command_runs(place):
     for command in commands:
         extra = []
         text = command.replace("'", "")
-        text = re.sub(r" --(vit|cnn)_checkpoint \S+\.pth", "", text)  # files that are not here
         if "data.py textures" in text:
             extra = ["--pairs", "2"]
         elif "-m synth" in text:
@@ -82,8 +81,12 @@ def test_every_command_runs(place):
             text = re.sub("^torchrun .*(?=stereo/train)", "python ", text)  # see test_stereo_train
             extra = SMALL.split()
             is_first = text.endswith("tiny.yaml accumulation=2")
-            if not is_first:  # whose averaged weights the other commands read
+            if not is_first:  # once is enough
+                extra += ["--data.check", "false"]
+            if not is_first and "enable_ema" not in text:  # other commands read the first's average
                 extra += ["--ema", "false"]
+            if "mixed_precision" not in text:  # as many processors are slow in bf16
+                extra += ["--amp", "off"]
             if is_first:
                 extra += ["--data.datasets.0.path", place / "generated/train"]
                 extra += ["--workspace", place / "workspace_stereo_tiny"]
