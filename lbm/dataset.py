@@ -200,7 +200,7 @@ def open_data(cfg, **changed) -> KubricDataset:
 def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives clips of `data.replay_from`."""
     if not cfg.data.replay:
-        return replay.named(dataset)
+        return dataset.read
 
     def other(folder: Path, generated: bool) -> KubricDataset:
         root = folder / "movi_f" if generated else folder

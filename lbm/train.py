@@ -25,6 +25,7 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
+from common.replay import named
 from common.run import Run
 from common.saved import Saved
 from common.state import NoValidation, TrainState, new_state
@@ -105,7 +106,7 @@ def main() -> None:
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log)
+    read = with_replay(dataset, cfg, log) if cfg.data.replay else named(dataset)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)

@@ -335,7 +335,7 @@ def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
 def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives objects of `data.replay_from`."""
     if not cfg.data.replay or cfg.debug:
-        return replay.named(dataset)
+        return dataset.read
     if cfg.data.cache:
         raise ValueError("data.replay needs images, data.cache has none: set only one of them")
 
