@@ -6,10 +6,12 @@ VERSION/SYSTEM/results.txt are the commands, each the words after `python`, with
 results.tar.xz holds that {home}: the inputs in in/, and all that the commands have written.
 """
 
+import json
 import shutil
 import sys
 import tarfile
 import tempfile
+import zlib
 from pathlib import Path
 
 import cv2
@@ -75,6 +77,20 @@ def shrink_previews(home: Path) -> None:
             cv2.imwrite(str(path), cv2.imread(str(path))[::16, ::16])
 
 
+def update_records(home: Path) -> None:
+    """Make the records in .written/ match the renamed and shrunk files, without local paths."""
+    for path in home.rglob(".written/*.json"):
+        folder = path.parents[1]
+        record = json.loads(path.read_text().replace(str(home.parent), "/released"))
+        names = [it.name for it in folder.glob("events.out.*")] or list(record["files"])
+        record["files"] = {}
+        for name in names:
+            status = (folder / name).stat()
+            checksum = zlib.crc32((folder / name).read_bytes())
+            record["files"][name] = [status.st_size, status.st_mtime_ns, checksum]
+        path.write_text(json.dumps(record))
+
+
 def store(checkout: Path, version: str, system: str) -> None:
     lines = [f"{system}/{line}" for line in COMMANDS[system]]
     place = HERE / version / system
@@ -85,8 +101,10 @@ def store(checkout: Path, version: str, system: str) -> None:
         write_inputs(checkout, home / "in")
         run(checkout, [filled(line, home, data, home) for line in lines])
         for number, path in enumerate(home.rglob("events.out.*")):  # named after this machine
-            path.rename(path.with_name(f"events.out.tfevents.{number}"))
+            ending = ".points" if path.suffix == ".points" else ""
+            path.rename(path.with_name(f"events.out.tfevents.{number}{ending}"))
         shrink_previews(home)
+        update_records(home)
         with tarfile.open(place / "results.tar.xz", "w:xz") as file:
             for path in sorted(home.iterdir()):
                 file.add(path, path.name)
