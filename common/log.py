@@ -212,13 +212,17 @@ class Logger:
         a new one takes its place once there is room.
         """
         try:
-            self.board.flush()
+            self._flush()
         except OSError:
             with tempfile.TemporaryFile(dir=self.folder) as probe:
                 probe.write(bytes(2**16))  # or each attempt would leave an empty event file
             self.board = type(self.board)(self.folder / "tb")
         yield self.board
-        self.board.flush()
+        self._flush()
+
+    def _flush(self) -> None:
+        if hasattr(self.board, "flush"):  # a program may have put its own writer there
+            self.board.flush()
 
     def _append(self, name: str, lines: str) -> None:
         """Append to a file of the workspace. After an OSError the next call writes these, too."""
