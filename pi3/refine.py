@@ -78,9 +78,11 @@ def refine(
     images: Iterable[np.ndarray],
     out: dict[str, np.ndarray],
     camera_ids: Sequence[Hashable] | None = None,
+    whole: tuple[int, ...] | None = None,
 ) -> dict[str, np.ndarray]:
     """The output of `Pi3.infer` for images (H, W, 3) uint8 with better cameras and points, or as it
     is where the images have too little in common.
+    whole: the shape of the images that the network saw uncropped; by default the first one's.
 
     Views with equal `camera_ids` share a focal length; by default those of one image size do. Adds
     "intrinsics" (N, 3, 3), in pixels of the point maps, which lie on their rays, and "matched"
@@ -93,7 +95,7 @@ def refine(
     features, sizes, shapes = [], [], []
     for image in tqdm(images, "find features", views, **BAR):
         shapes.append(image.shape)
-        found, size = _find_features(image, window(image.shape, shapes[0], grid))
+        found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
         features.append(found)
         sizes.append(size)
     size = np.array(sizes)
