@@ -56,19 +56,23 @@ def _lens_of(path: Path | None) -> tuple[str, ...]:
 
 
 def views_of(
-    shapes: dict[str, tuple[int, ...]], files: dict[str, Path], size: tuple[int, int]
+    shapes: dict[str, tuple[int, ...]],
+    files: dict[str, Path],
+    size: tuple[int, int],
+    whole: tuple[int, ...] | None = None,
 ) -> list[_View]:
     """Describe the images of these names and shapes, which the network saw at `size`. Images are
     of one camera if they have the same size, in portrait or landscape, and the same `_lens_of`.
+    whole: the shape of the images that were not cropped; by default the first one's.
     """
-    first = next(iter(shapes.values()))
+    whole = whole or next(iter(shapes.values()))
     stems = _ascii_names(list(shapes))
     views = []
     for name, shape in shapes.items():
         file = files.get(name)
         suffix = file.suffix if file and file.suffix.lower() in _JPEG else ".png"
         camera = (*sorted(shape[:2]), *_lens_of(file))
-        left, top, right, bottom = window(shape, first, size)
+        left, top, right, bottom = window(shape, whole, size)
         seen = np.array([right - left, bottom - top])
         views.append(_View(stems[name] + suffix, camera, (shape[1], shape[0]), seen))
     return views

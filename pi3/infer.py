@@ -23,7 +23,6 @@ import torch
 
 from common import config, dist
 from common.draw import write_points
-from common.export import OnnxFile
 from common.files.faults import in_one_line
 from common.files.outputs import Item, Outputs, add_overwrite, naming_earlier, unstaged
 from common.gpu import DEVICES
@@ -35,8 +34,9 @@ from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
 
 from .colmap import project_item, views_of, write_project
+from .export import OnnxPi3
 from .inputs import count_inputs, files_by_name, find_inputs, is_video
-from .inputs import read_conditions, read_inputs, to_one_size
+from .inputs import read_conditions, read_inputs, to_one_size, whole_shape
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
 from .parts import KEPT_BYTES, memory_of, predict_parts, usable
@@ -62,6 +62,7 @@ class _Scene(NamedTuple):
     times: list[float]  # of a video's frames
     given: Given | None
     failed: list[str]  # a line for each image that is left out
+    whole: tuple[int, ...]  # see `whole_shape`
 
 
 def main() -> None:
@@ -79,7 +80,7 @@ def main() -> None:
         tell_unused(_unused_options(args, model) | unused_amp(args, device))
         _check_memory(count, pixel_limit)
 
-        scene = _read(args, inputs, count, pixel_limit)
+        scene = _read(args, inputs, count, pixel_limit, _fixed_size(model))
         _refuse_new_damage(args, inputs, scene)
         out = _predict(args, model, device, inputs, scene)
         _write(args, results, project, inputs, scene, out, isinstance(model, Pi3X))
@@ -158,28 +159,36 @@ def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
             raise ValueError(f"{path} would be overwritten: choose another folder for --out")
 
 
-def _open_model(args: Namespace, device: torch.device) -> tuple[Pi3 | OnnxFile, int]:
+def _open_model(args: Namespace, device: torch.device) -> tuple[Pi3 | OnnxPi3, int]:
     """The network, and the most pixels of an image."""
     if args.onnx:
-        model = OnnxFile(args.onnx)
-        pixel_limit = model.about.get("pixel_limit", 255_000)
+        model = OnnxPi3(args.onnx)
+        pixel_limit = model.pixel_limit
     else:
         model = load_model(args.checkpoint, device)
         tell_weights(file_of(args.checkpoint))
         pixel_limit = model.pixel_limit
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
+    if _fixed_size(model):
+        return model, pixel_limit
     return model, args.pixel_limit or pixel_limit
 
 
-def _unused_options(args: Namespace, model: Pi3 | OnnxFile) -> dict[str, str]:
+def _fixed_size(model: Pi3 | OnnxPi3) -> tuple[int, int] | None:
+    return model.size if isinstance(model, OnnxPi3) else None
+
+
+def _unused_options(args: Namespace, model: Pi3 | OnnxPi3) -> dict[str, str]:
     unused = {}
-    if isinstance(model, OnnxFile):
+    if isinstance(model, OnnxPi3):
         has_confidence = any(slot.name == "conf" for slot in model.session.get_outputs())
     else:
         has_confidence = model.conf_decoder is not None
     if not has_confidence:
         unused["--conf"] = "this network predicts no confidence"
+    if _fixed_size(model):
+        unused["--pixel_limit"] = "the ONNX file fixes the size"
     if not args.conditions:
         options = ("--camera", "--given_unit", "--no-given_unit")
         unused |= dict.fromkeys(options, "it needs --conditions")
@@ -195,19 +204,23 @@ def _check_memory(count: int, pixel_limit: int) -> None:
         raise ValueError(f"the results of {count} images {sizes}: {remedy}")
 
 
-def _read(args: Namespace, inputs: list[Path], count: int, pixel_limit: int) -> _Scene:
+def _read(
+    args: Namespace, inputs: list[Path], count: int, pixel_limit: int, fixed: tuple[int, int] | None
+) -> _Scene:
     failed, times = [], []
     visible, opaque = {}, {}
 
     def read() -> Iterator[tuple[str, np.ndarray]]:
-        first = None
+        whole = None
         for name, image in read_inputs(inputs, args.interval, failed, visible, times):
-            first = first or image.shape
+            whole = whole or whole_shape(image.shape, fixed)
             if name in visible:
-                opaque[name] = resized(np.uint8(visible.pop(name)) * 255, first, pixel_limit) > 127
+                opaque[name] = resized(np.uint8(visible.pop(name)) * 255, whole, pixel_limit) > 127
             yield name, image
 
-    images, shapes = to_one_size(progress(ahead(read()), "read", count, "image"), pixel_limit)
+    originals = progress(ahead(read()), "read", count, "image")
+    images, shapes = to_one_size(originals, pixel_limit, fixed)
+    whole = whole_shape(next(iter(shapes.values())), fixed)
     size = images.shape[2:0:-1]
     if is_video(inputs) and not args.interval:
         print(f"{inputs[0]}: every 10th frame is used; --interval sets another step")
@@ -215,8 +228,8 @@ def _read(args: Namespace, inputs: list[Path], count: int, pixel_limit: int) -> 
     if args.conditions:
         given = read_conditions(args.conditions, shapes, size, args.camera)
         given = given._replace(keeps_unit=args.given_unit)
-    views = views_of(shapes, files_by_name(inputs, args.interval), size)
-    return _Scene(images, list(shapes), views, opaque, times, given, failed)
+    views = views_of(shapes, files_by_name(inputs, args.interval), size, whole)
+    return _Scene(images, list(shapes), views, opaque, times, given, failed, whole)
 
 
 def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> None:
@@ -230,7 +243,7 @@ def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> No
 
 
 def _predict(
-    args: Namespace, model: Pi3 | OnnxFile, device: torch.device, inputs: list[Path], scene: _Scene
+    args: Namespace, model: Pi3 | OnnxPi3, device: torch.device, inputs: list[Path], scene: _Scene
 ) -> dict[str, np.ndarray]:
     """The network's output for all images, refined if that is wanted."""
     count, height, width, _ = scene.images.shape
@@ -248,13 +261,13 @@ def _predict(
     if is_wanted(args.refine, args.checkpoint, count):
         print("refining them by bundle adjustment with SIFT matches", flush=True)
         originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
-        out = refine(originals, out, [view.camera for view in scene.views])
+        out = refine(originals, out, [view.camera for view in scene.views], whole=scene.whole)
         _tell_matches(out, scene.names)
     return out
 
 
 def _choose_chunk(
-    args: Namespace, model: Pi3 | OnnxFile, count: int, pixels: int, dtype: torch.dtype | None
+    args: Namespace, model: Pi3 | OnnxPi3, count: int, pixels: int, dtype: torch.dtype | None
 ) -> int:
     """--chunk; by default a smaller one if memory is short. ValueError if none fits."""
     free = free_memory(model.device)

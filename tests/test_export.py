@@ -360,6 +360,25 @@ def assert_cameras(values: dict, network: nn.Module) -> None:
     np.testing.assert_allclose(values["intrinsics"], intrinsics, atol=1e-2)
 
 
+@pytest.mark.parametrize("width", [120, 160])
+def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, capsys):
+    """4:3 and 16:9 for a 4:3 file: the middle 120 x 90 pixels are seen, by the same camera."""
+    monkeypatch.chdir(tmp_path)
+    points = [[seen_points(np.full((42, 56), 2.0), 70)] * 2]
+    outputs = {"points": points, "local_points": points, "camera_poses": [[np.eye(4)] * 2]}
+    write_constants("pi3.onnx", {"images": (1, 2, 3, 42, 56)}, outputs, {})
+    for name in ("a.png", "b.png"):
+        write_image(name, picture(90, width))
+    words = "a.png b.png --onnx pi3.onnx --out scene --colmap --refine --pixel_limit 900".split()
+    assert call(module("pi3.infer").main, *words) == 0
+    output = capsys.readouterr().out
+    assert ("2 images are cropped" in output) == (width == 160) and "fixes the size" in output
+    camera = module("pycolmap").Reconstruction("scene/colmap/sparse/0").cameras[1]
+    found = [camera.width, camera.height, camera.focal_length_x, camera.focal_length_y]
+    assert found == pytest.approx([width, 90, 150, 150])
+    np.testing.assert_allclose(run_python("pi3")["focal"], 70, rtol=1e-5)
+
+
 class Poses(nn.Module):
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
         return {"y": module("pi3.nets.geometry").make_poses(x[:, :3, :3], x[:, :3, 3])}

@@ -115,3 +115,5 @@ def test_weights_of_moge3_are_named(tmp_path):
         with pytest.raises(ValueError, match=r"model\.pt is MoGe-3"):
             read()
     assert "refiner" in "".join(weights.load_weights(model, file, V2, ["refiner"]))
+    output = script("moge/tools/convert.py", "-i", file, "-o", tmp_path / "out.pt", code=2)
+    assert "model.pt is MoGe-3" in output

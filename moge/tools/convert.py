@@ -21,7 +21,7 @@ from common.files.outputs import replacing
 from common.zoo import convert
 
 from ..nets.timm_vit import PREFIX
-from ..weights import arguments_of, file_of
+from ..weights import arguments_of, file_of, refuse_moge3
 
 
 def _unofficial_parts(arguments: dict) -> list[str]:
@@ -41,6 +41,7 @@ def _unofficial_parts(arguments: dict) -> list[str]:
 def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
+    refuse_moge3(weights, about, args.input)
     arguments = arguments_of(about, args.input)
     with replacing(args.output) as new:
         torch.save({"model_config": arguments, "model": weights}, new)
