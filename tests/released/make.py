@@ -399,6 +399,8 @@ def pack(home: Path) -> None:
             file.add(home / "finished", "run")
         shutil.rmtree(home / "finished")
     tidy(home / "run", f"released/{home.parent.name}/{home.name}", "released/data")
+    for path in home.glob("set/.written/*"):
+        path.write_text(path.read_text().replace(str(HERE), "/released"))
     shutil.rmtree(home / "first", ignore_errors=True)
     shutil.copy(home / "run" / "config.yaml", home / "run.yaml")
     with tarfile.open(home / "stored.tar.xz", "w:xz") as file:
