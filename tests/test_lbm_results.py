@@ -65,7 +65,7 @@ def test_csv_has_no_rows_before_a_query_and_overwrites_no_input(words, tmp_path)
     output = script(*words, "--csv", "--points", tmp_path / "tracks.csv", code=2)
     assert "tracks.csv would be overwritten" in output
     output = script(*words[:4], "--out", tmp_path, "--grid", 1, "--max_frames", 1, "--backward")
-    assert "--backward has no effect" in output and "from an earlier call" in output
+    assert "--backward has no effect" in output and "earlier run: tracks.csv" in output
 
 
 @pytest.mark.parametrize("miss", [0, 1])

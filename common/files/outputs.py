@@ -152,10 +152,11 @@ class Outputs:
     def _commit(self, item: Item, stage: Path, earlier: list[str], faults: Sequence[str]) -> None:
         record = self._read(item)
         new = _find(stage, [*item.files, *item.origins], item.patterns)
-        stale = self._stale(item, set(earlier).difference(new))
+        renewed = {_origin_key(item, name) for name in new}
+        optional = {key: origin for key, origin in item.origins.items() if key not in renewed}
+        stale = self._stale(item._replace(origins=optional), set(earlier).difference(new))
         if stale and len(faults) > record.get("faults", 0) and not self.overwrite:
             raise ValueError(f"{faults[0]}: repair it, or leave it out with --overwrite")
-        renewed = {_origin_key(item, name) for name in new}
         origins = {key: origin for key, origin in item.origins.items() if key in renewed}
         item = item._replace(origins=record.get("origins", {}) | origins)
         names = sorted({*earlier, *new})
