@@ -109,7 +109,7 @@ def _events_until(path: Path, step: int) -> Iterator[bytes]:
     ones, as it ignores `purge_step`.
     """
     from google.protobuf.message import DecodeError
-    from tensorboard.compat.proto.event_pb2 import Event  # slow to import
+    from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore - generated at import
 
     end = path.stat().st_size
     with open(path, "rb") as file, suppress(DecodeError):
