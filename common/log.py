@@ -299,7 +299,7 @@ class Logger:
     def add_batch(self, step: int, batch: dict, loss: Tensor, each: Tensor | None = None) -> None:
         """Take the loss () of a micro-batch of step 0, 1, ..., and that of `each` sample (B,) if it
         is known, to find the worst batch and the loss of each data set. Does not wait for them.
-        batch: with the lists "path" and, of a mixture, "set".
+        batch: on the host, with the lists "path" and, of a mixture, "set".
         """
         values = loss.detach().reshape(1)
         if each is not None:

@@ -252,7 +252,7 @@ def train_step(
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, batch, losses["loss"])
+        state.log.add_batch(step, micro_batches[i], losses["loss"])
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

@@ -237,7 +237,8 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, batch, losses["loss"], sample_losses(losses, batch, cfg.loss))
+        each = sample_losses(losses, batch, cfg.loss)
+        state.log.add_batch(step, micro_batches[i], losses["loss"], each)
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

@@ -300,7 +300,7 @@ def train_step(
         logged = losses | group_errors(out, batch, diffusion.steps)
         state.log.add({f"loss/{name}": value for name, value in logged.items()})
         each = sample_losses(out, batch, diffusion.prediction_type, **cfg.loss)
-        state.log.add_batch(step, batch, losses["loss"], each)
+        state.log.add_batch(step, micro_batches[i], losses["loss"], each)
 
     state.scaler.unscale_(state.optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)

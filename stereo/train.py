@@ -187,7 +187,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, batch, losses["loss"])
+        state.log.add_batch(step, micro_batches[i], losses["loss"])
         state.log.add(training_metrics(out, batch))
 
     state.scaler.unscale_(state.optimizer)
