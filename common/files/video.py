@@ -6,9 +6,12 @@ hangs. The reader and the writer can be used in worker threads.
 
 from __future__ import annotations
 
+import gc
 import math
+import os
+import re
 from collections.abc import Container, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from fractions import Fraction
 from itertools import chain, dropwhile
 from pathlib import Path
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
 _NARROW_GAMUTS = (0, 1, 2, 3, 4, 5, 6, 7)  # the primaries of BT.709 and BT.601, or unspecified
 _HDR_TRANSFERS = (16, 18)  # PQ and HLG
 
+_TIMEOUT = 30.0  # seconds that a server may take to answer
 _TICKS = 360_000  # per second in a written video; frames at the usual rates last whole ticks
 _LONGEST_SIDE = 16_384  # that libx264 encodes
 
@@ -44,7 +48,7 @@ class Frame(NamedTuple):
 
 def read_video(path: str | Path) -> Iterator[np.ndarray]:
     """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched."""
-    for frame in VideoReader(path).frames():
+    for frame in VideoReader(path, keep_open=True).frames():
         yield frame.image
 
 
@@ -63,7 +67,9 @@ def is_video(path: Path) -> bool:
 class VideoReader:
     """A video file, rotated and mirrored as a player shows it, with HDR mapped to 8-bit BT.709.
 
+    path: if no such file exists, also a URL, or a pattern of numbered images such as `%06d.png`.
     square_pixels: stretch the frames to `display_size` if the file's pixels are not square.
+    keep_open: until the first `frames` has ended, for a stream that can be opened only once.
 
     size          (height, width) of the frames
     display_size  (height, width) with square pixels
@@ -72,13 +78,20 @@ class VideoReader:
     length        number of frames if the file has an index of them, as MP4 and MOV do; else None
     """
 
-    def __init__(self, path: str | Path, square_pixels: bool = False) -> None:
+    def __init__(
+        self, path: str | Path, square_pixels: bool = False, keep_open: bool = False
+    ) -> None:
         self.path = Path(path)
+        self._source = str(path)  # Path drops slashes from a URL
+        self._opened = None
         if self.path.suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
             raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
-        with _open(self.path) as (container, stream):
+        with ExitStack() as stack:
+            container, stream = stack.enter_context(_open(self._source))
             self.length = _indexed_length(container, stream)
-            first = next(filter(None, _decode(container, stream)), None)
+            frames = _decode(container, stream)
+            head = next(frames, None)  # None after an error
+            first = head or next(filter(None, frames), None)
             if first is None:
                 raise ValueError(f"{path}: no frame can be decoded: it may be damaged or cut short")
             is_raw = first.pts is None or container.format.name == "dv"  # these have no mean rate
@@ -86,6 +99,9 @@ class VideoReader:
             self._announced = stream.frames or round((container.duration or 0) / 1e6 * self.fps)
             self._first_stamp = _timestamp(stream, first)
             self.pixel_aspect = float(stream.sample_aspect_ratio or 1)
+            if keep_open:
+                taken = [first] if head else [None, first]
+                self._opened = stack.pop_all(), stream, chain(taken, frames)
         self._orientation = is_transposed, _ = _orientation(first)
 
         height, width = first.height, first.width
@@ -111,12 +127,12 @@ class VideoReader:
         """All frames, or those with these numbers, such as a range. The others are decoded, which
         keeps the numbers exact, but not converted. Warns at the end if the file is damaged.
         """
-        convert = _Converter(self.size, *self._orientation)
-        for number, (time, frame) in enumerate(self._timed()):
-            if numbers is None or number in numbers:
-                with blame(self.path, f"frame {number} cannot be converted to RGB"):
-                    image = convert(frame)
-                yield Frame(number, time, image)
+        with closing(_Converter(self.size, *self._orientation)) as convert:
+            for number, (time, frame) in enumerate(self._timed()):
+                if numbers is None or number in numbers:
+                    with blame(self._source, f"frame {number} cannot be converted to RGB"):
+                        image = convert(frame)
+                    yield Frame(number, time, image)
 
     def seek(self, time: float) -> Iterator[np.ndarray]:
         """The images from the frame at this time on, without decoding the video from its start.
@@ -126,7 +142,11 @@ class VideoReader:
             return
         wanted = self._first_stamp + time
         convert = _Converter(self.size, *self._orientation)
-        with _open(self.path) as (container, stream), suppress(_av().FFmpegError):
+        with (
+            closing(convert),
+            _open(self._source) as (container, stream),
+            suppress(_av().FFmpegError),
+        ):
 
             def lead(frame: av.VideoFrame) -> float:
                 return wanted - (_timestamp(stream, frame) or 0)
@@ -147,10 +167,22 @@ class VideoReader:
         if self.length is not None:
             return self.length
         count = 0
-        with _open(self.path) as (container, stream), suppress(_av().FFmpegError):
+        with _open(self._source) as (container, stream), suppress(_av().FFmpegError):
             for packet in container.demux(stream):
                 count += packet.size > 0
         return count
+
+    @contextmanager
+    def _decoding(self) -> Iterator[tuple[av.VideoStream, Iterator[av.VideoFrame | None]]]:
+        """The stream, and what `_decode` gives from its start."""
+        if self._opened:
+            stack, stream, frames = self._opened
+            self._opened = None
+            with stack:
+                yield stream, frames
+        else:
+            with _open(self._source) as (container, stream):
+                yield stream, _decode(container, stream)
 
     def _timed(self) -> Iterator[tuple[float, av.VideoFrame]]:
         """The decoded frames with their times, which start at 0 and always increase."""
@@ -158,8 +190,8 @@ class VideoReader:
         is_damaged = False
         time = -1 / self.fps
         origin = None  # the timestamp of time 0
-        with _open(self.path) as (container, stream):
-            for frame in _decode(container, stream):
+        with self._decoding() as (stream, frames):
+            for frame in frames:
                 is_damaged |= frame is None or frame.is_corrupt
                 if frame is None:
                     continue
@@ -171,9 +203,11 @@ class VideoReader:
                     origin = origin if stamp is None else stamp - time
                 count += 1
                 yield time, frame
-        if is_damaged or (count < self._announced and is_cut_short(self.path)):
+        if count < self._announced and os.path.isfile(self._source):
+            is_damaged |= is_cut_short(self._source)
+        if is_damaged:
             read = f"{count} of {self._announced}" if count < self._announced else count
-            tell_once(f"WARNING: {self.path}: {read} frames could be read: it is damaged")
+            tell_once(f"WARNING: {self._source}: {read} frames could be read: it is damaged")
 
 
 class _Converter:
@@ -203,6 +237,14 @@ class _Converter:
             image = cv2.flip(image, axis)
         return cv2.cvtColor(image, cv2.COLOR_BGR2RGB)  # FFmpeg's rgb24 rounds 10 bits differently
 
+    def close(self) -> None:
+        """Free the filter, which is a reference cycle. A forked process that collected it would
+        wait forever for its threads. Without threads, a frame of 1080p takes 0.2 s.
+        """
+        if self.colour_map is not None:
+            self.colour_map = None
+            gc.collect()
+
 
 def _colour_map(frame: av.VideoFrame) -> Graph:
     """A filter from HDR or a wide gamut to BT.709, which PyAV 17's reformatter does not convert."""
@@ -221,14 +263,29 @@ def _colour_map(frame: av.VideoFrame) -> Graph:
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
+def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
     """The file and its first video stream. ValueError names the file."""
     av = _av()
+    url, options, timeout = _url(path), {}, None
+    if os.path.lexists(path):
+        options = {"pattern_type": "none"}
+    elif re.match(r"[a-z][a-z0-9+]+:", str(path)):
+        url, timeout = str(path), _TIMEOUT
+    else:
+        url = re.sub(r"(%\d*)u", r"\1d", url)  # OpenCV's patterns may have %06u for %06d
     try:
-        container = av.open(_url(path), metadata_errors="replace")
+        container = av.open(
+            url, container_options=options, metadata_errors="replace", timeout=timeout
+        )
     except av.FFmpegError as error:
         reason = "it may be damaged or cut short"
         if isinstance(error, FileNotFoundError | PermissionError | IsADirectoryError):
+            reason = error.strerror
+        elif isinstance(error, av.error.ProtocolNotFoundError):
+            reason = "No such file, and not a URL that FFmpeg supports"
+        elif isinstance(error, av.error.ExitError):
+            reason = f"no answer within {_TIMEOUT:g} seconds"
+        elif timeout:  # a URL
             reason = error.strerror
         raise ValueError(f"{path}: cannot open this video: {reason}") from None
     with container:
@@ -270,6 +327,8 @@ def _indexed_length(container: InputContainer, stream: av.VideoStream) -> int | 
     if "mp4" not in container.format.name or not stream.frames:  # fragments have no common index
         return None
     size = container.size or 0
+    if size <= 0:  # a pipe, or a server that does not report it
+        return None
     entries = stream.index_entries
     return sum(not entry.is_discard and entry.pos + entry.size <= size for entry in entries)
 
@@ -398,7 +457,7 @@ class Mp4Writer:
             raise OSError(f"{self.path}: cannot write this video: {reason}") from None
 
 
-def _url(path: Path) -> str:
+def _url(path: str | Path) -> str:
     """Without `file:`, FFmpeg takes whatever precedes a colon in a name for a protocol."""
     return f"file:{path}"
 
