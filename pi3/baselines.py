@@ -38,17 +38,20 @@ def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
     if min(len(first[0]), len(second[0])) < 2:
         return np.empty(0, int), np.empty(0, int)
     features, others = first[1], second[1]
+    doubled = -2 * others.T
+    norms = np.vecdot(others, others)
     found = []
     closest = np.full(len(others), np.inf)  # to each of the others
     # Squared distances of some at a time: the matches of cv2.BFMatcher, in a tenth of its time
     for part in np.array_split(features, len(features) // 256 + 1):
-        squares = part @ (-2 * others.T)
+        squares = part @ doubled
         squares += np.vecdot(part, part)[:, None]
-        squares += np.vecdot(others, others)
+        squares += norms
         closest = np.minimum(closest, squares.min(0))
         best = squares.argmin(1)
-        least = squares.min(1)
-        squares[np.arange(len(part)), best] = np.inf
+        rows = np.arange(len(part))
+        least = squares[rows, best]
+        squares[rows, best] = np.inf
         found.append((best, least, squares.min(1)))
     best, least, second_least = map(np.concatenate, zip(*found, strict=True))
     good = np.flatnonzero((least < 0.8**2 * second_least) & (least == closest[best]))
@@ -60,11 +63,19 @@ def motion(a: np.ndarray, b: np.ndarray, threshold: float) -> tuple[np.ndarray, 
     2) as seen with focal length 1; threshold: of RANSAC, in their unit.
     """
     pose = np.eye(4)
-    E = None
+    E, fits = essential_matrix(a, b, threshold)
+    if E is not None:
+        _, pose[:3, :3], t, _ = cv2.recoverPose(E, a, b, np.eye(3), mask=fits.astype(np.uint8))
+        pose[:3, 3] = t[:, 0]
+    return pose, fits
+
+
+def essential_matrix(
+    a: np.ndarray, b: np.ndarray, threshold: float
+) -> tuple[np.ndarray | None, np.ndarray]:
+    """The essential matrix (3, 3) or None, and its inliers (n,). Arguments: see `motion`."""
     if len(a) >= 8:
         E, fits = cv2.findEssentialMat(a, b, np.eye(3), cv2.USAC_MAGSAC, 0.999, threshold)
-    if E is None or E.shape != (3, 3):
-        return pose, np.zeros(len(a), bool)
-    _, pose[:3, :3], t, _ = cv2.recoverPose(E, a, b, np.eye(3), mask=fits.copy())
-    pose[:3, 3] = t[:, 0]
-    return pose, fits[:, 0] > 0
+        if E is not None and E.shape == (3, 3):
+            return E, fits[:, 0] > 0
+    return None, np.zeros(len(a), bool)

@@ -22,8 +22,11 @@ from scipy.ndimage import gaussian_filter
 from scipy.spatial.transform import Rotation
 from tqdm import tqdm
 
-from .baselines import matched, motion, sift
+from .baselines import essential_matrix, matched, sift
 from .nets.geometry import Window, intrinsics_from_points, transform, unproject, window
+
+# Released versions had this here
+from .baselines import motion  # noqa: F401
 
 # Expected errors: of SIFT's places in pixels; of the network's depth within a view, of a view's
 # scale and of the focal length as shares of them.
@@ -41,6 +44,10 @@ DEPTH_PIXELS = 15.0  # how far off the network's depth may place points in an im
 BEND_REACH = 0.1  # of an image's width: how far around a point the network's depth is bent
 TRIALS = 40  # views that are joined in all, as several are tried as the first
 MOST_VIEWS = 30  # by default: the time grows with their square
+_FIRST_VIEWS = 10  # get 10 steps as they join, later ones 2: half the time, 0.1 points less AUC
+# Points that this share of the views see go into a dense matrix, which is then at most four times
+# the size of a sparse one. A step on 30 views of a room takes 0.08 s; with CSR alone, 0.2 s.
+_DENSE_SHARE = 0.25
 BAR = {"delay": 1, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
 
 
@@ -114,7 +121,8 @@ def refine(
     first = Cameras(poses[:, :3, :3], poses[:, :3, 3], np.ones(views), focal, camera)
     counts = np.bincount(sights.view, minlength=views)
     starts = [start for start in np.argsort(-counts)[: max(1, TRIALS // views)] if counts[start]]
-    with tqdm(total=len(starts) * views, desc="estimate poses", **BAR) as bar:
+    total = len(starts) * views
+    with tqdm(total=total, desc="estimate poses", miniters=0, smoothing=0, **BAR) as bar:
         found = [join_views(start, first, sights, bar) for start in starts]
     cameras, places, _ = min(found, key=lambda result: result[2])
 
@@ -193,8 +201,10 @@ def find_links(
     links = [np.empty((2, 0), int)]
     for pair in tqdm(pairs, "verify matches", **BAR):
         pair = pair[:, ~still[pair].any(0)]
+        if pair.shape[1] < FEWEST:
+            continue
         a, b = places[pair] / focal
-        _, fits = motion(a, b, RANSAC_ERROR / focal)
+        _, fits = essential_matrix(a, b, RANSAC_ERROR / focal)
         if fits.sum() >= FEWEST:
             links.append(pair[:, fits])
     return np.concatenate(links, 1)
@@ -215,7 +225,8 @@ def join_views(
         new = np.setdiff1d(seen.point, np.flatnonzero(known))
         points[new] = places_of_points(cameras, seen, len(points))[new]
         known[new] = True
-        cameras, points, _ = fit(cameras, points, seen, 3.0, 10, first.focal)
+        steps = 10 if len(joined) <= _FIRST_VIEWS else 2
+        cameras, points, _ = fit(cameras, points, seen, 3.0, steps, first.focal, bar)
         bar.update()
         if len(joined) == len(first.scale):
             break
@@ -224,8 +235,8 @@ def join_views(
         joined.append(int(counts.argmax()))
         own = sights.of(known[sights.point] & (sights.view == joined[-1]))
         cameras = place_view(joined[-1], start, cameras, first, points[own.point], own.place)
-    cameras, points, _ = fit(cameras, points, sights, 3.0, 20, first.focal)
-    return fit(cameras, points, sights, 1.0, 30, first.focal)
+    cameras, points, _ = fit(cameras, points, sights, 3.0, 20, first.focal, bar)
+    return fit(cameras, points, sights, 1.0, 30, first.focal, bar)
 
 
 def bends(
@@ -285,15 +296,13 @@ def fit(
     reach: float,
     steps: int,
     focal: float | np.ndarray,
+    bar: tqdm | None = None,
 ) -> tuple[Cameras, np.ndarray, float]:
     """Levenberg-Marquardt with reweighting: cameras, points and their cost. reach: errors in the
-    image above it count less and less; focal: the network's.
+    image above it count less and less; focal: the network's; bar: shows the steps.
     """
-    n = len(sights.view)
     views = len(cameras.scale)
-    count = len(points)
-    rows = np.arange(n + 1)
-    camera = cameras._cameras()[sights.view]
+    sights = sights.of(np.argsort(sights.point, kind="stable"))
     focal_errors = np.r_[FOCAL_ERROR, np.full(np.size(focal) - 1, _OTHER_FOCAL_ERROR)]
     expected = np.r_[np.tile([0, 0, 0, 0, 0, 0, SCALE_ERROR**-2], views), focal_errors**-2]
 
@@ -308,30 +317,17 @@ def fit(
 
     damping = 1e-3
     lowest, errors, weights = judge(cameras, points)
-    for _ in range(steps):
-        # Points depend on each other only through the cameras, so that each is eliminated alone.
-        roots = np.sqrt(weights)[:, :, None]
-        of_cameras, of_focal, of_points = (roots * J for J in derivatives(cameras, points, sights))
-        E = (roots[..., 0] * errors).ravel()
-        A = sparse.bsr_matrix((of_cameras, sights.view, rows), (3 * n, 7 * views))
-        of_focal = sparse.bsr_matrix((of_focal, camera, rows), (3 * n, np.size(focal)))
-        A = sparse.hstack([A, of_focal], "csr")
-        B = sparse.bsr_matrix((of_points, sights.point, rows), (3 * n, 3 * count)).tocsr()
-        H = (A.T @ A).toarray() + np.diag(expected)
-        slope = A.T @ E + expected * logarithms(cameras, focal)
-        W = (A.T @ B).tocsr()
-        V = np.zeros((count, 3, 3))
-        np.add.at(V, sights.point, of_points.transpose(0, 2, 1) @ of_points)
-        slope_of_points = B.T @ E
+    for step in range(steps):
+        if bar is not None:
+            bar.set_postfix_str(f"step {step + 1} of at most {steps}", refresh=False)
+            bar.update(0)
+        equations = _NormalEquations(cameras, points, sights, errors, weights)
+        equations.add_prior(expected, logarithms(cameras, focal))
         before = lowest
         while damping < 1e5:
-            inverse = np.linalg.inv(V * (1 + damping * np.eye(3)) + 1e-9 * np.eye(3))
-            inverse = sparse.bsr_matrix((inverse, np.arange(count), np.arange(count + 1)))
-            WV = W @ inverse
-            damped = H + np.diag(damping * H.diagonal() + 1e-9) - (WV @ W.T).toarray()
-            change = np.linalg.solve(damped, WV @ slope_of_points - slope)
+            change, shift = equations.solve(damping)
             moved = move(cameras, change)
-            shifted = points - (inverse @ (slope_of_points + W.T @ change)).reshape(-1, 3)
+            shifted = points + shift
             judged = judge(moved, shifted)
             if judged[0] < lowest:
                 cameras = moved
@@ -340,9 +336,86 @@ def fit(
                 damping /= 10
                 break
             damping *= 10
+        del equations  # or two would be in memory at a time
         if before - lowest < 1e-3 * before:
             break
     return cameras, points, lowest
+
+
+class _NormalEquations:
+    """The linear system of one step of `fit`, for sights that are sorted by point.
+
+    H is the block of the cameras, V that of the points, and W couples the two. W has 8 columns for
+    each view in the sights, as if it had its own focal length; `tie` maps them to those of `move`.
+    """
+
+    def __init__(
+        self,
+        cameras: Cameras,
+        points: np.ndarray,
+        sights: Sights,
+        errors: np.ndarray,
+        weights: np.ndarray,
+    ) -> None:
+        self.count = len(points)
+        views, self.view = np.unique(sights.view, return_inverse=True)
+        self.seen, self.lengths = np.unique(sights.point, return_counts=True)
+        first_focal = 7 * len(cameras.scale)
+        size = first_focal + np.size(cameras.focal)
+        columns = np.c_[7 * views[:, None] + np.arange(7), first_focal + cameras._cameras()[views]]
+        self.tie = sparse.csr_array(sparse.eye_array(size))[columns.ravel()].T
+
+        J = np.concatenate([*derivatives(cameras, points, sights), errors[:, :, None]], 2)
+        J *= np.sqrt(weights)[:, :, None]  # (n, 3, 12): by view (8), by point (3), and the error
+        self.H = np.zeros((size, size))
+        self.slope = np.zeros(size)
+        for view, own in zip(views, columns, strict=True):
+            rows = J[sights.view == view].reshape(-1, 12)
+            products = rows.T @ rows
+            self.H[np.ix_(own, own)] += products[:8, :8]
+            self.slope[own] += products[:8, 11]
+        products = J[:, :, 8:11].mT @ J
+        sums = np.add.reduceat(products[:, :, 8:], np.cumsum(self.lengths) - self.lengths)
+        self.W = products[:, :, :8]
+        self.V = sums[:, :, :3]
+        self.slope_of_points = sums[:, :, 3:]
+
+    def add_prior(self, weights: np.ndarray, errors: np.ndarray) -> None:
+        self.H[np.diag_indices_from(self.H)] += weights
+        self.slope += weights * errors
+
+    def solve(self, damping: float) -> tuple[np.ndarray, np.ndarray]:
+        """The changes of the cameras and of the points, by the Schur complement H - W' V^-1 W."""
+        V = self.V * (1 + damping * np.eye(3)) + 1e-9 * np.eye(3)
+        root = np.linalg.inv(np.linalg.cholesky(V))  # V^-1 = root' root
+        blocks = root.repeat(self.lengths, 0) @ self.W
+        slope = (root @ self.slope_of_points).ravel()
+        Y = self._matrix(blocks, self.view, self.lengths)
+        reduced = self.H - self.tie @ self._gram(blocks) @ self.tie.T
+        reduced[np.diag_indices_from(reduced)] += damping * self.H.diagonal() + 1e-9
+        change = np.linalg.solve(reduced, self.tie @ (slope @ Y) - self.slope)
+        slope += Y @ (change @ self.tie)
+        shift = np.zeros((self.count, 3))
+        shift[self.seen] = -np.einsum("pab,pa->pb", root, slope.reshape(-1, 3))
+        return change, shift
+
+    def _gram(self, blocks: np.ndarray) -> np.ndarray:
+        """Y' Y for the matrix Y of these blocks."""
+        is_long = self.lengths >= _DENSE_SHARE * self.tie.shape[1] / 8
+        chosen = is_long.repeat(self.lengths)
+        short = self._matrix(blocks[~chosen], self.view[~chosen], self.lengths[~is_long])
+        gram = (short.T @ short).tocsr().toarray()
+        long = self._matrix(blocks[chosen], self.view[chosen], self.lengths[is_long])
+        long = long.tocsr().toarray()
+        gram += long.T @ long
+        return gram
+
+    def _matrix(
+        self, blocks: np.ndarray, view: np.ndarray, lengths: np.ndarray
+    ) -> sparse.bsr_array:
+        """Blocks (n, 3, 8) by point and view. lengths: the number of sights of each point."""
+        starts = np.r_[0, np.cumsum(lengths)]
+        return sparse.bsr_array((blocks, view, starts), (3 * len(lengths), self.tie.shape[1]))
 
 
 def logarithms(cameras: Cameras, focal: float | np.ndarray) -> np.ndarray:
@@ -394,7 +467,7 @@ def derivatives(cameras: Cameras, points: np.ndarray, sights: Sights) -> tuple[n
     of_seen[:, 2, 2] = 1 / DEPTH_ERROR
     of_seen /= z[:, None, None]
     of_cameras = np.zeros((len(z), 3, 7))  # rotation, place and scale
-    of_cameras[:, :, :3] = of_seen @ np.cross(world[:, None], np.eye(3))
+    of_cameras[:, :, :3] = np.cross(world[:, None], of_seen)
     of_cameras[:, :, 3:6] = of_seen
     of_cameras[:, 2, 6] = -1 / DEPTH_ERROR
     of_focal = np.c_[focal * places / PIXEL_ERROR, np.zeros(len(z))][..., None]

@@ -1,14 +1,17 @@
 """Cameras of Pi3 refined on what the images share."""
 
+import io
+
 import cv2
 import numpy as np
 import pytest
 import torch
 from scipy.spatial.transform import Rotation
+from tqdm import tqdm
 
 from pi3.metrics import relative_pose_errors
 from pi3.nets.geometry import transform, unproject
-from pi3.refine import Cameras, Sights, derivatives, errors_of, fit, move, refine
+from pi3.refine import Cameras, Sights, derivatives, errors_of, fit, join_views, move, refine
 from synth.pi3 import views
 
 
@@ -141,3 +144,47 @@ def test_wrong_matches_do_not_count(two_views):
     np.testing.assert_allclose(turn, truth.rotation[1], atol=2e-3)
     way = found.place[1] - turn @ found.place[0]
     np.testing.assert_allclose(way / np.linalg.norm(way), [0.949, 0.316, 0], atol=2e-2)
+
+
+def long_and_short_tracks() -> tuple[Cameras, np.ndarray, Sights]:
+    """14 views by two cameras. 20 points are in all of them, 28 in two, and the last in none."""
+    rng = np.random.default_rng(4)
+    turns = Rotation.from_rotvec(rng.normal(0, 0.05, (14, 3))).as_matrix()
+    cameras = Cameras(turns, rng.normal(0, 0.3, (14, 3)), np.ones(14), 300.0)
+    points = rng.uniform([-1, -1, 2], [1, 1, 4], (49, 3))
+    sights = sights_of(cameras, points[:-1])
+    sights = sights.of((sights.point < 20) | ((sights.point - sights.view) % 14 < 2))
+    return cameras._replace(focal=np.full(2, 300.0), camera=np.arange(14) % 2), points, sights
+
+
+def test_a_step_solves_the_full_normal_equations():
+    cameras, points, sights = long_and_short_tracks()
+    sights = sights.of(sights.view != 5)
+    points = points + np.random.default_rng(5).normal(0, 0.01, points.shape)
+    J = np.zeros((len(sights.view), 3, 100 + points.size))
+    of_cameras, of_focal, of_points = derivatives(cameras, points, sights)
+    for row, (view, point) in enumerate(zip(sights.view, sights.point, strict=True)):
+        J[row, :, 7 * view : 7 * view + 7] = of_cameras[row]
+        J[row, :, 98 + view % 2] = of_focal[row, :, 0]
+        J[row, :, 100 + 3 * point : 103 + 3 * point] = of_points[row]
+    E = errors_of(cameras, points, sights)
+    weights = 1 / (1 + np.square(E) @ [[1, 1, 0], [1, 1, 0], [0, 0, 1]]).ravel()
+    J = J.reshape(E.size, -1)
+    prior = np.r_[np.tile([0] * 6 + [100], 14), 2500, 4, np.zeros(points.size)]
+    H = J.T * weights @ J + np.diag(prior)
+    step = np.linalg.solve(H + np.diag(1e-3 * H.diagonal() + 1e-9), -J.T * weights @ E.ravel())
+    found, shifted, _ = fit(cameras, points, sights, 1.0, 1, cameras.focal)
+    np.testing.assert_allclose(shifted, points + step[100:].reshape(-1, 3), atol=1e-8)
+    for value, expected in zip(found, move(cameras, step[:100]), strict=True):
+        np.testing.assert_allclose(value, expected, atol=1e-8)
+
+
+def test_many_views_are_joined_and_the_last_fits_show_progress():
+    truth, _, sights = long_and_short_tracks()
+    first = move(truth, np.r_[np.random.default_rng(6).normal(0, 0.05, 98), 0, 0])
+    shown = io.StringIO()
+    with tqdm(total=14, file=shown, mininterval=0, miniters=0, ncols=200) as bar:
+        found, _, _ = join_views(0, first, sights, bar)
+    expected = truth.rotation @ truth.rotation[0].T
+    np.testing.assert_allclose(found.rotation @ found.rotation[0].T, expected, atol=1e-4)
+    assert "step 1 of at most 30" in shown.getvalue()
