@@ -345,7 +345,7 @@ def test_pi3(way, tmp_path, monkeypatch):
     assert_cameras(run_python("pi3"), network)
 
 
-def assert_cameras(values: dict, network: nn.Module) -> None:
+def assert_cameras(values: dict, network: nn.Module, rtol: float = 1e-7) -> None:
     """The results of pi3's example are the network's."""
     images = torch.from_numpy(values["images"])
     colour = as_batch("a.png")[0].mean((1, 2)) / 255
@@ -354,8 +354,8 @@ def assert_cameras(values: dict, network: nn.Module) -> None:
         expected = network(images)
     local_points = expected["local_points"][0]
     intrinsics = module("pi3.nets.geometry").intrinsics_from_points(local_points)
-    np.testing.assert_allclose(values["points"], expected["points"][0], atol=1e-4)
-    np.testing.assert_allclose(values["depth"], local_points[..., 2], atol=1e-4)
+    np.testing.assert_allclose(values["points"], expected["points"][0], rtol, atol=1e-4)
+    np.testing.assert_allclose(values["depth"], local_points[..., 2], rtol, atol=1e-4)
     np.testing.assert_allclose(values["poses"], expected["camera_poses"][0], atol=1e-4)
     np.testing.assert_allclose(values["intrinsics"], intrinsics, atol=1e-2)
 
@@ -504,7 +504,7 @@ def test_the_page_with_the_included_models(system, name, tmp_path, monkeypatch, 
         expected = network.infer(read_image("photo.jpg"))
         np.testing.assert_allclose(values["depth"], expected["depth"], rtol=0.01)
     else:
-        assert_cameras(values, network)
+        assert_cameras(values, network, rtol=1e-4)  # far points have coordinates above 20
     assert_portable(next(tmp_path.glob("*.onnx")))
 
 
