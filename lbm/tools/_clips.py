@@ -40,11 +40,25 @@ class Converted:
         """Replace the clips of a video by those that the block writes into the yielded folder."""
         with self.outputs.staging(self._item(video)) as stage:
             yield stage / "kubric"
-            for item in self._copies(video):
-                self.copies.remove(item)
+            self._remove_copies(video)
 
     def with_earlier(self, video: Path, fault: str) -> str:
         return self.outputs.with_earlier(self._item(video), fault)
+
+    @contextmanager
+    def writing(self, video: Path) -> Iterator[None]:
+        """For programs of released versions, as is `remove`: replace the clips in place."""
+        self._remove_copies(video)
+        with self.outputs.writing(self._item(video)):
+            yield
+
+    def remove(self, video: Path) -> None:
+        self._remove_copies(video)
+        self.outputs.remove(self._item(video))
+
+    def _remove_copies(self, video: Path) -> None:
+        for item in self._copies(video):
+            self.copies.remove(item)
 
     def _item(self, video: Path) -> Item:
         """All clips that a video can give. Those that are there under its name count too, as they
