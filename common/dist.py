@@ -197,7 +197,24 @@ def parallel(model: nn.Module, device: torch.device, bf16_gradients: bool = Fals
         net = DistributedDataParallel(model, devices, gradient_as_bucket_view=True)
     if bf16_gradients:
         net.register_comm_hook(None, bf16_compress_hook)
+    elif device.type == "cpu" and world_size() > 2:  # a GPU's kernels are not exact anyway
+        net.register_comm_hook(None, _average_one_by_one)
     return net
+
+
+def _average_one_by_one(_, bucket: torch.distributed.GradBucket) -> torch.futures.Future[Tensor]:
+    """Average each gradient on its own, so that a resume is exact. The order in which the ranks are
+    summed depends on the place in a bucket, and DDP rearranges those after each start's first step.
+    """
+    buffer = bucket.buffer().div_(world_size())
+    gradients = buffer.split([parameter.numel() for parameter in bucket.parameters()])
+    sums = [torch.distributed.all_reduce(part, async_op=True).get_future() for part in gradients]
+
+    def result(all_sums: torch.futures.Future) -> Tensor:
+        all_sums.wait()  # raises if one has failed
+        return buffer
+
+    return torch.futures.collect_all(sums).then(result)
 
 
 def is_split(value: object) -> bool:

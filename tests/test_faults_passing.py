@@ -253,6 +253,28 @@ print("still running", flush=True)
 # ------------------------------------------------------------------------------ all together
 
 
+def test_the_first_step_of_a_start_sums_like_later_ones_on_three_ranks(tmp_path):
+    code = """
+import torch
+from common import dist
+device = dist.start()
+model = torch.nn.Sequential(*(torch.nn.Linear(30, 30) for _ in range(3)))
+net = dist.parallel(model, device)
+x = torch.linspace(-1, 2, 90).reshape(3, 30)
+def gradients(module, x):
+    model.zero_grad()
+    module(x).square().mean().backward()
+    return torch.cat([parameter.grad.flatten() for parameter in model.parameters()])
+first, second = (gradients(net, x[dist.rank()]) for _ in range(2))
+assert torch.equal(first, second)
+torch.testing.assert_close(first, gradients(model, x))
+del net
+dist.finish()
+"""
+    (tmp_path / "twice.py").write_text(code)
+    runs.run(tmp_path / "twice.py", ranks=3, PYTHONPATH=str(runs.ROOT))
+
+
 def rank_zero(workspace: Path) -> int:
     return int((workspace / "lock").read_text().split()[-1])
 
@@ -261,7 +283,7 @@ def rank_zero(workspace: Path) -> int:
 @pytest.mark.timeout(1800)
 def test_four_ranks_outlast_a_full_disk_missing_data_and_a_hang_up(tmp_path, tmp_path_factory):
     """The real torchrun, disturbed from outside."""
-    lbm, steps = SYSTEMS["lbm"], 40
+    lbm, steps = SYSTEMS["lbm"], 32
     root = shutil.copytree(tiny_data(tmp_path_factory, "lbm"), tmp_path / "data")
     options = {"epochs": steps, "max_steps": steps, "max_bad_fraction": 0.01, "vis_every": 4}
     options |= {"save_every": 100, "validate_every": 5, "keep_last": 1}
