@@ -299,6 +299,18 @@ def test_hanging_rank_ends_the_run_by_name(name, lab):
     assert time.monotonic() - start < 120 and lab.newest("run") == 2
 
 
+@each("lbm")
+def test_a_briefly_full_disk_leaves_no_trace(name, lab, straight):
+    """During a save, images and the first validation. The run's output goes to that disk, too."""
+    data = shutil.copytree(lab.data, lab.folder / "data")  # nothing is cached about these
+    full = {"full_disk": {"first": 1, "last": 3, "limit": 1}}
+    lab.run("run", lab.system.validate, {"vis_every": 2, "workers": 1}, faults=full, data=data)
+    run = lab.folder / "run"
+    assert logged(run) == logged(straight)
+    best = [torch.load(each / "checkpoint/best.pt", weights_only=True) for each in (run, straight)]
+    assert difference(best[0]["model"], best[1]["model"]) == []
+
+
 @each("pi3")
 def test_full_disk_while_saving(name, lab):
     """A save that fails is told and made up for by the next; where the last one fails, the run's

@@ -22,11 +22,20 @@ TESTS = {  # by the fault's name on the page
     "the disk is full or read-only during a save": [
         "test_faults.py::test_full_disk_while_saving",
         "test_common_checkpoint.py::test_full_disk_keeps_the_old_checkpoint_and_the_run",
+        "test_faults_passing.py::test_failed_writes_are_repeated_unless_replaced",
+        "test_faults_passing.py::test_the_last_save_waits_for_room",
+    ],
+    "the disk is full while logging": [
+        "test_faults.py::test_a_briefly_full_disk_leaves_no_trace",
         "test_common_log.py::test_full_disk_ends_the_log_not_the_run",
     ],
     "SIGTERM or SIGUSR1 to any process": [
         "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
         "test_faults.py::test_stop_signal_to_the_launcher_or_all",
+    ],
+    "the terminal closes (SIGHUP)": [
+        "test_faults_passing.py::test_a_hang_up_is_a_stop_signal_except_under_nohup",
+        "test_faults_passing.py::test_four_ranks_outlast_a_full_disk_missing_data_and_a_hang_up",
     ],
     "a signal or a crash during a validation": [
         "test_clusters.py::test_a_run_that_is_killed_in_a_validation_loses_no_step",
@@ -61,6 +70,17 @@ TESTS = {  # by the fault's name on the page
         "test_stereo_model.py::test_losses_with_nothing_to_count_and_with_nan",
         "test_moge_loss.py::test_images_without_geometry_give_zero_with_a_graph",
         "test_pi3_loss.py::test_an_empty_mask_gives_zero_with_a_finite_gradient",
+    ],
+    "the data set disappears for a while": [
+        "test_faults_passing.py::test_briefly_missing_data_replaces_no_sample",
+        "test_faults.py::test_a_validation_waits_for_its_data",
+    ],
+    "the training data does not come back": [
+        "test_faults.py::test_a_rank_without_data_has_all_save_first"
+    ],
+    "`TMPDIR` is too long for a socket, or is cleaned": [
+        "test_faults_passing.py::test_workers_run_with_a_long_tmpdir",
+        "test_faults_passing.py::test_workers_are_restarted_after_tmpdir_is_cleaned",
     ],
     "the weights on the GPUs drift apart": [
         "test_faults.py::test_drifting_ranks_are_found_and_nothing_is_saved",
@@ -117,7 +137,7 @@ PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 def test_every_fault_has_tests_that_exist():
     table = PAGE.split("| fault | result |\n|---|---|\n")[1].split("\n\n")[0]
     faults = re.findall(r"^\| (.*?) \| .+ \|$", table, re.M)
-    assert faults == list(TESTS) and len(faults) == 25 and all(TESTS.values())
+    assert faults == list(TESTS) and len(faults) == 30 and all(TESTS.values())
     named = [name.split("::") for names in TESTS.values() for name in names]
     assert len(named) >= 40
     for file, test in named:
