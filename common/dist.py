@@ -198,23 +198,23 @@ def parallel(model: nn.Module, device: torch.device, bf16_gradients: bool = Fals
     if bf16_gradients:
         net.register_comm_hook(None, bf16_compress_hook)
     elif device.type == "cpu" and world_size() > 2:  # a GPU's kernels are not exact anyway
-        net.register_comm_hook(None, _average_one_by_one)
+        net.register_comm_hook(None, _average_in_order)
     return net
 
 
-def _average_one_by_one(_, bucket: torch.distributed.GradBucket) -> torch.futures.Future[Tensor]:
-    """Average each gradient on its own, so that a resume is exact. The order in which the ranks are
-    summed depends on the place in a bucket, and DDP rearranges those after each start's first step.
+def _average_in_order(_, bucket: torch.distributed.GradBucket) -> torch.futures.Future[Tensor]:
+    """Average gradients in the order of the ranks, so that a resume is exact. all_reduce's order
+    depends on the place in a bucket, and DDP rearranges those after each start's first step.
     """
-    buffer = bucket.buffer().div_(world_size())
-    gradients = buffer.split([parameter.numel() for parameter in bucket.parameters()])
-    sums = [torch.distributed.all_reduce(part, async_op=True).get_future() for part in gradients]
-
-    def result(all_sums: torch.futures.Future) -> Tensor:
-        all_sums.wait()  # raises if one has failed
-        return buffer
-
-    return torch.futures.collect_all(sums).then(result)
+    for part in bucket.buffer().split(2**22):  # limits the memory for the copies
+        copies = [torch.empty_like(part) for _ in range(world_size())]
+        torch.distributed.all_gather(copies, part)
+        part.zero_()
+        for copy in copies:
+            part += copy / world_size()
+    done = torch.futures.Future()
+    done.set_result(bucket.buffer())
+    return done
 
 
 def is_split(value: object) -> bool:
