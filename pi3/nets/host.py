@@ -27,7 +27,8 @@ def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, 
             if torch.is_autocast_enabled(device):
                 with torch.autocast(device, enabled=False):
                     return wrapper(*args, **kwargs)  # it may be on for another device too
-        return function(*_upcast(args), **_upcast(kwargs))
+        args, kwargs = _upcast(args), _upcast(kwargs)
+        return function(*args, **kwargs)
 
     return wrapper
 
