@@ -381,8 +381,11 @@ def load_pickle(path, file=None):
     """Read numpy arrays and plain types. ValueError names any other class; nothing is executed."""
     if file is None and Path(path).is_file():
         with open(path, "rb") as stream:  # reading it whole first would double the memory
-            return load_pickle(path, stream)
-    file = file or io.BytesIO(storage.read_bytes(path))
+            return _unpickle(path, stream)
+    return _unpickle(path, file or io.BytesIO(storage.read_bytes(path)))
+
+
+def _unpickle(path, file):
     with storage.blame(path, "not a readable pickle"):
         return _Unpickler(file, encoding="latin1").load()
 

@@ -371,7 +371,7 @@ def test_files_are_read_where_they_cannot_be_mapped(tmp_path, monkeypatch, capsy
 
 def test_a_workspace_that_cannot_be_appended_to_is_named(words, tmp_path, monkeypatch):
     def without_append(path, mode="r", **options):
-        if mode == "a":
+        if mode in ("a", "ab"):
             raise OSError(errno.ENOTSUP, "Operation not supported")
         return open(path, mode, **options)
 

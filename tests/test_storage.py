@@ -301,6 +301,7 @@ def test_samples_from_a_store_equal_those_from_a_folder(
             train.main()
         samples.append(begun.value.args[0])
     assert store.faults == [] and len(samples[0]) >= 4
+    samples[1]["path"] = samples[1]["path"].replace(address, str(folder))
     np.testing.assert_equal(samples[0], samples[1])
 
 
