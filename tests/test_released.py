@@ -76,8 +76,8 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     assert "resumed at step 2" in (run / "log.txt").read_text()
     started = json.loads((tmp_path / "next.json").read_text())
     expected = json.loads((home / "next.json").read_text())
-    for key in ("positions", "pictures"):  # the run has read ahead: the second half is of step 4
-        started[key] = started[key][: len(started[key]) // 2]
+    for key in ("positions", "pictures"):  # the run has read ahead: keep the first of its steps
+        started[key] = started[key][: len(started[key]) // (last - 2)]
     assert started.pop("pictures") == pytest.approx(expected.pop("pictures"), abs=0.01)
     assert started == expected
     rows = runs.metrics(run)
