@@ -693,7 +693,7 @@ if os.getuid() == 0:
 os.umask(0o002)
 del sys.argv[0]
 try:
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    runpy.run_module(sys.argv[0][:-3].replace("/", "."), run_name="__main__")
 except SystemExit as end:
     if end.code != 1:  # the data check doubts such made-up data
         raise
@@ -704,10 +704,11 @@ FILES_OUT = [
     f"pi3/tools/convert.py -i {SMALL_FILE} -o {{out}}/a.safetensors",
     "pi3/tools/convert.py -i {in}/run --lora_only -o {out}/a.safetensors",
     "mvdiff/tools/convert.py -i {in}/pipeline -o {out}",
-    *(f"{it}/tools/data.py check {{data}}/{SETS[it]} --out {{out}}/a.png" for it in SETS),
-    *(f"{it}/plain.py {{data}}/{SETS[it]} {{out}} --tiny --steps 1 --batch_size 1" for it in SETS),
+    "lbm/tools/data.py check {data}/lbm/movi_f --data.frames 3 --out {out}/a.png",
+    *(f"{it}/tools/data.py check {{data}}/{SETS[it]} --out {{out}}/a.png" for it in list(SETS)[1:]),
+    *(f"{it}/plain.py {{data}}/{SETS[it]} {{out}} --tiny --steps 1 --batch_size 2" for it in SETS),
     *(f"synth/__main__.py {it} {{out}} --scenes 1" for it in SETS),
-    *(each for each in OWN_RULE if " cache " in each),
+    *(f"{each} val.objects=0" for each in OWN_RULE if " cache " in each),
     f"moge/export.py --checkpoint {SMALL_FILE} --out {{out}}/a.onnx",
 ]
 
@@ -749,7 +750,8 @@ def test_outputs_follow_the_umask_and_inputs_may_be_read_only(command, protected
     words = command.format(system=command.partition("/")[0], **paths).split()
     runs.run("-c", AS_USER, *words, XDG_CACHE_HOME=str(tmp_path / "cache"))
     assert files_in(tmp_path / "out")
-    assert_follows_umask(tmp_path)
+    for folder in (tmp_path / "out", *tmp_path.glob("cache/vision_data/*")):
+        assert_follows_umask(folder)
 
 
 @pytest.mark.parametrize(
