@@ -291,7 +291,7 @@ def match(
         shapes = f"{tuple(np.shape(left))} and {tuple(np.shape(right))}"
         raise ValueError(f"images of {shapes}: left and right must have one size")
     size = shape[-2:]
-    views = torch.stack(pair).reshape(-1, 3, *size)
+    views = torch.stack(pair).reshape(-1, 3, *size).float()
     if scale != 1:
         small = [max(32, round(side * scale)) for side in size]
         views = F.interpolate(views, small, mode="bilinear", antialias=True)

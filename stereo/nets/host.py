@@ -81,13 +81,16 @@ def eval_mode(model: object) -> Iterator[None]:
 def image_tensor(
     image: Tensor | np.ndarray, device: torch.device, white: int = 255, batches: bool = False
 ) -> Tensor:
-    """An argument of `infer` as (3, H, W) float32 in 0..white.
+    """An argument of `infer` as (3, H, W) in 0..white: float32, or uint8 if it already fits.
 
     image: an array (H, W, 3) in 0..255, or a tensor (3, H, W), uint8 or float in 0..1; a single
     channel is repeated. batches: a tensor may also be (B, 3, H, W), and then stays a batch.
     """
     pixels, given_white = _checked(image, (3, 1), batches)
-    pixels = pixels.to(device).float()
+    pixels = pixels.to(device)
+    if pixels.dtype == torch.uint8 and white == 255:
+        return pixels
+    pixels = pixels.float()
     if given_white != white:
         pixels = pixels * 255 if white == 255 else pixels / 255
     return pixels
@@ -114,10 +117,12 @@ def _checked(
         pixels = image.detach()
         white = 1 if image.is_floating_point() else 255
     else:
-        array = np.array(image, order="C")  # a copy: torch refuses negative strides
+        array = np.require(image, requirements=["C", "W"])  # contiguous and writable, for torch
         if array.ndim != 3 or array.shape[-1] not in channels:
             layout = f"(H, W, {channels[0]})"
             raise ValueError(f"an image array has shape {array.shape}, expected {layout}")
+        if min(array.strides) < 0:  # a reversed axis of length 1 counts as contiguous
+            array = array.copy()
         pixels = torch.from_numpy(array).permute(2, 0, 1)
         white = 255
     if pixels.dtype != torch.uint8:
