@@ -204,6 +204,8 @@ def forget_the_project() -> None:
     """Have its modules imported anew."""
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None) or ""
+        if not file and (ROOT / name.replace(".", "/")).is_dir():  # a folder without __init__.py
+            file = f"{ROOT}/{name}"
         if file.startswith(f"{ROOT}/") and "-packages" not in file and name != "__main__":
             del sys.modules[name]
 
