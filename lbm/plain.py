@@ -1,4 +1,7 @@
-"""Train LBM in one file. Start here, then read model.py and loss.py.
+"""Train LBM in one file.
+
+Read from the top: the recipe, `main` with the training loop, the step, the loss and the optimizer.
+You can stop at the section "data", and continue with model.py and loss.py.
 
 torchrun --nproc_per_node 4 lbm/plain.py DATA OUT     from an ImageNet ResNet-18; downloads 47 MB
 python lbm/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
@@ -58,6 +61,8 @@ from .nets.pretrained import find_file, known_arguments, load_weights, read_file
 Recipe = dict[str, Any]
 Batch = dict[str, Tensor]
 
+# ------------------------------------------------------------------------ recipe
+
 PUBLISHED: Recipe = {
     "tiny": False,
     "model": {"input_size": (384, 512)},  # arguments of LBM
@@ -70,7 +75,7 @@ PUBLISHED: Recipe = {
     "augment": True,  # zoom, crop, flip, colours
     "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
-    "accumulation": 1,  # batches per step
+    "accumulation": 1,  # gradient accumulation, in batches
     "lr": 5e-4,  # peak of a cosine
     "warmup": 0.01,  # fraction of the steps
     "weight_decay": 1e-5,
@@ -90,8 +95,6 @@ TINY: Recipe = PUBLISHED | {
     "lr": 1e-3,
     "workers": 1,
 }
-EARLIER: Recipe = {"init": None}  # for checkpoints of earlier versions, which store no recipe
-_ADDED: Recipe = {"allow_random_backbone": True}  # for runs that began before this entry existed
 LOSS = {
     "classification": 3.0,  # the right cell
     "visibility": 1.0,
@@ -103,7 +106,153 @@ IMAGES = (".png", ".jpg", ".jpeg", ".webp")
 MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
 
 
-# ------------------------------------------------------------------------------ data
+# ------------------------------------------------------------------------ training loop
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    path = args.out / "model.pt"
+    with one_line_errors():
+        rank, world_size, device = start_process()
+        _print_device(device, world_size)
+        _check_out(args.out)
+        saved = read_file(path) if path.exists() else {}  # empty for a new run
+        recipe = choose_recipe(args, saved)
+        samples = Samples(
+            args.data, recipe["size"], recipe["frames"], recipe["points"], recipe["augment"]
+        )
+        _print(f"data: {samples}")
+        model, recipe = _new_or_resumed_model(recipe, saved, path)
+        start = saved.get("step", 0)
+        log = _LossLog(args.out, start, rank)
+    model.to(device).train()
+    _print_summary(model, recipe, world_size, device)
+
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    if saved:
+        _print_resume(path, saved, recipe, args.steps)
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+    stream = _stream_batches(samples, recipe, start, rank, device)
+
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(recipe["accumulation"])]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
+        log.add(loss, skipped)
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            log.write(step, optimizer.param_groups[0]["lr"])
+            if log.skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict(),
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    log.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+    history: list[Batch] | None = None,  # see compute_loss
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    statistics = [buffer for name, buffer in net.named_buffers() if ".running_" in name]
+    old_statistics = torch.cat(statistics)
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch, history)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+
+    # A skipped step must not stay in the batch norms either
+    kept = torch.where(skipped, old_statistics, torch.cat(statistics))
+    torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
+    return loss, skipped
+
+
+# ------------------------------------------------------------------------ loss
+
+
+def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = None) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32.
+
+    history: a list that receives the terms of the loss, for TensorBoard.
+    """
+    video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
+    with torch.autocast(video.device.type, amp_dtype(video.device), enabled=video.is_cuda):
+        out = net(video, batch["queries"], batch["tracks"])
+    terms = total_loss(out, batch, LOSS)
+    if history is not None:
+        history.append({name: term.detach() for name, term in terms.items()})
+    return terms["loss"]
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+# ------------------------------------------------------------------------ optimizer
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    groups = [{"params": list(model.parameters()), "lr_scale": 1.0}]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ...: a linear warm-up, then a cosine to 0."""
+    warmup_steps = int(recipe["warmup"] * recipe["steps"])
+    if step < warmup_steps:
+        lr_factor = (step + 1) / warmup_steps
+    else:
+        progress = (step - warmup_steps) / (recipe["steps"] - warmup_steps)
+        lr_factor = (1 + math.cos(math.pi * progress)) / 2
+    for group in optimizer.param_groups:
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+# ------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
@@ -274,7 +423,35 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     return default_collate(batch)
 
 
-# ------------------------------------------------------------------------------ network and loss
+def _stream_batches(
+    samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
+) -> Iterator[Batch]:
+    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    return ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+
+# ------------------------------------------------------------------------ initial weights
+
+
+def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[LBM, Recipe]:
+    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+    if saved:
+        model = build_model(recipe)
+        load_weights(model, saved["model"], path)
+    else:
+        model, recipe = initial_model(recipe)
+        _print(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
+    return model, recipe
 
 
 def build_model(recipe: Recipe) -> LBM:
@@ -309,87 +486,7 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
     return model, recipe
 
 
-def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
-    if device.type != "cuda":
-        return None
-    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.bfloat16 if has_bf16 else torch.float16
-
-
-def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = None) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
-
-    history: a list that receives the terms of the loss, for TensorBoard.
-    """
-    video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
-    with torch.autocast(video.device.type, amp_dtype(video.device), enabled=video.is_cuda):
-        out = net(video, batch["queries"], batch["tracks"])
-    terms = total_loss(out, batch, LOSS)
-    if history is not None:
-        history.append({name: term.detach() for name, term in terms.items()})
-    return terms["loss"]
-
-
-# ------------------------------------------------------------------------------ optimization
-
-
-def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
-    groups = [{"params": list(model.parameters()), "lr_scale": 1.0}]
-    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
-
-
-def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ...: a linear warm-up, then a cosine to 0."""
-    warmup_steps = int(recipe["warmup"] * recipe["steps"])
-    if step < warmup_steps:
-        lr_factor = (step + 1) / warmup_steps
-    else:
-        progress = (step - warmup_steps) / (recipe["steps"] - warmup_steps)
-        lr_factor = (1 + math.cos(math.pi * progress)) / 2
-    for group in optimizer.param_groups:
-        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
-
-
-def train_step(
-    net: Any,  # the model, or DistributedDataParallel around it
-    batches: list[Batch],
-    optimizer: torch.optim.AdamW,
-    scaler: torch.GradScaler,
-    recipe: Recipe,
-    history: list[Batch] | None = None,  # see compute_loss
-) -> tuple[Tensor, Tensor]:
-    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
-    statistics = [buffer for name, buffer in net.named_buffers() if ".running_" in name]
-    old_statistics = torch.cat(statistics)
-    optimizer.zero_grad()
-    losses = []
-    for batch in batches:
-        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
-        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
-            loss = compute_loss(net, batch, history)
-            scaler.scale(loss / len(batches)).backward()
-        losses.append(loss.detach())
-    loss = torch.stack(losses).mean()
-    if dist.is_initialized():
-        dist.all_reduce(loss)
-        loss /= dist.get_world_size()
-
-    scaler.unscale_(optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
-    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
-    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
-    optimizer.step()
-    scaler.update()
-
-    # A skipped step must not stay in the batch norms either
-    kept = torch.where(skipped, old_statistics, torch.cat(statistics))
-    torch._foreach_copy_(statistics, kept.split([len(buffer) for buffer in statistics]))
-    return loss, skipped
-
-
-# ------------------------------------------------------------------------------ the run
+# ------------------------------------------------------------------------ set-up
 
 
 def parse_args() -> argparse.Namespace:
@@ -416,14 +513,6 @@ def parse_args() -> argparse.Namespace:
         if value is not None and not least <= value < math.inf:
             parser.error(f"--{name} is {value}: give a number of at least {least}")
     return args
-
-
-def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
-    others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
-    for pattern in others:
-        for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
@@ -464,6 +553,14 @@ def start_process() -> tuple[int, int, torch.device]:
     return rank, world_size, device
 
 
+def _check_out(out: Path) -> None:
+    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
+    for pattern in others:
+        for path in out.glob(pattern):
+            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+
+
 @contextmanager
 def one_line_errors() -> Iterator[None]:
     """Around code that reads the user's files: report a mistake in them without a traceback."""
@@ -473,6 +570,18 @@ def one_line_errors() -> Iterator[None]:
         message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
         print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
         sys.exit(2)
+
+
+# ------------------------------------------------------------------------ checkpoint and log
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
 
 
 def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
@@ -487,6 +596,39 @@ def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[s
     optimizer.load_state_dict(state)
 
 
+class _LossLog:
+    """Collects losses on the device, so that only `write` waits for the GPU."""
+
+    def __init__(self, out: Path, start: int, rank: int):
+        # purge_step hides what an interrupted run has logged after its last checkpoint
+        self.writer = SummaryWriter(out, purge_step=start + 1) if rank == 0 else None
+        self.losses: list[Tensor] = []
+        self.skips: list[Tensor] = []
+        self.history: list[Batch] = []  # the loss terms, appended by compute_loss
+        self.skips_in_a_row: Tensor | int = 0
+
+    def add(self, loss: Tensor, skipped: Tensor) -> None:
+        self.losses.append(loss)
+        self.skips.append(skipped)
+        self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
+
+    def write(self, step: int, lr: float) -> None:
+        """Send the means since the last call to the terminal and to TensorBoard."""
+        mean_loss = torch.stack(self.losses).nanmean().item()
+        skip_count = int(torch.stack(self.skips).sum())
+        note = f"  {skip_count} skipped: not finite" if skip_count else ""
+        _print(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+        if self.writer:
+            write_scalars(self.writer, step, mean_loss, lr, self.history)
+        self.losses.clear()
+        self.skips.clear()
+        self.history.clear()
+
+    def close(self) -> None:
+        if self.writer:
+            self.writer.close()
+
+
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
@@ -499,121 +641,39 @@ def write_scalars(
         writer.add_scalar(tag, value, step)
 
 
-def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
-    with open(f"{path}.tmp", "wb") as file:
-        torch.save(checkpoint, file)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(f"{path}.tmp", path)
+def _print(line: str) -> None:
+    """Print on rank 0 only."""
+    if int(os.environ.get("RANK", 0)) == 0:
+        print(line, flush=True)
 
 
-def main() -> tuple[nn.Module, torch.optim.AdamW]:
-    args = parse_args()
-    with one_line_errors():
-        rank, world_size, device = start_process()
-    log = partial(print, flush=True) if rank == 0 else lambda line: None
+def _print_device(device: torch.device, world_size: int) -> None:
     processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
-    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+    _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
-    # Recipe, data and network, of a new run or of the one in OUT
-    path = args.out / "model.pt"
-    with one_line_errors():
-        _check_out(args.out)
-        saved = read_file(path) if path.exists() else {}  # on the CPU
-        recipe = choose_recipe(args, saved)
-        samples = Samples(
-            args.data, recipe["size"], recipe["frames"], recipe["points"], recipe["augment"]
-        )
-        log(f"data: {samples}")
-        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
-        if saved:
-            model = build_model(recipe)
-            load_weights(model, saved["model"], path)
-        else:
-            model, recipe = initial_model(recipe)
-            log(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
-        start = saved.get("step", 0)
-        # purge_step hides what an interrupted run has logged after its last checkpoint
-        writer = SummaryWriter(args.out, purge_step=start + 1) if rank == 0 else None
-    model.to(device).train()
+
+def _print_summary(model: nn.Module, recipe: Recipe, world_size: int, device: torch.device) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
-    log(f"recipe: {recipe}")
-    log(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
-    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
-    log(describe_kernel(recipe["model"].get("msda", "auto"), device))
+    _print(f"recipe: {recipe}")
+    _print(f"clips per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+    _print(describe_kernel(recipe["model"].get("msda", "auto"), device))
 
-    # Optimizer, and what else a checkpoint holds
-    optimizer = build_optimizer(model, recipe)
-    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
-    if saved:
-        log(f"resuming {path} after step {start}")
-        planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
-        if args.steps is None and planned != recipe["steps"]:
-            change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
-            log(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
-        load_optimizer(optimizer, model, saved)
-        if saved.get("scaler"):
-            scaler.load_state_dict(saved["scaler"])
-    del saved
-    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
 
-    # The loader's workers turn batch numbers into batches, by `get_batch`
-    accumulation = recipe["accumulation"]
-    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
-    loader = DataLoader(
-        indices,
-        batch_size=None,
-        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
-        num_workers=recipe["workers"],
-        pin_memory=device.type == "cuda",
-    )
-    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
+    """Warn if the length of the run changes although --steps was not given."""
+    _print(f"resuming {path} after step {saved['step']}")
+    planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
+    if steps is None and planned != recipe["steps"]:
+        change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
+        _print(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
 
-    losses, skips, history = [], [], []  # since the last line of the log
-    skips_in_a_row = 0
-    for step in range(start + 1, recipe["steps"] + 1):
-        with one_line_errors():
-            batches = [next(stream) for _ in range(accumulation)]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
-        set_lr(optimizer, step - 1, recipe)
-        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, history)
-        losses.append(loss)
-        skips.append(skipped)
-        skips_in_a_row = (skips_in_a_row + 1) * skipped
 
-        is_last = step == recipe["steps"]
-        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
-            mean_loss = torch.stack(losses).nanmean().item()
-            skip_count = int(torch.stack(skips).sum())
-            lr = optimizer.param_groups[0]["lr"]
-            note = f"  {skip_count} skipped: not finite" if skip_count else ""
-            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
-            if writer:
-                write_scalars(writer, step, mean_loss, lr, history)
-            if skips_in_a_row >= MAX_SKIPS:
-                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-            losses.clear()
-            skips.clear()
-            history.clear()
+# ------------------------------------------------------------------------ earlier versions
 
-        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
-            checkpoint = {
-                "model": model.state_dict(),
-                "config": recipe["model"],
-                "recipe": recipe,
-                "step": step,
-                "optimizer": optimizer.state_dict(),
-                "scaler": scaler.state_dict(),
-            }
-            save_checkpoint(checkpoint, path)
-
-    if writer:
-        writer.close()
-    if world_size > 1:
-        dist.destroy_process_group()
-    return model, optimizer
+EARLIER: Recipe = {"init": None}  # for checkpoints of earlier versions, which store no recipe
+_ADDED: Recipe = {"allow_random_backbone": True}  # for runs that began before this entry existed
 
 
 if __name__ == "__main__":

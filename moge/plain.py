@@ -1,4 +1,7 @@
-"""Train MoGe in one file. Start here, then read model.py and loss.py.
+"""Train MoGe in one file.
+
+Read from the top: the recipe, `main` with the training loop, the step, the loss and the optimizer.
+You can stop at the section "data", and continue with model.py and loss.py.
 
 torchrun --nproc_per_node 8 moge/plain.py DATA OUT     MoGe-1 from DINOv2; downloads 1.2 GB
 python moge/plain.py DATA OUT --tiny --steps 300       a small network, for a laptop
@@ -57,6 +60,8 @@ from .nets.published import dinov2_name, from_transformers
 Recipe = dict[str, Any]
 Batch = dict[str, Tensor]
 
+# ------------------------------------------------------------------------ recipe
+
 PUBLISHED: Recipe = {
     "tiny": False,
     "model": {  # arguments of MoGeV1
@@ -79,7 +84,7 @@ PUBLISHED: Recipe = {
     "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
     "steps": 160_000,
     "batch_size": 2,  # images per GPU
-    "accumulation": 16,  # batches per step: 256 images on 8 GPUs
+    "accumulation": 16,  # gradient accumulation, in batches: 256 images on 8 GPUs
     "lr": 1e-4,  # of the head
     "encoder_lr_scale": 0.1,  # factor on it for the encoder
     "schedule": "halving",  # halving | linear, see set_lr
@@ -87,8 +92,8 @@ PUBLISHED: Recipe = {
     "halve_every": 25_000,  # steps, after those
     "weight_decay": 0.01,
     "grad_clip": 1.0,  # global norm
-    "ema_decay": 0.999,  # per step, of the averaged weights
-    "checkpointing": True,  # recompute activations in the backward pass
+    "ema_decay": 0.999,  # per step, for the exponential moving average (EMA) of the weights
+    "checkpointing": True,  # gradient checkpointing: recompute activations to save memory
     "seed": 0,
     "workers": 8,  # loader processes per GPU
     "log_every": 20,  # steps
@@ -123,24 +128,218 @@ VERSION_2: Recipe = {
     "align_resolution": 48,
     "patches": [(4, 24, 16), (16, 12, 256), (64, 6, 4096)],
 }
-_EARLIER_STEPS = 1_000_000  # the default length once, which runs that began with it keep
-_ADDED: Recipe = {"only_known": ()}  # for runs that began before this entry existed
-# For checkpoints of earlier versions, which store no recipe
-EARLIER: Recipe = {
-    "init": None,
-    "steps": _EARLIER_STEPS,
-    "low_resolution_steps": math.inf,
-    "encoder_lr_scale": 1.0,
-    "batch_size": 8,
-    "accumulation": 1,
-    "schedule": "linear",
-}
 # The rougher the depth, the fewer levels of "patches" have a local loss
 PATCH_LEVELS = {"synthetic": 3, "sfm": 2, "lidar": 1}
 MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
 
 
-# ------------------------------------------------------------------------------ data
+# ------------------------------------------------------------------------ training loop
+
+
+def main() -> tuple[nn.Module, torch.optim.AdamW]:
+    args = parse_args()
+    path = args.out / "model.pt"
+    with one_line_errors():
+        rank, world_size, device = start_process()
+        _print_device(device, world_size)
+        _check_out(args.out)
+        saved = read_file(path) if path.exists() else {}  # empty for a new run
+        recipe = choose_recipe(args, saved)
+        samples = Samples(args.data, augment=recipe["augment"])
+        _print(f"data: {samples}")
+        model, recipe = _new_or_resumed_model(recipe, saved, path)
+        start = saved.get("step", 0)
+        log = _LossLog(args.out, start, rank)
+    model.to(device).train()
+    _print_summary(model, recipe, world_size)
+
+    optimizer = build_optimizer(model, recipe)
+    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
+    trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
+    ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
+    if saved:
+        _print_resume(path, saved, recipe, args.steps)
+        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
+        load_optimizer(optimizer, model, saved)
+        if saved.get("scaler"):
+            scaler.load_state_dict(saved["scaler"])
+    del saved
+    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
+    stream = _stream_batches(samples, recipe, start, rank, device)
+
+    for step in range(start + 1, recipe["steps"] + 1):
+        with one_line_errors():
+            batches = [next(stream) for _ in range(recipe["accumulation"])]
+        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
+        set_lr(optimizer, step - 1, recipe)
+        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, log.history)
+        update_ema(ema, trained, step - 1, recipe["ema_decay"])
+        log.add(loss, skipped)
+
+        is_last = step == recipe["steps"]
+        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            log.write(step, optimizer.param_groups[0]["lr"])
+            if log.skips_in_a_row >= MAX_SKIPS:
+                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
+            checkpoint = {
+                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
+                "trained": {name: parameter.detach() for name, parameter in trained.items()},
+                "config": recipe["model"],
+                "recipe": recipe,
+                "step": step,
+                "optimizer": optimizer.state_dict(),
+                "scaler": scaler.state_dict(),
+            }
+            save_checkpoint(checkpoint, path)
+
+    log.close()
+    if world_size > 1:
+        dist.destroy_process_group()
+    return model, optimizer
+
+
+def train_step(
+    net: Any,  # the model, or DistributedDataParallel around it
+    batches: list[Batch],
+    optimizer: torch.optim.AdamW,
+    scaler: torch.GradScaler,
+    recipe: Recipe,
+    step: int,
+    history: list[Batch] | None = None,  # see compute_loss
+) -> tuple[Tensor, Tensor]:
+    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
+    optimizer.zero_grad()
+    losses = []
+    for batch in batches:
+        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
+        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
+            loss = compute_loss(net, batch, recipe, step, history)
+            scaler.scale(loss / len(batches)).backward()
+        losses.append(loss.detach())
+    loss = torch.stack(losses).mean()
+    if dist.is_initialized():
+        dist.all_reduce(loss)
+        loss /= dist.get_world_size()
+
+    scaler.unscale_(optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
+    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
+    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
+    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
+    optimizer.step()
+    scaler.update()
+    return loss, skipped
+
+
+# ------------------------------------------------------------------------ loss
+
+
+def compute_loss(
+    net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0, history: list[Batch] | None = None
+) -> Tensor:
+    """The network runs in 16 bits on a GPU, the loss always in float32.
+
+    history: a list that receives the terms of the loss, for TensorBoard.
+    """
+    image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
+    num_tokens, most = recipe["num_tokens"]
+    if step > recipe["low_resolution_steps"]:
+        shared = np.random.default_rng([recipe["seed"], step, 0, 1])  # the same on all ranks
+        num_tokens = int(shared.integers(num_tokens, most + 1))
+    with torch.autocast(image.device.type, amp_dtype(image.device), enabled=image.is_cuda):
+        out = net(image, num_tokens)
+
+    sky = batch["depth"].isinf()
+    depth = batch["depth"] * (recipe["depth_unit"] or 1)
+    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # which does not mark the sky
+    masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
+    out, truth = planes(out, batch | {"depth": depth} | masks)
+
+    # Points are compared after the best scale and shift, of the whole image and of patches
+    whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
+    terms = {"global": whole["loss"]}
+    out["scale"] = whole["scale"]  # which that of a patch must resemble
+    for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
+        options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
+        terms[f"patch_{level}"] = affine_invariant_local_loss(out, truth, **options)["loss"]
+
+    if "mask_logit" in out:
+        terms |= version_2_terms(out, truth, recipe)
+    else:
+        if recipe["label_type"] == "synthetic":
+            terms["normal"] = normal_loss(out, truth)["loss"]
+        terms["mask_l2"] = mask_l2_loss(out, truth)["loss"]
+    if history is not None:
+        history.append({name: term.detach() for name, term in terms.items()})
+    return torch.stack(list(terms.values())).sum(0).mean()
+
+
+def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
+    """MoGe-2's weighted terms (B,) for the mask, the surfaces and the metric scale."""
+    terms = {"mask": 0.1 * mask_bce_loss(out, truth)["loss"]}
+    is_smooth = recipe["label_type"] != "lidar"
+    if is_smooth:
+        terms["normal"] = edge_loss(out, truth)["loss"]
+    # A head whose term does not apply gets a gradient of zero: DDP waits for all of them
+    if "normal" in out:
+        normals = []
+        for points in depth_to_points(truth["depth"], truth["intrinsics"]):
+            normal, known = points_to_normal(points, points[..., 2].isfinite(), max_angle=88)
+            normals.append(torch.where(known[..., None] & is_smooth, normal, torch.nan))
+        terms["normal_map"] = 0.1 * normal_map_loss(out, {"normal": torch.stack(normals)})["loss"]
+    if "metric_scale" in out:
+        is_metric = recipe["depth_unit"] is not None
+        terms["metric_scale"] = 0.1 * metric_scale_loss(out, {"is_metric": is_metric})["loss"]
+    return terms
+
+
+def amp_dtype(device: torch.device) -> torch.dtype | None:
+    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
+    if device.type != "cuda":
+        return None
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.bfloat16 if has_bf16 else torch.float16
+
+
+# ------------------------------------------------------------------------ optimizer
+
+
+def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
+    head = [p for name, p in model.named_parameters() if "backbone." not in name]
+    encoder = [p for name, p in model.named_parameters() if "backbone." in name]
+    groups = [
+        {"name": "head", "params": head, "lr_scale": 1.0},
+        {"name": "encoder", "params": encoder, "lr_scale": recipe["encoder_lr_scale"]},
+    ]
+    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
+
+
+def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
+    """For step 0, 1, ... halving: the encoder waits for the random head to settle and warms up,
+    then both rates halve at intervals. linear: 1 % of warm-up, then a straight line to 0.
+    """
+    wait = recipe["encoder_wait"]
+    for group in optimizer.param_groups:
+        if recipe["schedule"] == "linear":
+            lr_factor = min(100 * (step + 1) / recipe["steps"], 1 - step / recipe["steps"])
+        elif step >= 2 * wait:
+            lr_factor = 0.5 ** ((step - 2 * wait) // recipe["halve_every"])
+        elif group["name"] == "encoder":
+            lr_factor = max(0, step / wait - 1)
+        else:
+            lr_factor = 1
+        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
+
+
+@torch.no_grad()
+def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
+    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
+    decay = min(decay, (1 + step) / (10 + step))
+    torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
+
+
+# ------------------------------------------------------------------------ data
 
 
 class Samples(Dataset):
@@ -273,7 +472,35 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     return default_collate(batch)
 
 
-# ------------------------------------------------------------------------------ network and loss
+def _stream_batches(
+    samples: Samples, recipe: Recipe, start: int, rank: int, device: torch.device
+) -> Iterator[Batch]:
+    """The batches after step `start`, on the device. The loader's workers call `get_batch`."""
+    accumulation = recipe["accumulation"]
+    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
+    loader = DataLoader(
+        indices,
+        batch_size=None,
+        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
+        num_workers=recipe["workers"],
+        pin_memory=device.type == "cuda",
+    )
+    return ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+
+
+# ------------------------------------------------------------------------ initial weights
+
+
+def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[MoGe, Recipe]:
+    """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
+    torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
+    if saved:
+        model = build_model(recipe)
+        load_weights(model, saved["model"], path)
+    else:
+        _print(f"starting from {recipe['init'] or 'random weights'}")
+        model, recipe = initial_model(recipe)
+    return model, recipe
 
 
 def build_model(recipe: Recipe) -> MoGe:
@@ -309,149 +536,7 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
     return model, recipe
 
 
-def amp_dtype(device: torch.device) -> torch.dtype | None:
-    """bf16 on a GPU that has it, fp16 on an older one (V100, T4), no autocast on a CPU."""
-    if device.type != "cuda":
-        return None
-    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.bfloat16 if has_bf16 else torch.float16
-
-
-def compute_loss(
-    net: nn.Module, batch: Batch, recipe: Recipe, step: int = 0, history: list[Batch] | None = None
-) -> Tensor:
-    """The network runs in 16 bits on a GPU, the loss always in float32.
-
-    history: a list that receives the terms of the loss, for TensorBoard.
-    """
-    image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
-    num_tokens, most = recipe["num_tokens"]
-    if step > recipe["low_resolution_steps"]:
-        shared = np.random.default_rng([recipe["seed"], step, 0, 1])  # the same on all ranks
-        num_tokens = int(shared.integers(num_tokens, most + 1))
-    with torch.autocast(image.device.type, amp_dtype(image.device), enabled=image.is_cuda):
-        out = net(image, num_tokens)
-
-    sky = batch["depth"].isinf()
-    depth = batch["depth"] * (recipe["depth_unit"] or 1)
-    is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # which does not mark the sky
-    masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
-    out, truth = planes(out, batch | {"depth": depth} | masks)
-
-    # Points are compared after the best scale and shift, of the whole image and of patches
-    whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
-    terms = {"global": whole["loss"]}
-    out["scale"] = whole["scale"]  # which that of a patch must resemble
-    for level, align_resolution, count in recipe["patches"][: PATCH_LEVELS[recipe["label_type"]]]:
-        options = {"level": level, "align_resolution": align_resolution, "num_patches": count}
-        terms[f"patch_{level}"] = affine_invariant_local_loss(out, truth, **options)["loss"]
-
-    if "mask_logit" in out:
-        terms |= version_2_terms(out, truth, recipe)
-    else:
-        if recipe["label_type"] == "synthetic":
-            terms["normal"] = normal_loss(out, truth)["loss"]
-        terms["mask_l2"] = mask_l2_loss(out, truth)["loss"]
-    if history is not None:
-        history.append({name: term.detach() for name, term in terms.items()})
-    return torch.stack(list(terms.values())).sum(0).mean()
-
-
-def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
-    """MoGe-2's weighted terms (B,) for the mask, the surfaces and the metric scale."""
-    terms = {"mask": 0.1 * mask_bce_loss(out, truth)["loss"]}
-    is_smooth = recipe["label_type"] != "lidar"
-    if is_smooth:
-        terms["normal"] = edge_loss(out, truth)["loss"]
-    # A head whose term does not apply gets a gradient of zero: DDP waits for all of them
-    if "normal" in out:
-        normals = []
-        for points in depth_to_points(truth["depth"], truth["intrinsics"]):
-            normal, known = points_to_normal(points, points[..., 2].isfinite(), max_angle=88)
-            normals.append(torch.where(known[..., None] & is_smooth, normal, torch.nan))
-        terms["normal_map"] = 0.1 * normal_map_loss(out, {"normal": torch.stack(normals)})["loss"]
-    if "metric_scale" in out:
-        is_metric = recipe["depth_unit"] is not None
-        terms["metric_scale"] = 0.1 * metric_scale_loss(out, {"is_metric": is_metric})["loss"]
-    return terms
-
-
-def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
-    """(B,): the sum of these terms, for code that was written for earlier versions."""
-    return torch.stack(list(version_2_terms(out, truth, recipe).values())).sum(0)
-
-
-# ------------------------------------------------------------------------------ optimization
-
-
-def build_optimizer(model: nn.Module, recipe: Recipe) -> torch.optim.AdamW:
-    head = [p for name, p in model.named_parameters() if "backbone." not in name]
-    encoder = [p for name, p in model.named_parameters() if "backbone." in name]
-    groups = [
-        {"name": "head", "params": head, "lr_scale": 1.0},
-        {"name": "encoder", "params": encoder, "lr_scale": recipe["encoder_lr_scale"]},
-    ]
-    return torch.optim.AdamW(groups, recipe["lr"], weight_decay=recipe["weight_decay"], fused=True)
-
-
-def set_lr(optimizer: torch.optim.AdamW, step: int, recipe: Recipe) -> None:
-    """For step 0, 1, ... halving: the encoder waits for the random head to settle and warms up,
-    then both rates halve at intervals. linear: 1 % of warm-up, then a straight line to 0.
-    """
-    wait = recipe["encoder_wait"]
-    for group in optimizer.param_groups:
-        if recipe["schedule"] == "linear":
-            lr_factor = min(100 * (step + 1) / recipe["steps"], 1 - step / recipe["steps"])
-        elif step >= 2 * wait:
-            lr_factor = 0.5 ** ((step - 2 * wait) // recipe["halve_every"])
-        elif group["name"] == "encoder":
-            lr_factor = max(0, step / wait - 1)
-        else:
-            lr_factor = 1
-        group["lr"] = recipe["lr"] * group["lr_scale"] * lr_factor
-
-
-def train_step(
-    net: Any,  # the model, or DistributedDataParallel around it
-    batches: list[Batch],
-    optimizer: torch.optim.AdamW,
-    scaler: torch.GradScaler,
-    recipe: Recipe,
-    step: int,
-    history: list[Batch] | None = None,  # see compute_loss
-) -> tuple[Tensor, Tensor]:
-    """One update. Returns the mean loss over all ranks, and whether the update was skipped."""
-    optimizer.zero_grad()
-    losses = []
-    for batch in batches:
-        is_deferred = isinstance(net, DistributedDataParallel) and batch is not batches[-1]
-        with net.no_sync() if is_deferred else nullcontext():  # one all-reduce per step
-            loss = compute_loss(net, batch, recipe, step, history)
-            scaler.scale(loss / len(batches)).backward()
-        losses.append(loss.detach())
-    loss = torch.stack(losses).mean()
-    if dist.is_initialized():
-        dist.all_reduce(loss)
-        loss /= dist.get_world_size()
-
-    scaler.unscale_(optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
-    skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
-    # As scaler.step does, but in bf16 too: fused AdamW reads the flag without a wait for the GPU
-    optimizer.found_inf = skipped.float()  # pyright: ignore[reportAttributeAccessIssue]
-    optimizer.step()
-    scaler.update()
-    return loss, skipped
-
-
-@torch.no_grad()
-def update_ema(ema: dict[str, Tensor], trained: dict[str, Tensor], step: int, decay: float) -> None:
-    """Move the averaged weights towards the trained ones; faster at first, to forget the start."""
-    decay = min(decay, (1 + step) / (10 + step))
-    torch._foreach_lerp_(list(ema.values()), list(trained.values()), 1 - decay)
-
-
-# ------------------------------------------------------------------------------ the run
+# ------------------------------------------------------------------------ set-up
 
 
 def parse_args() -> argparse.Namespace:
@@ -475,14 +560,6 @@ def parse_args() -> argparse.Namespace:
         if value is not None and not least <= value < math.inf:
             parser.error(f"--{name} is {value}: give a number of at least {least}")
     return args
-
-
-def _check_out(out: Path) -> None:
-    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
-    others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
-    for pattern in others:
-        for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
 
 
 def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
@@ -523,6 +600,14 @@ def start_process() -> tuple[int, int, torch.device]:
     return rank, world_size, device
 
 
+def _check_out(out: Path) -> None:
+    """Refuse a folder with weights that `--checkpoint OUT` would load instead of this run's."""
+    others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
+    for pattern in others:
+        for path in out.glob(pattern):
+            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+
+
 @contextmanager
 def one_line_errors() -> Iterator[None]:
     """Around code that reads the user's files: report a mistake in them without a traceback."""
@@ -532,6 +617,18 @@ def one_line_errors() -> Iterator[None]:
         message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
         print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
         sys.exit(2)
+
+
+# ------------------------------------------------------------------------ checkpoint and log
+
+
+def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
+    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
+    with open(f"{path}.tmp", "wb") as file:
+        torch.save(checkpoint, file)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(f"{path}.tmp", path)
 
 
 def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
@@ -546,6 +643,39 @@ def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[s
     optimizer.load_state_dict(state)
 
 
+class _LossLog:
+    """Collects losses on the device, so that only `write` waits for the GPU."""
+
+    def __init__(self, out: Path, start: int, rank: int):
+        # purge_step hides what an interrupted run has logged after its last checkpoint
+        self.writer = SummaryWriter(out, purge_step=start + 1) if rank == 0 else None
+        self.losses: list[Tensor] = []
+        self.skips: list[Tensor] = []
+        self.history: list[Batch] = []  # the loss terms, appended by compute_loss
+        self.skips_in_a_row: Tensor | int = 0
+
+    def add(self, loss: Tensor, skipped: Tensor) -> None:
+        self.losses.append(loss)
+        self.skips.append(skipped)
+        self.skips_in_a_row = (self.skips_in_a_row + 1) * skipped
+
+    def write(self, step: int, lr: float) -> None:
+        """Send the means since the last call to the terminal and to TensorBoard."""
+        mean_loss = torch.stack(self.losses).nanmean().item()
+        skip_count = int(torch.stack(self.skips).sum())
+        note = f"  {skip_count} skipped: not finite" if skip_count else ""
+        _print(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
+        if self.writer:
+            write_scalars(self.writer, step, mean_loss, lr, self.history)
+        self.losses.clear()
+        self.skips.clear()
+        self.history.clear()
+
+    def close(self) -> None:
+        if self.writer:
+            self.writer.close()
+
+
 def write_scalars(
     writer: SummaryWriter, step: int, loss: float, lr: float, history: list[Batch]
 ) -> None:
@@ -558,125 +688,55 @@ def write_scalars(
         writer.add_scalar(tag, value, step)
 
 
-def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
-    """Replace the file at once: a run that is killed leaves the old checkpoint or the new one."""
-    with open(f"{path}.tmp", "wb") as file:
-        torch.save(checkpoint, file)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(f"{path}.tmp", path)
+def _print(line: str) -> None:
+    """Print on rank 0 only."""
+    if int(os.environ.get("RANK", 0)) == 0:
+        print(line, flush=True)
 
 
-def main() -> tuple[nn.Module, torch.optim.AdamW]:
-    args = parse_args()
-    with one_line_errors():
-        rank, world_size, device = start_process()
-    log = partial(print, flush=True) if rank == 0 else lambda line: None
+def _print_device(device: torch.device, world_size: int) -> None:
     processes = f"{world_size} processes, {dist.get_backend()}" if world_size > 1 else "1 process"
-    log(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
+    _print(f"device: {device.type}, {amp_dtype(device) or torch.float32}, {processes}")
 
-    # Recipe, data and network, of a new run or of the one in OUT
-    path = args.out / "model.pt"
-    with one_line_errors():
-        _check_out(args.out)
-        saved = read_file(path) if path.exists() else {}  # on the CPU
-        recipe = choose_recipe(args, saved)
-        samples = Samples(args.data, augment=recipe["augment"])
-        log(f"data: {samples}")
-        torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
-        if saved:
-            model = build_model(recipe)
-            load_weights(model, saved["model"], path)
-        else:
-            log(f"starting from {recipe['init'] or 'random weights'}")
-            model, recipe = initial_model(recipe)
-        start = saved.get("step", 0)
-        # purge_step hides what an interrupted run has logged after its last checkpoint
-        writer = SummaryWriter(args.out, purge_step=start + 1) if rank == 0 else None
-    model.to(device).train()
+
+def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
     total = sum(parameter.numel() for parameter in model.parameters())
     trainable = sum(p.numel() for p in model.parameters() if p.requires_grad)
-    log(f"recipe: {recipe}")
-    log(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
-    log(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+    _print(f"recipe: {recipe}")
+    _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
+    _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
-        log("WARNING: without --depth_unit the metric scale is not supervised, and will drift")
+        _print("WARNING: without --depth_unit the metric scale is not supervised, and will drift")
 
-    # Optimizer, and what else a checkpoint holds
-    optimizer = build_optimizer(model, recipe)
-    scaler = torch.GradScaler(device.type, enabled=amp_dtype(device) == torch.float16)
-    trained = {name: p for name, p in model.state_dict(keep_vars=True).items() if p.requires_grad}
-    ema = {name: parameter.detach().clone() for name, parameter in trained.items()}
-    if saved:
-        log(f"resuming {path} after step {start}")
-        planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
-        if args.steps is None and planned != recipe["steps"]:
-            change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
-            log(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
-        model.load_state_dict(saved.get("trained", {}), strict=False)  # "model" is their average
-        load_optimizer(optimizer, model, saved)
-        if saved.get("scaler"):
-            scaler.load_state_dict(saved["scaler"])
-    del saved
-    net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
 
-    # The loader's workers turn batch numbers into batches, by `get_batch`
-    accumulation = recipe["accumulation"]
-    indices: Any = range(start * accumulation, recipe["steps"] * accumulation)
-    loader = DataLoader(
-        indices,
-        batch_size=None,
-        collate_fn=partial(get_batch, samples, recipe, rank),  # pyright: ignore[reportArgumentType]
-        num_workers=recipe["workers"],
-        pin_memory=device.type == "cuda",
-    )
-    stream = ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
+    """Warn if the length of the run changes although --steps was not given."""
+    _print(f"resuming {path} after step {saved['step']}")
+    planned = saved.get("recipe", {}).get("steps", "N")  # earlier versions did not store it
+    if steps is None and planned != recipe["steps"]:
+        change = f"the run and its learning rate schedule now have {recipe['steps']} steps"
+        _print(f"WARNING: {change}; to keep the earlier length, pass --steps {planned}")
 
-    losses, skips, history = [], [], []  # since the last line of the log
-    skips_in_a_row = 0
-    for step in range(start + 1, recipe["steps"] + 1):
-        with one_line_errors():
-            batches = [next(stream) for _ in range(accumulation)]
-        torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
-        set_lr(optimizer, step - 1, recipe)
-        loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, history)
-        update_ema(ema, trained, step - 1, recipe["ema_decay"])
-        losses.append(loss)
-        skips.append(skipped)
-        skips_in_a_row = (skips_in_a_row + 1) * skipped
 
-        is_last = step == recipe["steps"]
-        if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
-            mean_loss = torch.stack(losses).nanmean().item()
-            skip_count = int(torch.stack(skips).sum())
-            lr = optimizer.param_groups[0]["lr"]
-            note = f"  {skip_count} skipped: not finite" if skip_count else ""
-            log(f"step {step}  loss {mean_loss:.4g}  lr {lr:.3g}{note}")
-            if writer:
-                write_scalars(writer, step, mean_loss, lr, history)
-            if skips_in_a_row >= MAX_SKIPS:
-                sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-            losses.clear()
-            skips.clear()
-            history.clear()
+# ------------------------------------------------------------------------ earlier versions
 
-        if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
-            checkpoint = {
-                "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
-                "trained": {name: parameter.detach() for name, parameter in trained.items()},
-                "config": recipe["model"],
-                "recipe": recipe,
-                "step": step,
-                "optimizer": optimizer.state_dict(),
-                "scaler": scaler.state_dict(),
-            }
-            save_checkpoint(checkpoint, path)
+_EARLIER_STEPS = 1_000_000  # the default length once, which runs that began with it keep
+_ADDED: Recipe = {"only_known": ()}  # for runs that began before this entry existed
+# For checkpoints of earlier versions, which store no recipe
+EARLIER: Recipe = {
+    "init": None,
+    "steps": _EARLIER_STEPS,
+    "low_resolution_steps": math.inf,
+    "encoder_lr_scale": 1.0,
+    "batch_size": 8,
+    "accumulation": 1,
+    "schedule": "linear",
+}
 
-    if writer:
-        writer.close()
-    if world_size > 1:
-        dist.destroy_process_group()
-    return model, optimizer
+
+def version_2_loss(out: Batch, truth: Batch, recipe: Recipe) -> Tensor:
+    """(B,): the sum of `version_2_terms`, for code that was written for earlier versions."""
+    return torch.stack(list(version_2_terms(out, truth, recipe).values())).sum(0)
 
 
 if __name__ == "__main__":
