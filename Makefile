@@ -44,18 +44,23 @@ ROOMS = .venv/rooms/bin/python
 test-blender:
 	@test -x $(ROOMS) || python3.11 -m venv .venv/rooms
 	$(ROOMS) -m pip install -q --disable-pip-version-check -r requirements-rooms.txt pyyaml pytest pytest-xdist pytest-timeout
-	$(ROOMS) -m pytest -m blender tests/test_synth_rooms.py
+	$(ROOMS) -m pytest -m blender tests/synth/test_synth_rooms.py
 
 # Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
 test-windows: .venv/ready
 	$(PY) tests/windows/check.py
 
 quick:
-	@echo "make quick-lbm, quick-stereo, quick-moge, quick-pi3 or quick-mvdiff: the tests of one folder"
+	@echo "make quick-FOLDER: the tests that concern lbm, stereo, moge, pi3, mvdiff, common, synth or bench"
 
+# The test files in the folder's own directory, and all that mention it or loop over the systems.
+# Of their tests, -k leaves out those that are named after other systems only.
+FIVE = lbm stereo moge pi3 mvdiff
+MENTION = $(if $(filter $*,$(FIVE)),$*|SYSTEMS|NAMES,\b$*\b)
+CONCERNED = $(sort $(wildcard tests/$*/test_*.py) $(shell grep -lE '$(MENTION)' tests/test_*.py tests/*/test_*.py))
 quick-%: .venv/ready
-	test -d $*/configs
-	$(PYTEST) -m "not slow" -k "not compile and not triton" $(wildcard tests/test_$*_*.py tests/parity/test_$*.py)
+	test -d tests/$*
+	@$(PYTEST) -m "not slow" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" $(CONCERNED)
 
 fuzz: .venv/ready
 	$(PY) tests/stress/fuzz.py --seconds 600

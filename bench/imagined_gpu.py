@@ -278,7 +278,7 @@ NOTHING = ("device", "dim", "size", "stride", "numel", "sym_", "is_")
 READS_A_PART = ("index", "gather", "embedding", "_embedding_bag", "grid_sampler", "_index_put")
 READS_A_PART += ("scatter",)
 # {function: the share of a mask that its `nonzero` finds set}. Means of moge's alignments on
-# generated rooms of 790x790, with predictions that are 5 % off; tests/test_bench.py repeats it
+# generated rooms of 790x790, with predictions that are 5 % off; test_bench.py repeats it
 SHARES = {"candidates": 0.6, "survivors": 0.08}
 
 

@@ -28,7 +28,9 @@ import pytest
 from remember import remembered
 
 ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests" / "parity")]
+# Tests import each other by file name. Add no __init__.py: tests/moge would then hide moge.
+FOLDERS = sorted({str(path.parent) for path in ROOT.glob("tests/*/test_*.py")})
+sys.path[:0] = [str(ROOT), *FOLDERS]
 gc.disable()  # until all is imported: see pytest_collection_finish
 
 

@@ -1,4 +1,4 @@
-"""The Python interface of a checkout, which tests/test_released_names.py holds later versions to.
+"""The Python interface of a checkout, which test_released_names.py holds later versions to.
 
 cd CHECKOUT; python .../signatures.py modules    prints its module paths
 cd CHECKOUT; python .../signatures.py names      prints {"module:name": its arguments, or null}

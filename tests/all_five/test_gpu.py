@@ -251,7 +251,7 @@ def test_lbm_trains_with_cuda_graphs(train, tmp_path):
 
 def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention():
     """By the tests that `make gpu` runs on a real one."""
-    words = ["tests/test_lbm_model.py", "-n0", "-m", "gpu", "-k", "graphs or fused"]
+    words = ["tests/lbm/test_lbm_model.py", "-n0", "-m", "gpu", "-k", "graphs or fused"]
     assert "2 passed" in run("-m", "pytest", *words, gpu="h100")
 
 
@@ -404,7 +404,7 @@ def test_pi3_benchmark_of_fixed_frames(tmp_path):
 @slow
 def test_moge_aligns_as_on_a_cpu():
     """By the test that is otherwise left to a real GPU."""
-    output = run("-m", "pytest", "tests/test_moge_alignment.py", "-m", "gpu", gpu="h100")
+    output = run("-m", "pytest", "tests/moge/test_moge_alignment.py", "-m", "gpu", gpu="h100")
     assert "1 passed" in output
 
 

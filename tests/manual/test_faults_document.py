@@ -141,6 +141,5 @@ def test_every_fault_has_tests_that_exist():
     named = [name.split("::") for names in TESTS.values() for name in names]
     assert len(named) >= 40
     for file, test in named:
-        assert re.search(rf"^def {test}\(", (ROOT / "tests" / file).read_text(), re.M), (
-            f"{file}::{test}"
-        )
+        (path,) = (ROOT / "tests").rglob(file)
+        assert re.search(rf"^def {test}\(", path.read_text(), re.M), f"{file}::{test}"

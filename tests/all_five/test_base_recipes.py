@@ -11,7 +11,7 @@ import pytest
 
 from common import config
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 NOTE = f"""#!{sys.executable}
 import json, os, sys
 with open("calls", "a") as file:

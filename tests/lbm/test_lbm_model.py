@@ -162,7 +162,7 @@ print("same")
 
 
 def test_triton_kernels_in_the_interpreter(root):
-    output = runs.run("-c", TRITON, PYTHONPATH=f"{root}:{root}/tests")
+    output = runs.run("-c", TRITON, PYTHONPATH=f"{root}:{root}/tests:{root}/tests/lbm")
     assert output.splitlines()[-1] == "same", output
 
 

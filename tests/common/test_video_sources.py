@@ -115,4 +115,4 @@ sys.exit(os.wait()[1] != 0)
 def test_a_forked_process_can_collect_garbage_after_hdr(reading, tmp_path):
     path = make_video(tmp_path / "a.mp4", IMAGES, colorspace=9, color_primaries=9, color_trc=18)
     command = [sys.executable, "-c", FORK.format(reading), path]
-    subprocess.run(command, cwd=Path(__file__).parents[1], check=True)
+    subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
