@@ -172,7 +172,7 @@ def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
 
 
 def test_the_upgrade_of_a_fork(tmp_path):
-    """The commands of docs/compatibility.md as printed; a stored train.py stands for f27ce82's."""
+    """The commands of CHANGELOG.md as printed; a stored train.py stands for f27ce82's."""
     old = (HERE / "776e621" / "lbm" / "train.py.txt").read_text()
     own_line = "# A line of one's own\n"
     (tmp_path / "lbm").mkdir()
@@ -182,7 +182,7 @@ def test_the_upgrade_of_a_fork(tmp_path):
     history = f"git init -q; git add lbm/train.py; {commit}; git tag f27ce82"
     subprocess.run(["bash", "-ec", history], cwd=tmp_path, check=True)
     today = Path(shutil.copy(ROOT / "lbm" / "train.py", tmp_path / "lbm")).read_text()
-    page = (ROOT / "docs" / "compatibility.md").read_text()
+    page = (ROOT / "CHANGELOG.md").read_text()
     commands = page.split("```sh\n")[1].split("```")[0]
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True)
     assert (tmp_path / "lbm" / "my_train.py").read_text() == today + own_line
