@@ -282,11 +282,11 @@ PAGE = ROOT / "docs" / "planning.md"
 BEGIN = "<!-- written by: python bench/plan.py --table -->"
 END = "<!-- end -->"
 HEAD = """\
-| recipe | a GPU takes | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours |
+| recipe | batch per GPU | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours |
 |---|---|---|---|---|---|---|---|
 """
 SPEED_HEAD = """\
-| recipe | launches | waits | kernels, s | the limit | `checkpointing=false` |
+| recipe | launches | waits | kernels, s | bottleneck | `checkpointing=false` |
 |---|---|---|---|---|---|
 """
 

@@ -58,7 +58,7 @@ loss_after_query: true               # compute the losses only for frames after 
 # Recipe
 epochs: 150                          # passes over the training sequences: the length of the schedule
 batch_size: 4                        # clips a GPU
-accumulation: 1                      # batches of one optimizer step
+accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # clips of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-4                           # AdamW; a warm-up over 1 % of the steps, then a cosine to 0
 backbone_lr: 1.0                     # factor on it for the backbone; 0 freezes it with its batch statistics
@@ -67,7 +67,7 @@ grad_clip: 1.0                       # global norm of the gradient; 0: no clippi
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: false                 # recompute activations in the backward pass: 4 instead of 14 GiB, for a third more time
+checkpointing: false                 # gradient checkpointing: 4 instead of 14 GiB, for a third more time
 compile: auto                        # torch.compile of the work for each frame: on | off | auto: on a GPU
 cuda_graphs: false                   # record the forward and backward pass once, and replay them; not yet run on a real GPU
 
@@ -81,7 +81,7 @@ lora_layers: ["*"]                   # the linear layers that get them, by name
 validation: false                    # score the checkpoint, or init, and stop
 seed: 42                             # of data, initial weights and dropout
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `epochs`
-patience: 0                          # stop after this many validations in a row without better weights; 0: never
+patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
 log_every: 20                        # steps; 0, here and below: never
 save_every: 700                      # null: once an epoch

@@ -88,13 +88,13 @@ lr_scheduler:                        # classes of torch.optim.lr_scheduler, see 
 steps: 1000000
 low_resolution_training_steps: 50000 # until this step use the lowest number of tokens, then any in num_tokens_range
 batch_size: 8                        # images a GPU
-accumulation: 1                      # batches of one optimizer step
+accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # images of one step on all GPUs together; sets `accumulation` for any number of GPUs
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 amp: "off"                           # fp16, the fastest | bf16, with points decoded in float32 | on (bf16 where the device has it) | off
 allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: "on"                  # recompute activations in the backward pass: 6 instead of 14 GiB, for a quarter more time; off | backbone | head;
+checkpointing: "on"                  # gradient checkpointing: 6 instead of 14 GiB, for a quarter more time; off | backbone | head;
                                      # features: keep those of a frozen encoder, for `data.samples`
 compile: false                       # torch.compile of the transformer's blocks
 ema: true                            # average the weights; the average is validated, drawn and saved as {step}_ema.pt
@@ -110,7 +110,7 @@ lora: null                           # fine-tune only LoRA factors of this rank,
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and the losses' random choices
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
-patience: 0                          # stop after this many validations in a row without better weights; 0: never
+patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
 log_every: 100                       # steps; 0, here and below: never
 save_every: 10000

@@ -79,7 +79,7 @@ loss:
 steps: 30000                         # length of the schedule
 epochs: 100                          # the same, where steps is null
 batch_size: 32                       # objects a GPU
-accumulation: 2                      # batches of one optimizer step
+accumulation: 2                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # objects of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 1.0e-4                           # AdamW
 camera_lr: 10.0                      # factor on it for the camera embedding
@@ -95,7 +95,7 @@ ema_decay: 0.9999                    # at most; (1 + n) / (10 + n) at first
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
 allow_tf32: true                     # a GPU's float32 products in TF32: several times as fast, three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # keep less for the backward pass: 23 instead of 66 GiB in all, for a fifth more time
+checkpointing: true                  # gradient checkpointing: 23 instead of 66 GiB in all, for a fifth more time
 compile: false                       # torch.compile of the UNet
 
 # Run
@@ -103,7 +103,7 @@ workspace: workspace/mvdiff          # config.yaml, log.txt, metrics.jsonl, tb/,
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 seed: 42                             # of data, initial weights, noise and sampling
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
-patience: 0                          # stop after this many validations in a row without better weights; 0: never
+patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
 log_every: 50                        # steps; 0, here and below: never
 save_every: 5000

@@ -190,7 +190,7 @@ conf_init: random                    # if `init` has no confidence head: random 
 epochs: 80                           # the schedule has epochs x iters_per_epoch steps
 iters_per_epoch: 800
 batch_size: 64                       # IMAGES a GPU: as many samples as fit
-accumulation: 1                      # batches of one optimizer step
+accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # images, at most, of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-5                           # AdamW; a cosine to lr / 100000
 encoder_lr: 5.0e-6                   # where the encoder trains
@@ -202,7 +202,7 @@ clip_loss: 10.0                      # a batch with a larger loss gives no gradi
 amp: bf16                            # bf16 | fp16 | off
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # recompute activations in the backward pass: 22 instead of 47 GiB, a fifth slower
+checkpointing: true                  # gradient checkpointing: 22 instead of 47 GiB, a fifth slower
 compile: false                       # torch.compile of the transformer blocks
 parallel: ddp                        # several GPUs: ddp | fsdp, which splits weights, gradients and optimizer among them
 
@@ -215,7 +215,7 @@ lora: null                           # fine-tune only LoRA factors of this rank,
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 666                            # of data and initial weights
 max_steps: null                      # stop after this many steps in total; the schedule stays the same
-patience: 0                          # stop after this many validations in a row without better weights; 0: never
+patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 16                          # loader processes a GPU
 log_every: 10                        # steps; 0, here and below: never
 save_every: null                     # null: every `ckpt_interval` epochs

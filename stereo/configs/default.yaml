@@ -64,7 +64,7 @@ loss:
 # Recipe
 steps: 200000                        # optimizer steps: the length of the schedule
 batch_size: 4                        # pairs a GPU
-accumulation: 1                      # batches of one optimizer step
+accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # pairs of one step on all GPUs together; sets `accumulation` for any number of GPUs
 optimizer:                           # a class of torch.optim; a parameter goes to the first group that names it
   type: AdamW
@@ -83,7 +83,7 @@ amp: "on"                            # bf16 | fp16 | off | on: bf16 if the devic
 amp_dtype: null                      # ... or this one
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # recompute activations in the backward pass: 10 instead of 47 GiB, for a quarter more time
+checkpointing: true                  # gradient checkpointing: 10 instead of 47 GiB, for a quarter more time
 compile: false                       # torch.compile of the recurrent part
 
 # Run
@@ -97,7 +97,7 @@ lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and dropout
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
 max_steps_per_run: null              # stop after this many steps since the start of the process
-patience: 0                          # stop after this many validations in a row without better weights; 0: never
+patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
 log_every: 100                       # steps; 0, here and below: never
 save_every: 5000

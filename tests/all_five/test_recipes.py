@@ -123,7 +123,7 @@ def test_the_command_of_the_readme_is_the_recipe_of_the_table(name):
     assert is_half == (name != "moge-v1")
 
     table = table_of(system)
-    rows = ["start weights", "data", "total batch size", "steps", "optimizer", "precision"]
+    rows = ["initial weights", "data", "total batch size", "steps", "optimizer", "precision"]
     assert list(table) == rows
     assert all(len(cells) == 3 and all(cells) for cells in table.values())
     stage = [key for key in RECIPES if RECIPES[key].system == system].index(name)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from runs import ROOT, checkpoint, metrics, readme_commands, run, script
 from systems import SYSTEMS, tiny_data
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from common.zoo.pretrained import ENCODER
 
@@ -18,6 +19,7 @@ SECTIONS = dict(
     part.split("\n", 1) for part in (ROOT / "docs/changing.md").read_text().split("\n## ")[1:]
 )
 EDIT = re.compile(r"In `([^`]+)`:\n|```diff\n(.*?)```", re.DOTALL)
+CHANGE_OF_PLAIN = "A loss term and a schedule in plain.py"
 CHANGES_OF_LBM = (
     "A loss term",
     "Your own data set",
@@ -119,7 +121,20 @@ def test_own_data_leaves_the_other_data_set_alone(changed):
 
 def test_every_diff_is_applied_here():
     with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
-    assert with_diffs == {*CHANGES_OF_LBM, "A loss term for moge", "A new head on old weights"}
+    others = CHANGE_OF_PLAIN, "A loss term for moge", "A new head on old weights"
+    assert with_diffs == {*CHANGES_OF_LBM, *others}
+
+
+def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):
+    copy(tmp_path, "lbm")
+    apply(CHANGE_OF_PLAIN, tmp_path)
+    _, plain, _, out, *options = commands(CHANGE_OF_PLAIN)[0].split()
+    run(plain, tiny_data(tmp_path_factory, "lbm"), out, *options, "--steps", 3, cwd=tmp_path)
+    events = EventAccumulator(str(tmp_path / out)).Reload()
+    last = {tag: events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
+    terms = [value for tag, value in last.items() if tag.startswith("loss/")]
+    assert abs(sum(terms) - 2 * last["loss"]) < 0.1 * last["loss/offset"]
+    assert last["lr"] == pytest.approx(1e-3 / 3)  # the cosine gives a quarter
 
 
 def test_a_loss_term_for_moge(tmp_path, tmp_path_factory):

@@ -18,7 +18,8 @@ from moge import labels as moge_labels
 from moge.readers import read_index, read_instance
 from stereo import labels as stereo_labels
 
-PAGE = section("fine-tuning", "From a teacher's predictions") + section("fine-tuning", "From lidar")
+PAGE = section("fine-tuning", "Distillation from a teacher's predictions")
+PAGE += section("fine-tuning", "From lidar")
 BLOCKS = re.findall(r"```bash\n(.*?)```", PAGE, re.S)
 TRAIN = "max_steps=1 workers=0 batch_size=1 accumulation=1 data.replay=0 val.keep=off val.drawn=0"
 SHORT = {  # `small` stands in for the teacher, which saves most of the time

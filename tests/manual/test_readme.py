@@ -3,13 +3,17 @@
 import ast
 import re
 import shlex
+import shutil
+import subprocess
 from pathlib import Path
 
 import forks
 import pytest
 from runs import ROOT, call, manual_commands, readme_commands, run
 from systems import SYSTEMS
+from tensorboard.backend.event_processing.event_multiplexer import EventMultiplexer
 
+import common
 from common.zoo.pretrained import ENCODER
 from demo import demo
 
@@ -100,7 +104,48 @@ def test_commands_and_folders_named_in_the_readme_exist():
     assert "make test" in (ROOT / ".ci" / "run").read_text()
 
 
-PAGES = [ROOT / "README.md", *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")]
+def test_the_first_commands_train_copy_and_show_lbm(tmp_path):
+    """With few clips and one step, in a folder without data or runs."""
+    system = SYSTEMS["lbm"]
+    for folder in ("lbm", "common", "synth"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    _, generate, train, copy, show, *_ = readme_commands(ROOT / "README.md")
+    few = [f"--{key}={value}" for key, value in system.synth.items()]
+    run(*generate.split()[1:], *few, cwd=tmp_path)
+    _, _, ranks, *words = train.split()
+    small = [f"{key}={value}" for key, value in system.options.items()]
+    run(*words, *small, "max_steps=1", ranks=int(ranks), cwd=tmp_path)
+
+    logdir = tmp_path / show.removeprefix("tensorboard --logdir ")
+    board = EventMultiplexer().AddRunsFromDirectory(str(logdir)).Reload()
+    assert [point.step for point in board.Scalars("lbm_tiny/tb", "loss/loss")] == [1]
+
+    subprocess.run(["bash", "-ec", copy], cwd=tmp_path, check=True)
+    code = "from third_party.trainers3d.lbm.weights import load_model"
+    code += "; print(load_model('../workspace/lbm_tiny'))"
+    assert "LBM(" in run("-c", code, cwd=tmp_path / "my_project")
+
+
+def test_the_readmes_explain_every_file_of_a_folder():
+    shared = (ROOT / "README.md").read_text().split("\n## Files\n")[1].split("\n## ")[0]
+    for name in SYSTEMS:
+        own = (ROOT / name / "README.md").read_text().split("\n## Other files\n")[1]
+        explained = set(re.findall(r"\w+\.py", shared + own))
+        assert {path.name for path in (ROOT / name).glob("[!_]*.py")} <= explained, name
+
+
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")]
+
+
+def test_versions_have_numbers_and_only_the_changelog_names_commits():
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    assert re.search(r"^## (.*)", changelog, re.M)[1] == common.__version__
+    assert f'\nversion = "{common.__version__}"\n' in (ROOT / "pyproject.toml").read_text()
+    commits = re.findall(r"^\| [\d.]+ \| (\w{7}) \|", changelog, re.M)
+    stored = (ROOT / "tests" / "released").glob("[0-9a-f]" * 7)
+    assert set(commits) == {path.name for path in stored}
+    for page in set(PAGES) - {ROOT / "CHANGELOG.md"}:
+        assert not re.findall("|".join(commits), page.read_text()), page
 
 
 def anchors(page: Path) -> set[str]:
