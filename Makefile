@@ -1,9 +1,9 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
-# make test: set up and run the tests, except the slow ones. make quick-lbm: those of one folder.
+# make test: set up and run the tests, except the slow ones. make quick-lbm: those that concern one folder.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long test-very-long test-blender test-windows quick fuzz stress lint bench gpu
+.PHONY: demo test test-long test-very-long test-blender test-windows quick quick-common fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
@@ -53,14 +53,18 @@ test-windows: .venv/ready
 quick:
 	@echo "make quick-FOLDER: the tests that concern lbm, stereo, moge, pi3, mvdiff, common, synth or bench"
 
-# The test files in the folder's own directory, and all that mention it or loop over the systems.
-# Of their tests, -k leaves out those that are named after other systems only.
-FIVE = lbm stereo moge pi3 mvdiff
-MENTION = $(if $(filter $*,$(FIVE)),$*|SYSTEMS|NAMES,\b$*\b)
-CONCERNED = $(sort $(wildcard tests/$*/test_*.py) $(shell grep -lE '$(MENTION)' tests/test_*.py tests/*/test_*.py))
+# The folder's own tests, the shared ones, and other files that mention it or loop over SYSTEMS.
+# -k then leaves out the tests that are named after other systems only.
+SHARED = $(wildcard tests/test_*.py tests/all_five/test_*.py tests/manual/test_*.py)
+MENTIONING = $(shell grep -lwE '$*|SYSTEMS' tests/*/test_*.py)
 quick-%: .venv/ready
 	test -d tests/$*
-	@$(PYTEST) -m "not slow" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" $(CONCERNED)
+	@$(PYTEST) -m "not slow" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" \
+		$(sort $(wildcard tests/$*/test_*.py) $(SHARED) $(MENTIONING))
+
+# Much of common/ is tested through the five systems, so their shared tests all run
+quick-common: .venv/ready
+	@$(PYTEST) -m "not slow" tests/common $(SHARED)
 
 fuzz: .venv/ready
 	$(PY) tests/stress/fuzz.py --seconds 600
