@@ -58,7 +58,7 @@ quick:
 SHARED = $(wildcard tests/test_*.py tests/all_five/test_*.py tests/manual/test_*.py)
 MENTIONING = $(shell grep -lwE '$*|SYSTEMS' tests/*/test_*.py)
 quick-%: .venv/ready
-	test -d tests/$*
+	@test -d tests/$* || { echo "no folder tests/$*: make quick lists the choices"; exit 2; }
 	@$(PYTEST) -m "not slow" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" \
 		$(sort $(wildcard tests/$*/test_*.py) $(SHARED) $(MENTIONING))
 

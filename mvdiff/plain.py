@@ -449,7 +449,8 @@ def _stream_batches(
         num_workers=recipe["workers"],
         pin_memory=device.type == "cuda",
     )
-    return ({k: v.to(device, non_blocking=True) for k, v in batch.items()} for batch in loader)
+    for batch in loader:
+        yield {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items()}
 
 
 # ------------------------------------------------------------------------ initial weights

@@ -221,7 +221,8 @@ def test_it_imports_little(system):
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"
-    " list_images write_scalars".split(),
+    " list_images write_scalars _stream_batches"
+    " _LossLog _print _print_device _print_resume".split(),
 )
 def test_shared_functions_are_alike(name):
     texts = []
