@@ -1,7 +1,7 @@
 """Checkpoints that survive kill -9, full disks and rot: atomic, verified, written in the
 background.
 
-{step:08d}.pt            weights, and the arguments of the model
+{step:08d}.pt            weights, the arguments of the model, and how it is to be run (settings.py)
 {step:08d}_ema.pt        averaged weights, where there are any
 {step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record (record.py)
 latest.pt                the last step, and which files belong to each one
@@ -41,7 +41,7 @@ from .zoo.find import find_checkpoint
 # Released versions had these here
 from .optim import REMEDY, numbered  # noqa: F401
 
-FORMAT = 4  # docs/contributing.md says what the earlier ones lack
+FORMAT = 5  # docs/contributing.md says what the earlier ones lack
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 _DENIED = "permission denied: ask its owner for read access"
@@ -93,7 +93,7 @@ class Checkpoints:
                 "skipped": state.guard.skipped,
                 **state.log.state_dict(),
             }
-            weights = {"model": state.model.state_dict(), "config": state.config}
+            weights = {"model": state.model.state_dict()} | state.about
             parts = {"": weights, "optimizer": run}
             if state.ema is not None:
                 parts["ema"] = weights | {"model": state.ema.state_dict()}

@@ -2,7 +2,7 @@
 
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -160,6 +160,12 @@ class TrainState:
     ema: nn.Module | None  # averaged weights
     dtype: torch.dtype | None  # for torch.autocast; None: float32
     config: dict  # the arguments of the model, which evaluation needs
+    inference: dict = field(default_factory=dict)  # how the weights are to be run, see settings.py
+
+    @property
+    def about(self) -> dict:
+        """What every file of the run's weights holds beside them."""
+        return {"config": self.config} | ({"inference": self.inference} if self.inference else {})
 
 
 def new_state(

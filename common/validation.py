@@ -65,6 +65,7 @@ class Validation:
     given: int = 2
     height: int = 160
     error_limit: str = ""  # see `sample_sheet`
+    note: str = ""  # below the final table: how the validation differs from eval.py's defaults
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -222,7 +223,7 @@ class Validation:
                 charts |= {f"reference/{name}": value for name, value in means.items()}
             self._log_best(step, charts)
         if is_best or step == 0:
-            about = {"config": self.state.config, "step": step}
+            about = self.state.about | {"step": step}
             about |= {"run": self.progress.run} if self.progress.run else {}
             if isinstance(step, float):
                 about |= {"step": self.progress.last_scored, "share": step}
@@ -289,6 +290,7 @@ class Validation:
             self.log.text(f"no better validation {self.progress.patience} times in a row: it ends")
         verdict = self.progress.verdict()
         table = aligned(self.progress.table())
+        table += [self.note] if self.note else []
         for line in filter(None, [*table, verdict]):
             self.log.text(line)
         self.save(verdict)

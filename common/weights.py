@@ -40,6 +40,7 @@ HARMLESS = [argparse.Namespace, np.dtype, _scalar, (_scalar, "numpy.core.multiar
 HARMLESS += [type(np.dtype(kind)) for kind in "?bhilqBHILQefd"]
 # What DistributedDataParallel, torch.compile and Lightning put before every name
 PREFIXES = ("module", "_orig_mod", "model")
+_AS_JSON = ("config", "inference")  # in the metadata of a .safetensors file
 
 
 def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
@@ -81,9 +82,9 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
         if path.suffix == ".safetensors":
             weights = load_safetensors(path)
             metadata = read_metadata(path)
-            about = {name: metadata[name] for name in ("config", "encoder") if name in metadata}
-            if "config" in about:
-                about["config"] = json.loads(about["config"])
+            about = {name: json.loads(metadata[name]) for name in _AS_JSON if name in metadata}
+            if "encoder" in metadata:
+                about["encoder"] = metadata["encoder"]
             return without_prefixes(weights), about
         with torch.serialization.safe_globals(HARMLESS):
             content = torch.load(path, map_location="cpu", weights_only=True)
@@ -179,7 +180,7 @@ def unused_weights(cfg, keys: Sequence[str], reason: str) -> list[str]:
 def write_small(name: str | Path, path: str | Path, encoder: str | None = None) -> None:
     """Write a model in 16 bits as safetensors. encoder: prefix of pretrained weights to omit."""
     weights, about = read_weights(name)
-    metadata = {"config": json.dumps(about["config"])}
+    metadata = {key: json.dumps(about[key]) for key in _AS_JSON if key in about}
     if encoder is not None:
         weights = pretrained.without_encoder(weights, encoder)
         metadata["encoder"] = encoder
