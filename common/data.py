@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import tee
 
 import cv2
@@ -152,6 +152,10 @@ class Guarded:
         raise Unreadable(f"sample {key}: {len(bad)} attempts failed: {reasons}") from last_error
 
 
+def _is_shared(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and tensor.is_shared()
+
+
 def _exceeds(bad: int, good: int, limit: float) -> bool:
     """Whether one rank's counts show that more than the share `limit` of the data is unreadable.
     At the limit, the chance of so many is at most exp(-evidence), by the Chernoff bound.
@@ -241,7 +245,8 @@ class Batches:
         if set(batch["bad"]) - self.named and time.monotonic() >= self._next_wait:
             batch = self._wait_for_samples(keys, batch)
         self.count(batch)
-        return batch
+        # In shared memory, each tensor of the steps that wait their turn would keep a file open
+        return _with_tensors(batch, lambda value: value.clone() if _is_shared(value) else value)
 
     def _wait_for_data(self, keys: list, error: Exception) -> dict:
         """Read a batch here that the loader has failed at, as soon as that is possible."""
@@ -292,27 +297,63 @@ class Batches:
 # ------------------------------------------------------------------------------ loading
 
 
+class Loose(np.ndarray):
+    """A user's array whose shape may differ between samples. If it does, the batch has a list."""
+
+
 def to_device(batch: dict, device: torch.device) -> dict:
     """The tensors of a batch on the device; the copy goes on beside the host's work."""
-    tensors = {name: value for name, value in batch.items() if isinstance(value, torch.Tensor)}
-    return batch | {name: value.to(device, non_blocking=True) for name, value in tensors.items()}
+    return _with_tensors(batch, lambda tensor: tensor.to(device, non_blocking=True))
+
+
+def _with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) -> dict:
+    """A batch with its tensors changed, also those in lists."""
+    changed = dict(batch)
+    for name, value in batch.items():
+        if isinstance(value, torch.Tensor):
+            changed[name] = change(value)
+        elif isinstance(value, list) and value and all(map(torch.is_tensor, value)):
+            changed[name] = [change(part) for part in value]
+    return changed
 
 
 def stack(samples: list[dict]) -> dict:
-    """Collate: arrays and numbers become tensors, uint8 too, all else lists; "bad" is joined."""
+    """Collate: arrays, tensors and numbers become tensors, uint8 too, all else lists; "bad" is
+    joined. A key that only some samples have is 0 or None in the others, see `has_KEY`.
+    """
     out = {}
-    for key, first in samples[0].items():
-        values = [sample[key] for sample in samples]
+    for key in dict.fromkeys(key for sample in samples for key in sample):
         if key == "bad":
-            out[key] = [reason for reasons in values for reason in reasons]
-        elif isinstance(first, np.ndarray | np.generic | int | float):
-            shapes = {np.shape(value) for value in values}
-            if len(shapes) > 1:
-                raise ValueError(f"cannot batch '{key}' of shapes {sorted(shapes)}")
-            out[key] = for_the_trainer(np.stack(values))
-        else:
-            out[key] = values
+            out[key] = [reason for sample in samples for reason in sample.get(key, [])]
+            continue
+        has_key = [key in sample for sample in samples]
+        first = samples[has_key.index(True)][key]
+        is_array = isinstance(first, np.ndarray | np.generic | int | float | torch.Tensor)
+        blank = None
+        if not all(has_key):
+            blank = torch.zeros_like(torch.as_tensor(first)) if is_array else None
+            out[f"has_{key}"] = torch.tensor(has_key)
+            _warn_of_blanks(key)
+        values = [sample.get(key, blank) for sample in samples]
+        out[key] = _stack_arrays(key, values) if is_array else values
     return out
+
+
+@cache
+def _warn_of_blanks(key: str) -> None:
+    filled = f"it is 0 or None in the others, and such a batch has the mask 'has_{key}'"
+    tell_once(f"WARNING: only some samples have the key '{key}': {filled}")
+
+
+def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[torch.Tensor]:
+    shapes = {tuple(np.shape(value)) for value in values}
+    if len(shapes) == 1 and all(map(torch.is_tensor, values)):
+        return torch.stack(values)
+    if len(shapes) == 1:
+        return for_the_trainer(np.asarray(np.stack(values)))
+    if any(isinstance(value, Loose | torch.Tensor) for value in values):
+        return [torch.as_tensor(value) for value in values]
+    raise ValueError(f"cannot batch '{key}' of shapes {sorted(shapes)}")
 
 
 def for_the_trainer(array: np.ndarray) -> torch.Tensor | np.ndarray:

@@ -1,0 +1,59 @@
+"""Further keys, such as a user's labels, in a mixture in which only some data sets have them."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from ..data import Loose
+from .item import Form
+from .user_set import UserSet
+
+Read = Callable[..., dict[str, Any]]
+
+
+def with_all_keys(
+    read: Read,
+    sets: Iterable[object],
+    sizes_of: Callable[[dict[str, Any]], Mapping[str, int]],
+    warn: Callable[[str], None],
+    lead: tuple[str, ...] = (),
+) -> Read:
+    """`read`, whose samples all have the same keys. Where a sample lacks a further key, that is 0
+    (None if it is no array), and `has_KEY` is False.
+
+    sets: all of the mixture; whatever is no UserSet has no further keys. sizes_of(sample): its
+    named sizes, such as {"H": 84, "W": 112}. lead: those that all further keys have in front.
+    """
+    sets = list(sets)
+    classes = [source for source in sets if isinstance(source, UserSet)]
+    partial: dict[str, Form] = {}
+    for source in classes:
+        for key, form in source.further.items():
+            is_common = len(classes) == len(sets) and all(key in it.always for it in classes)
+            if not is_common and key not in partial:
+                partial[key] = form
+                blank = "None" if form.dtype is None else "0"
+                warn(
+                    f"WARNING: '{key}' of {source} is not in all training samples: it is {blank} in"
+                    f" the others, which a loss can leave out by the batch's 'has_{key}'"
+                )
+    if not partial:
+        return read
+
+    def read_all(*arguments: Any) -> dict[str, Any]:
+        sample = dict(read(*arguments))
+        for key, form in partial.items():
+            sample.setdefault(f"has_{key}", np.bool_(key in sample))
+            if key not in sample:
+                sample[key] = _blank(form, lead, sizes_of(sample))
+        return sample
+
+    return read_all
+
+
+def _blank(form: Form, lead: tuple[str, ...], sizes: Mapping[str, int]) -> np.ndarray | None:
+    if form.dtype is None:
+        return None
+    shape = [sizes[size] if isinstance(size, str) else size for size in (*lead, *form.shape)]
+    return np.zeros(shape, form.dtype).view(Loose)

@@ -1,0 +1,205 @@
+"""One item of a user's data set: its values as arrays of the shapes and types that we need."""
+
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import DTypeLike
+from PIL import Image
+
+from ..data import Loose
+
+Shape = tuple[int | str, ...]  # a name, such as "H", is a size on which all keys must agree
+_PLAIN = (int, float, str, list)  # a list of these holds nothing to load
+
+
+class Mistake(ValueError):
+    """The user's class gives something of the wrong form, rather than failing to read a file."""
+
+
+class Form(NamedTuple):
+    """What a further key holds."""
+
+    shape: Shape
+    dtype: np.dtype | None  # None: it is no array of numbers
+
+
+class Item:
+    """A dict of the user's. Its methods take keys one by one, and `further` takes the rest.
+    They return arrays of their own, so the user's are never changed.
+    """
+
+    def __init__(self, values: dict[str, Any], where: str) -> None:
+        self.where = where
+        self.sizes: dict[str, int] = {}  # by name, from the first key that has it
+        self.forms: dict[str, Form] | None = None  # of the keys that `further` has found
+        self._values = {key: value for key, value in values.items() if value is not None}
+        self._origins: dict[str, str] = {}  # the key that each size is from
+        self._taken: set[str] = set()
+        self.path = where  # for the log, with the item's own `path` or `name`
+        for key in ("name", "path"):
+            if key in self._values:
+                self.path = f"{where} ({self.value(key)})"
+
+    @staticmethod
+    def loaded(value: Any) -> Any:
+        """Tensors and lazy arrays as NumPy arrays, PIL images decoded; all else as it is."""
+        if isinstance(value, torch.Tensor):
+            value = value.detach().cpu()
+            return (value.float() if value.dtype == torch.bfloat16 else value).numpy()
+        if isinstance(value, Image.Image):
+            value.load()
+            return value
+        if isinstance(value, list | tuple) and value and not isinstance(value[0], _PLAIN):
+            return [Item.loaded(part) for part in value]
+        return np.asarray(value) if hasattr(value, "__array__") else value
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._values
+
+    def mistake(self, key: str, found: str, expected: str) -> Mistake:
+        """The error to raise. found: such as "is negative"."""
+        return Mistake(f"{self.where}: '{key}' {found}, expected {expected}")
+
+    def value(self, key: str, default: Any = None) -> Any:
+        """A flag, a number or a text, if the item has it."""
+        self._taken.add(key)
+        value = self._values.get(key, default)
+        return value.item() if isinstance(value, np.ndarray) and value.size == 1 else value
+
+    def array(self, key: str, shape: Shape, dtype: DTypeLike) -> np.ndarray:
+        """An array of this shape. It may have a further axis of length 1, first or last."""
+        array = self._numbers(key, f"an array {self._describe(shape)}")
+        if array.ndim == len(shape) + 1 and array.shape[-1] == 1:
+            array = array[..., 0]
+        elif array.ndim == len(shape) + 1 and array.shape[0] == 1:
+            array = array[0]
+        self._fit(key, array, shape)
+        if np.dtype(dtype) == bool and array.dtype.kind == "f" and not np.isin(array, (0, 1)).all():
+            raise self.mistake(key, "has other values than 0 and 1", "a mask of bool")
+        return np.array(array, dtype, order="C")
+
+    def image(self, key: str, lead: Shape = (), channels: int | None = 3) -> np.ndarray:
+        """Images (*lead, H, W, C) uint8, of any numbers in 0..255; grey ones become RGB. channels:
+        3 drops alpha; 4 needs it; None takes RGB and RGBA as they are.
+        """
+        shape = (*lead, "H", "W", channels or 3)
+        expected = f"{self._describe(shape)} in 0..255"
+        array = self._numbers(key, expected, is_image=True)
+        if array.ndim == len(lead) + 2 and array.shape[-1] > 4:
+            array = array[..., None]
+        if array.ndim == len(shape) and array.shape[-1] > 4 and min(array.shape[:-2]) <= 4:
+            raise self.mistake(key, f"has its channels first, {array.shape}", expected)
+        if array.ndim == len(shape) and array.shape[-1] == 1:
+            array = array.repeat(3, -1)
+        if array.ndim == len(shape) and array.shape[-1] == 4:
+            array = array[..., :3] if channels == 3 else array
+            shape = (*shape[:-1], channels or 4)
+        self._fit(key, array, shape)
+        if array.dtype != np.uint8:
+            low, high = float(array.min()), float(array.max())
+            is_unit = array.dtype.kind in "fb" and 0 < high <= 1.5  # resizing overshoots 1
+            if is_unit or not 0 <= low <= high <= 255:
+                raise self.mistake(key, f"has values in {low:.3g}..{high:.3g}", expected)
+            array = array.round() if array.dtype.kind == "f" else array
+        return np.array(array, np.uint8, order="C")
+
+    def further(
+        self, reserved: Collection[str] = (), follow: Sequence[tuple[str, ...]] = ()
+    ) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+        """The keys that have not been taken: the arrays whose shape begins with one of `follow`,
+        such as ("H", "W"), and all others. reserved: the keys that the batch has of its own.
+        """
+        following = {}
+        others = {}
+        self.forms = {}
+        for key, value in self._values.items():
+            if key in self._taken:
+                continue
+            if key in reserved or key in ("position", "bad", "set"):
+                raise self.mistake(key, "is a name that the batch uses itself", "another name")
+            array = _as_numbers(value)
+            if array is None:
+                others[key] = value.tolist() if isinstance(value, np.ndarray) else value
+                self.forms[key] = Form((), None)
+                continue
+            array, names = self._leading(key, array, follow)
+            array = np.array(array, array.dtype.newbyteorder("="), order="C")
+            self.forms[key] = Form((*names, *array.shape[len(names) :]), array.dtype)
+            if names:
+                following[key] = array
+            else:
+                others[key] = array.view(Loose)
+        return following, others
+
+    def _leading(
+        self, key: str, array: np.ndarray, follow: Sequence[tuple[str, ...]]
+    ) -> tuple[np.ndarray, tuple[str, ...]]:
+        """An array, and the one of `follow` that its shape begins with; () for none."""
+        sizes = {names: tuple(self.sizes[name] for name in names) for names in follow}
+        for names, lengths in sizes.items():
+            if array.shape[: len(names)] == lengths:
+                return array, names
+        for names, lengths in sizes.items():
+            if len(names) == 1 or array.shape[1:] != lengths:
+                continue
+            if len(array) == 1:
+                return array[0], names
+            expected = self._describe((*names, len(array)))
+            raise self.mistake(key, f"has its channels first, {array.shape}", expected)
+        return array, ()
+
+    def _numbers(self, key: str, expected: str, is_image: bool = False) -> np.ndarray:
+        if key not in self._values:
+            present = ", ".join(self._values) or "no keys"
+            raise self.mistake(key, f"is missing (it has {present})", expected)
+        self._taken.add(key)
+        value = self._values[key]
+        array = _as_numbers(_in_colours(value) if is_image else value)
+        if array is None:
+            found = f"is a {type(value).__name__}"
+            if isinstance(value, list | tuple):
+                found += " that makes no array of numbers"
+            raise self.mistake(key, found, expected)
+        return array
+
+    def _fit(self, key: str, array: np.ndarray, shape: Shape) -> None:
+        """Note the named sizes of an array. Mistake if it is empty or has another shape."""
+        sizes = dict(self.sizes)
+        fits = array.ndim == len(shape) and array.size > 0
+        for size, length in zip(shape, array.shape, strict=False):
+            wanted = sizes.setdefault(size, length) if isinstance(size, str) else size
+            fits = fits and wanted == length
+        if not fits:
+            raise self.mistake(key, f"has the shape {array.shape}", self._describe(shape))
+        self.sizes = sizes
+        self._origins = dict.fromkeys(sizes, key) | self._origins
+
+    def _describe(self, shape: Shape) -> str:
+        """Such as "(H, W) = (120, 160) as in 'image'"."""
+        text = f"({', '.join(map(str, shape))})"
+        known = [size for size in shape if isinstance(size, str) and size in self.sizes]
+        if not known:
+            return text
+        lengths = ", ".join(str(self.sizes.get(str(size), size)) for size in shape)
+        origins = " and ".join(dict.fromkeys(f"'{self._origins[size]}'" for size in known))
+        return f"{text} = ({lengths}) as in {origins}"
+
+
+def _in_colours(value: Any) -> Any:
+    """PIL images as RGB or RGBA, where their numbers mean something else, as with a palette."""
+    if isinstance(value, list) and value and isinstance(value[0], Image.Image):
+        return [_in_colours(frame) for frame in value]
+    if isinstance(value, Image.Image) and value.mode not in ("RGB", "RGBA", "I", "I;16", "F"):
+        return value.convert("RGBA" if value.has_transparency_data else "RGB")
+    return value
+
+
+def _as_numbers(value: Any) -> np.ndarray | None:
+    """A number, or an array or a list of them, as an array; None for all else."""
+    try:
+        array = np.asarray(value)
+    except (ValueError, TypeError):  # ragged
+        return None
+    return array if array.dtype.kind in "buif" else None
