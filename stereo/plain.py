@@ -294,7 +294,8 @@ class Samples(Dataset):
     ):
         if (root / "train").is_dir() and (root / "val").is_dir():  # as synth writes them
             root = root / "train"
-        files = sorted(root.rglob("left/rgb/[!.]*"))
+        files = sorted(root.rglob("left/rgb/*"))
+        files = [file for file in files if not _is_hidden(file.relative_to(root))]
         self.files = [file for file in files if file.suffix.lower() in IMAGES]
         if not self.files:
             remedy = "stereo/tools/data.py convert writes it from other layouts"
@@ -349,6 +350,10 @@ class Samples(Dataset):
             "disparity": disparity,
             "disparity_mask": (disparity > 0) & (disparity < self.max_disparity),
         }
+
+
+def _is_hidden(path: Path) -> bool:
+    return any(part.startswith(".") for part in path.parts)
 
 
 def read_disparity(path: Path) -> np.ndarray:

@@ -28,7 +28,7 @@ from common.sets import verdict
 from common.sets.verdict import Finding
 
 from .formats.agreement import check
-from .formats.codes import read_disparity, read_values
+from .formats.codes import disparity_of, read_disparity, read_values
 from .formats.layouts import FORMATS, IMAGES, LAYOUTS, Pair, find_pairs
 
 # ------------------------------------------------------------------------------ lists
@@ -304,7 +304,7 @@ def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[f
     way_out = anyway and f"`python stereo/tools/data.py check` draws it; {anyway}"
     warnings = verdict.decide(findings, way_out)
     if warnings:
-        warnings[-1] += differing([finding.fault for finding in findings])
+        warnings[-1] += differing([finding.setting for finding in findings])
     return [finding.fit for finding in findings], largest, warnings
 
 
@@ -314,16 +314,43 @@ def examine_pairs(pairs: Sequence[Pair], items: list[int], quick: bool = False) 
     """
 
     def examine(item: int) -> Finding:
-        given = (*read_files(pairs[item]), codec_of(pairs[item]))
+        pair = pairs[item]
+        left, right = read_views(pair)
+        values, codec = _coded_truth(pair)
+        check_size(pair, values, left)
+        given = left, right, values, codec or "value"
         if quick and item != items[0]:
             result = check(*given, width=400)
             if result.share >= verdict.GOOD and not result.fault:
                 return Finding("", result.share)
         result = check(*given)
-        setting = f"codec: {result.codec}" if result.fault and result.codec else ""
-        return Finding("", result.share, result.fault, setting, result.proven)
+        finding = Finding("", result.share, result.fault, proven=result.proven)
+        if not (result.fault and result.codec):
+            return finding
+        if codec:
+            return finding._replace(setting=f"codec: {result.codec}")
+        unit = f"they fit once decoded as {result.codec} (see stereo/formats/codes.py)"
+        return finding._replace(fault=f"the disparities are not in pixels: {unit}")
 
     return [verdict.guard(pairs[item].disparity, examine, item) for item in items]
+
+
+def _coded_truth(pair: Pair) -> tuple[np.ndarray, str]:
+    """What `read_truth` gives, for the check: the values of the file and their codec, so that a
+    better codec can be named. If it gets its disparities in another way: those, and "".
+    """
+    try:
+        truth = read_truth(pair)
+    except ValueError:  # the codec may be for another kind of file
+        return read_values(Path(pair.disparity)), codec_of(pair)
+    with suppress(OSError, ValueError):
+        values = np.array(read_values(Path(pair.disparity)))
+        codec = codec_of(pair)
+        stored = disparity_of(values, codec)
+        if stored.shape == truth.shape and np.array_equal(stored * (truth > 0), truth):
+            values[stored != truth] = 0  # masked
+            return values, codec
+    return truth, ""
 
 
 def mean_fit(shares: Sequence[float]) -> str:
@@ -335,8 +362,10 @@ def mean_fit(shares: Sequence[float]) -> str:
 
 
 def differing(faults: Sequence[str]) -> str:
-    """What follows if files need other factors than each other; "": they do not."""
-    factors = [float(x) for x in re.findall(r"fit as \w+:([\d.]+)", "\n".join(faults))]
+    """What follows if files need other factors than each other; "": they do not. faults: the
+    settings of findings, such as `codec: div:4`. Released versions passed their messages.
+    """
+    factors = [float(x) for x in re.findall(r"(?:codec:|fit as) \w+:([\d.]+)", "\n".join(faults))]
     if not factors or max(factors) < 1.05 * min(factors):
         return ""
     return "; no codec fits all files, as if each was stretched to its whole range"

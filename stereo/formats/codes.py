@@ -92,7 +92,12 @@ def read_disparity(path: str | Path, codec: str) -> np.ndarray:
     """Disparities (H, W) float32 of a file, in pixels, 0 where there is none."""
     values = read_values(Path(path))
     with storage.blame(path):
-        disparity = decode(values, codec)
+        return disparity_of(values, codec)
+
+
+def disparity_of(values: np.ndarray, codec: str) -> np.ndarray:
+    """The same of an array as a file holds it."""
+    disparity = decode(values, codec)
     # From the width on, a match would lie outside of the other image
     known = is_known(np.abs(values) if codec == "pfm" else values)
     known &= (disparity > 0) & (disparity < disparity.shape[1])

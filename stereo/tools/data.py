@@ -70,9 +70,9 @@ def check(
         write_image(out, contact_sheet(pictures))
     codecs = " or ".join(dict.fromkeys(pair.codec for pair in pairs))
     shares = [finding.fit for finding in findings.values()]
-    faults = [finding.fault for finding in findings.values()]
+    settings = [finding.setting for finding in findings.values()]
     fit = mean_fit(shares) + verdict.extent(len(findings), len(pairs))
-    print(f"{fit}, read as {codecs}; see {out}{differing(faults)}")
+    print(f"{fit}, read as {codecs}; see {out}{differing(settings)}")
     return survey.report(findings, unusable, scope, lambda item: pairs[item].name)
 
 

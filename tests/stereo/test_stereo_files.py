@@ -8,7 +8,7 @@ from runs import call
 from stereo_trees import put, random_pair
 
 from common.images import write_image
-from stereo import agreement, eval, infer
+from stereo import agreement, eval, infer, plain, readers
 from stereo.calibration import read_camera
 from stereo.codes import encode_pfm
 from stereo.dataset import StereoDataset, open_sets
@@ -329,3 +329,40 @@ def test_pairs_beyond_the_range_of_the_network_run_smaller():
     assert eval.choose_scale(model, (240, 500), farthest, coarse_to_fine=True) == (1, "")
     scale, why = eval.choose_scale(model, (240, 500), farthest, asked=1.0)
     assert scale == 1 and "are looked for up to 64 px: --scale 0.45 finds them" in why
+
+
+# ------------------------------------------------------------------------------ what counts as data
+
+
+def test_hidden_folders_are_no_data(tmp_path):
+    """Such as what a killed converter has left. The root itself may lie in one."""
+    root = tmp_path / ".cache" / "pairs"
+    left, right, truth = random_pair(0)
+    for folder in ("a", ".written/pairs.new", "b/.old"):
+        tools.write_pair(root / folder, "0", [left, right], [truth])
+    wanted = root / "a/left/rgb/0.png"
+    assert plain.Samples(root, (32, 32)).files == [wanted]
+    assert [pair.left for pair in list_pairs(root)] == [str(wanted)]
+
+
+def test_files_that_need_different_codecs_are_told(scene, tmp_path):
+    left, right, truth = scene
+    for name, factor in (("a", 256), ("b", 64)):
+        write_image(tmp_path / name / "left.png", left)
+        write_image(tmp_path / name / "right.png", right)
+        put(tmp_path / name / "disp_left.png", np.rint(factor * truth).astype(np.uint16))
+    _, _, warnings = readers.check_pairs(list_pairs(tmp_path, codec="div:8"), anyway="")
+    assert "no codec fits all files" in warnings[-1]
+
+
+@pytest.mark.parametrize("stored", [1, 4])
+def test_the_check_judges_what_read_truth_returns(stored, scene, tmp_path, monkeypatch):
+    """A user's own `read_truth` divides by 4, which is right for one of the two files."""
+    left, right, truth = scene
+    tools.write_pair(tmp_path, "0", [left, right], [stored * truth])
+    monkeypatch.setattr(readers, "read_truth", lambda pair: read_truth(pair) / 4)
+    (finding,) = readers.examine_pairs(list_pairs(tmp_path), [0])
+    if stored == 4:
+        assert finding.fit > 0.9 and not finding.fault
+    else:
+        assert finding.fit < 0.1 and "not in pixels" in finding.fault and not finding.setting
