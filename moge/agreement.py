@@ -6,7 +6,7 @@ The sizes of rooms and streets are known, and normals that come with depth must 
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -32,13 +32,24 @@ HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
 
 
 def check_set(
-    root: str | Path, names: Sequence[str], depth: str, unit: float | None, way_out: str
+    root: str | Path,
+    names: Sequence[str],
+    depth: str,
+    unit: float | None,
+    way_out: str,
+    warn: Callable[[str], None] | None = None,
 ) -> str:
-    """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`."""
+    """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`.
+    warn: gets the result too, if there is a warning in it.
+    """
     some = partial(examine, root, names, depth, unit)
     findings = verdict.sample(len(names), some, RUNS, RUN).values()
     figures = figures_of(findings) + verdict.extent(len(findings), len(names))
-    return "; ".join([figures, *verdict.decide(findings, way_out)])
+    warnings = verdict.decide(findings, way_out)
+    line = "; ".join([figures, *warnings])
+    if warnings and warn:
+        warn(line)
+    return line
 
 
 def figures_of(findings: Iterable[Finding]) -> str:

@@ -98,9 +98,8 @@ def open_set(entry: dict, way_out: str = "") -> dict:
     entry["name"] = entry["name"] or Path(entry["path"]).name
     names = read_index(entry["path"], entry["split"])[:: entry["subset"]]
     if way_out and entry["name"] not in config.read(PUBLISHED):
-        line = check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out)
-        if "WARNING" in line and dist.is_main():
-            print(f"{entry['name']}: {line}")
+        warn = partial(print, f"{entry['name']}:") if dist.is_main() else None
+        check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out, warn)
     return entry | {"images": list(enumerate(names))}
 
 

@@ -4,6 +4,8 @@ It groups the losses of a label type by the output that they read, and gives eac
 name and a type. Options that only have another name are in configs/aliases.yaml.
 """
 
+import math
+
 from common.config import Config
 
 from .weights import NO_MOGE3, has_refiner
@@ -24,6 +26,19 @@ def translate(cfg: Config) -> None:
     if cfg.amp in ("fp32", "tf32") and "allow_tf32" not in cfg.typed:
         cfg.allow_tf32 = cfg.amp == "tf32"
     cfg.amp = _AMP_OF.get(cfg.amp, cfg.amp)
+
+
+def fit_saving(cfg: Config, words: list[str]) -> None:
+    """The official --checkpoint_every saves checkpoints, whereas `keep_every` only keeps some of
+    `save_every`. If the command line has that option, make `save_every` a divisor of it.
+    """
+    names = [word.partition("=")[0].removeprefix("--").replace("-", "_") for word in words]
+    if "checkpoint_every" not in names or not cfg.keep_every:
+        return
+    if cfg.save_every and cfg.keep_every % cfg.save_every == 0:
+        return
+    rolling = cfg.save_every if "save_every" in cfg.typed else 0
+    cfg.save_every = math.gcd(rolling or 0, cfg.keep_every)
 
 
 def _is_term(entry: object) -> bool:

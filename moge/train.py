@@ -134,6 +134,7 @@ def main() -> None:
 def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE)
     official.translate(cfg)
+    official.fit_saving(cfg, words)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
 

@@ -38,6 +38,15 @@ def _unrecorded(folder: Path) -> list[str]:
     return list(_FILES) if all((folder / name).exists() for name in _FILES[:2]) else []
 
 
+def _instances_in(root: Path) -> list[Path]:
+    """The folders with a meta.json, except those in hidden folders below the root."""
+    folders = []
+    for meta in root.rglob("meta.json"):
+        if not any(part.startswith(".") for part in meta.relative_to(root).parts):
+            folders.append(meta.parent)
+    return folders
+
+
 def _draw(folder: Path, to: Path, args: argparse.Namespace) -> str:
     """Write the views of an instance into a folder. Returns a line about it."""
     instance = read_instance(folder, args.depth)
@@ -82,7 +91,7 @@ def main() -> None:
     if not args.ply and (args.inf or args.max_depth < math.inf):
         print("--inf and --max_depth have no effect without --ply")
 
-    folders = sorted({meta.parent for path in args.paths for meta in path.rglob("meta.json")})
+    folders = sorted({folder for path in args.paths for folder in _instances_in(path)})
     if not folders:
         raise ValueError(f"{args.paths[0]}: contains no instance (a folder with a meta.json)")
     names = relative_paths([folder.resolve() for folder in folders])

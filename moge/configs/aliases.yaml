@@ -12,6 +12,8 @@ initial_checkpoint: init?
 enable_ema: ema
 num_workers: workers
 num_load_workers: workers
+checkpoint_every: keep_every  # and save_every is fitted to it: see moge/official.py
+rolling_checkpoint_every: save_every
 data.val_datasets: val.datasets
 validate_images: val.images
 data.depth_interpolation: null
@@ -19,3 +21,10 @@ enable_mlflow: null
 log_type: null  # every run logs to TensorBoard and metrics.jsonl
 name: null  # a run is named by its workspace
 skip_zero_lr_backward: null
+tb_log_root: null  # the events are in the workspace
+wandb_project: null
+vis_gt: null  # the ground truth is always drawn
+debug: null
+gc_every: null
+find_unused_parameters: null
+num_process_workers: null

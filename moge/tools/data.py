@@ -126,14 +126,29 @@ def convert(
     for name in given:
         if name not in known:
             raise ValueError(f"{source}: --{name} has no effect on data in this layout")
+    sequences = []
     if reader:
         names = convert_scenes(reader, out, stride, problems, overwrite)
+        sequences = [reader.name(item) for item in range(len(reader))]
     else:
-        names = convert_folders(source, out, stride, problems, overwrite, **given)
+        names = convert_folders(source, out, stride, problems, overwrite, sequences, **given)
     for line in problems:
         print(f"left out: {line}")
-    update_index(out, names, val)
+    update_index(out, _with_kept(out, names, sequences), val)
     return names, problems
+
+
+def _with_kept(out: Path, names: list[str], sequences: list[str]) -> list[str]:
+    """All instances of a source, in the order of its sequences: the new ones, and the earlier ones
+    of each sequence that could not be converted again. A split must count both.
+    """
+    index = out / ".index.txt"
+    listed = storage.read_text(index).splitlines() if index.exists() else []
+    place = {sequence: number for number, sequence in enumerate(sequences)}
+    failed = place.keys() - set(map(_sequence_of, names))
+    kept = [name for name in listed if _sequence_of(name) in failed]
+    kept = [name for name in kept if (out / name / "meta.json").exists()]
+    return sorted(names + kept, key=lambda name: place[_sequence_of(name)]) if kept else names
 
 
 def update_index(out: Path, names: list[str], val: int) -> None:

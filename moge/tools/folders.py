@@ -1,7 +1,7 @@
 """RGB-D frames in plain folders to the MoGe format, for `data.py convert`."""
 
 import math
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,16 +41,19 @@ def convert_folders(
     stride: int,
     problems: list[str],
     overwrite: bool = False,
+    sequences: list[str] | None = None,
     **options: Any,
 ) -> list[str]:
     """Write the frames of a folder, or of each folder in it, as out/FOLDER/NAME. Returns their
-    names. problems: gets a line for each frame or folder left out. options: see `convert_folder`.
+    names. problems: gets a line for each frame or folder left out. sequences: gets each FOLDER that
+    is this source's, also if it fails now. options: see `convert_folder`.
     """
     names: list[str] = []
     faults: list[str] = []
     unit = "in metres: depth_unit 1"
     found = {}
-    for folder in [source, *in_order(source / name for name in list_folders(source))]:
+    folders = [source, *in_order(source / name for name in list_folders(source))]
+    for folder in folders:
         with noting(faults):
             found[folder] = find_frames(folder)[::stride]
     items = {folder: _item(folder, frames, out) for folder, frames in found.items() if frames}
@@ -72,6 +75,8 @@ def convert_folders(
     if faults and not names:
         raise ValueError(faults[0])
     problems += faults
+    if sequences is not None:
+        sequences += [it.resolve().name for it in folders if it in items or _was_converted(it, out)]
     if not names:
         raise ValueError(
             f"{source}: neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg in it or its "
@@ -87,6 +92,13 @@ def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path) -> Item
 
     names = [name for name, _, _ in frames]
     return sequence_item(out, folder.resolve().name, names, folder, is_own)
+
+
+def _was_converted(folder: Path, out: Path) -> bool:
+    """Whether `out` has instances of this folder, and not of another of the same name."""
+    with suppress(OSError, ValueError):
+        return bool(list(_item(folder, [], out).unrecorded()))
+    return False
 
 
 def _source_of(folder: Path) -> str:

@@ -1,6 +1,7 @@
 """Pictures, depth and cameras as people really have them, for MoGe: each file is made here."""
 
 import json
+import shutil
 from pathlib import Path
 
 import cv2
@@ -11,7 +12,7 @@ from runs import call
 
 from common.depth import is_stretched
 from common.io import read_image, write_image, write_png16
-from moge import agreement, infer, panorama, readers
+from moge import agreement, eval, infer, panorama, readers, vis_data
 from moge.tools import convert_rgbd
 from moge.tools import data as tools
 
@@ -328,3 +329,40 @@ def test_large_photographs_give_results_of_a_sensible_size():
     assert infer.shrink(photo, 0) is photo
     film = photo[:1080, :1920]
     assert infer.shrink(film, None) is film
+
+
+@pytest.mark.parametrize("damaged", ["color/b.png", "depth"])
+def test_a_damaged_held_out_sequence_keeps_the_split(tmp_path, damaged):
+    for name in ("one", "two", "zero"):
+        folder = room(tmp_path / "rooms" / name)
+        for part in ("color", "depth"):
+            shutil.copy(folder / part / "a.png", folder / part / "b.png")
+    words = ("convert", tmp_path / "rooms", tmp_path / "out", "--val", 2)
+    lists = [tmp_path / "out" / name for name in (".index.txt", ".train.txt", ".val.txt")]
+    assert call(tools.main, *words) == 0
+    before = [path.read_text() for path in lists]
+    assert before[2].split() == ["zero/a", "zero/b"]
+    if damaged == "depth":
+        shutil.rmtree(folder / damaged)
+    else:
+        (folder / damaged).write_bytes(b"no image")
+    assert call(tools.main, *words) == 1
+    assert [path.read_text() for path in lists] == before
+
+
+def test_hidden_folders_are_not_drawn(tmp_path):
+    data = tmp_path / ".cache" / "set"  # a hidden folder above the given one does not count
+    for name in ("room/a", ".written/0123.new/room/b"):
+        readers.write_instance(data / name, PICTURE, METRES + 1, HALF)
+    call(vis_data.main, data)
+    assert list(data.rglob("depth_vis.png")) == [data / "room/a/depth_vis.png"]
+
+
+def test_eval_prints_the_check_only_if_it_warns(tmp_path, monkeypatch, capsys):
+    readers.write_instance(tmp_path / "a", PICTURE, np.full_like(METRES, 3), HALF)
+    tools.write_index(tmp_path)
+    monkeypatch.setattr(agreement, "figures_of", lambda findings: "figures of WARNING_signs")
+    eval.open_set({"path": str(tmp_path)}, "go on")
+    assert capsys.readouterr().out == ""
+    eval.open_set({"path": str(tmp_path), "depth_unit": 1000}, "go on")
+    assert "depth_unit may be wrong" in capsys.readouterr().out

@@ -117,3 +117,26 @@ def test_weights_of_moge3_are_named(tmp_path):
     assert "refiner" in "".join(weights.load_weights(model, file, V2, ["refiner"]))
     output = script("moge/tools/convert.py", "-i", file, "-o", tmp_path / "out.pt", code=2)
     assert "model.pt is MoGe-3" in output
+
+
+def test_official_options_without_a_meaning_here(capsys):
+    words = "--vis_gt True --debug False --tb_log_root tb --wandb_project MoGe --gc_every 1000"
+    words += " --find_unused_parameters True --num_process_workers 8"
+    assert train.parse(words.split()) == train.parse([])
+    assert "without effect here: vis_gt, debug, tb_log_root, " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "words, save_every, keep_every",
+    [
+        ("--checkpoint_every 5000 --rolling_checkpoint_every 500", 500, 5000),
+        ("--checkpoint_every=3333", 3333, 3333),
+        ("--checkpoint_every 20000", 10000, 20000),
+        ("--checkpoint_every 1000 --rolling_checkpoint_every 400", 200, 1000),
+        ("--checkpoint_every 1000 --rolling_checkpoint_every 0", 1000, 1000),
+        ("--keep_every 5000", 10000, 5000),
+    ],
+)
+def test_the_checkpoints_that_the_official_options_keep_are_saved(words, save_every, keep_every):
+    cfg = train.parse(words.split())
+    assert (cfg.save_every, cfg.keep_every) == (save_every, keep_every)
