@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from . import config
+from . import config, source
 from .files.disk import write_whole
 from .record import config_at, earlier_configs
 
@@ -18,6 +18,7 @@ _LOGS = ("config.yaml", "log.txt", "metrics.jsonl", "tb")
 # What a run writes to. It only adds files to tb/
 _WRITTEN = ("config.yaml", "config_until_*.yaml", "log.txt", "metrics.jsonl", "vis/step_*")
 _WRITTEN += ("vis/gt", "checkpoint/latest.pt", "checkpoint/" + 8 * "[0-9]" + "*.pt")
+_WRITTEN += (source.LAUNCHES,)
 _FIRST_LINE = re.compile(rb"^[\d-]+ [\d:]+ steps \d+ to \d+, each of", re.MULTILINE)
 
 
@@ -47,7 +48,7 @@ def copy(paths: Iterable[Path], earlier: Path) -> None:
 def move_logs(earlier: Path, step: int | None) -> None:
     """Give the earlier run its logs. The workspace keeps those up to a step; None: nothing."""
     workspace = earlier.parent
-    logs = [workspace / name for name in _LOGS]
+    logs = [workspace / name for name in _LOGS] + source.kept_files(workspace)
     configs = earlier_configs(workspace)
     if step is None:
         move([*logs, *configs, *(workspace / "vis").glob("step_*")], earlier)

@@ -17,8 +17,8 @@ Source = Literal["none", "newest", "earlier", "elsewhere"]
 _SHOWN = 3  # changes that a line names
 _TOTAL = ("accumulation", "total_batch_size")  # two ways to ask for a total batch size
 # Options that say where files lie, other than the start weights
-_PATHS = ("*root", "*path", "*ckpt", "parts", "data.cache", "data.replay_from")
-_PATHS += ("data*.exclude", "data*.scenes", "data*.index", "data.object_list")
+PATHS = ("*root", "*path", "*ckpt", "parts", "data.cache", "data.replay_from")
+PATHS += ("data*.exclude", "data*.scenes", "data*.index", "data.object_list")
 
 
 class Change(NamedTuple):
@@ -150,7 +150,7 @@ def _differences(then: Record, now: Record) -> list[Change]:
         after = now.options.get(key, "unset")
         if before == after or (key in _TOTAL and has_same_total):
             continue
-        if not (matches(key, _PATHS) and _is_same_path(before, after)):
+        if not (matches(key, PATHS) and _is_same_path(before, after)):
             differences.append(Change(key, before, after))
     return differences
 
@@ -215,7 +215,7 @@ def _is_same_training(change: Change) -> bool:
     key, before, after = change
     if key in LENGTH:
         return (after or 0) >= (before or 0)
-    if matches(key, _PATHS):
+    if matches(key, PATHS):
         return all(value not in (None, "unset", "generated") for value in (before, after))
     return key == "batch_size"
 

@@ -3,6 +3,7 @@
     run = Run(cfg, KINDS)                        finds the checkpoint to start from
     last_step = run.decide(length, samples)      new, resume, extend or refuse
     step = run.restore(state)                    loads that checkpoint
+    run.compare(model, sets)                     stops ranks that differ in weights or data
     run.start(state, last_step)                  the first call that writes to the workspace
 
 This file reads and writes; the rules are in decision.py.
@@ -11,10 +12,18 @@ This file reads and writes; the rules are in decision.py.
 import hashlib
 import json
 import math
+import sys
+import time
+import traceback
+import uuid
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from . import aside, config, data, dist, watch
+from torch import nn
+
+from . import aside, config, data, dist, launch, ranks, source, watch
 from .checkpoint import Checkpoints
 from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
 from .log import Logger
@@ -22,13 +31,15 @@ from .origin import with_digests
 from .progress import is_out_of_patience
 from .record import OptionKinds, Record, command_of, training_options
 from .saved import Saved
+from .sets.user_set import source_files
 from .state import TrainState
 from .zoo.find import find_checkpoint
 
 
 class Run:
     """All ranks make the same calls. `saved` is the checkpoint or the weights to start from, None
-    for a run that begins as its config says. `cfg.accumulation` is set here.
+    for a run that begins as its config says. `cfg.accumulation` is set here. ValueError on all
+    ranks if they differ in code or options.
     """
 
     decision: Decision  # set by `decide`
@@ -36,6 +47,8 @@ class Run:
     def __init__(self, cfg: config.Config, kinds: OptionKinds) -> None:
         self.cfg = cfg
         self.kinds = kinds
+        self._code = source.of_scripts(_scripts())
+        self._hosts = ranks.compare_commands(cfg, kinds, self._code)
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
         folder = self.log.folder / "checkpoint"
@@ -47,12 +60,13 @@ class Run:
         self._keeps_config = False  # of a finished run, which `cfg` does not describe
         self._listing = self._read_listing()
 
-        self.saved, source, self._continues = self._find_start()
-        self._source: Source = source
+        self.saved, found_in, self._continues = self._find_start()
+        self._source: Source = found_in
         self.is_new = self._source in ("none", "elsewhere")
         self._then = self._record_of(self.saved)
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
         self._now = self._ask(self.saved)
+        self._resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
         self.checkpoints.run = self._now
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
@@ -79,7 +93,8 @@ class Run:
             then, now = self._record_of(newest), self._ask(newest)
             if which != "latest" or newest.step == 0:  # otherwise they are not compared yet
                 self._read_weights(then, now, with_checkpoint=_began_with_file(then))
-            self._reasons = reasons_to_start_over(then, now, self.command, newest.step)
+            reasons = reasons_to_start_over(then, now, self.command, newest.step)
+            self._reasons = dist.gather(reasons)[0]  # the record has the first rank's paths
             if not self._reasons:
                 return newest, "newest", True
             newest = None
@@ -183,10 +198,9 @@ class Run:
         last_step = min(length, cfg.max_steps or length)
         scores = self.log.folder / "progress.json"
         ended = self._source == "newest" and is_out_of_patience(scores, cfg.patience, self._step)
-        ended = dist.gather(ended)[0]
         reasons = tuple(self._reasons)
         start = Start(str(cfg.workspace), self._source, self._step, last_step, ended, reasons)
-        decision = self.decision = decide(then, now, self.command, start)
+        decision = self.decision = dist.gather(decide(then, now, self.command, start))[0]
         if decision.action == "refuse":
             raise ValueError(decision.reason)
 
@@ -234,6 +248,23 @@ class Run:
         saved, self.saved = self.saved, None  # its tensors are parts of files
         return self.checkpoints.restore(saved, state)
 
+    def compare(self, model: nn.Module, sets: Mapping[str, ranks.Names]) -> None:
+        """End all ranks with one line if they differ in data or initial weights. No sample is read,
+        and a single process does nothing.
+
+        Call it once: after all data sets are opened, after `restore`, and before `dist.parallel`,
+        which gives every rank the weights of the first. A model that will be sharded is compared
+        just before that instead, with its initial weights; `restore` may then follow.
+
+        model: the network. Put it into an nn.ModuleDict with others that are loaded from files.
+        sets: for every training, replay and held-out set, {the option that names it: the names of
+        its samples}, as in {"data.datasets.0": ..., "val.root": ...}. Names are str or bytes, in
+        the order of use, and relative to the set's root, whose path may differ between nodes. They
+        may be in anything that has a length and can be iterated twice, such as `UserSet.names`.
+        """
+        weights = self.saved.weights if self.saved else model.state_dict()
+        ranks.compare_inputs(self.cfg, self.kinds, source.of_data(source_files()), sets, weights)
+
     def data_steps(self, last_step: int) -> tuple[int, int]:
         """The first and the last step for `data.plan`, which counts a step's samples as they are
         now. They differ from the run's own steps only if that number has changed.
@@ -243,15 +274,38 @@ class Run:
     # ------------------------------------------------------------------------------ the workspace
 
     def start(self, state: TrainState, last_step: int) -> None:
-        """Take the workspace, and set aside what does not belong to this run."""
+        """Take the workspace, set aside what does not belong to this run, and record the launch."""
+        code = self._code | source.of_data(source_files())
+        if dist.is_main():
+            self.log.early_lines[:0] = launch.describe(self._hosts)
+            self._tell_changed_code(code)
         dist.first(self._take_workspace)
         samples = data.samples_a_step(self.cfg)
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
+        entry = self._keep_code(code, last_step) if dist.is_main() else None
+        warning = ranks.check_workspace(self.log.folder, entry, self._hosts)
+        if warning:
+            self.log.text(warning)
         if self.cfg.get("compile") not in (None, False, "off"):
             watch.allow_compiling()
         # What it started from may have been moved, so the same command must find a checkpoint
         if dist.gather(self.earlier)[0] and self.is_new:
             self.checkpoints.save(self._step, state, interim=True)
+
+    def _tell_changed_code(self, code: source.Code) -> None:
+        folder = self._resumed_folder
+        line = folder and source.describe_change(code, folder.parent, self._step)
+        if line:
+            self.log.text(line)
+
+    def _keep_code(self, code: source.Code, last_step: int) -> dict[str, Any] | None:
+        """Returns the launch's line in the workspace; None if the disk is full."""
+        entry = {"time": time.strftime("%F %T"), "first_step": self._step, "last_step": last_step}
+        entry["id"] = uuid.uuid4().hex[:8]
+        with self.log.writing():
+            source.keep(code, self.log.folder, entry)
+            return entry
+        return None
 
     def _take_workspace(self) -> None:
         workspace = self.log.folder
@@ -281,6 +335,13 @@ class Run:
         """The content of latest.pt, which every save changes."""
         path = self.checkpoints.folder / "latest.pt"
         return path.read_bytes() if path.is_file() else None
+
+
+def _scripts() -> list[dict[str, Any]]:
+    """The globals of the file that creates the `Run`, and of the program, which may be another."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    caller = next(frame for frame in frames if frame.f_code.co_name != "__init__")
+    return [caller.f_globals, vars(sys.modules["__main__"])]
 
 
 def _began_with_file(record: Record) -> bool:

@@ -1,0 +1,46 @@
+"""What a launch logs about itself. Never its environment variables, which may hold secrets."""
+
+import platform
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+from subprocess import DEVNULL
+
+import torch
+
+from . import __version__, system
+from .errors import ROOT
+
+_GIT_WAIT = 20  # seconds
+
+
+def describe(hosts: list[str]) -> list[str]:
+    """The first lines of a launch in log.txt. hosts: that of each rank."""
+    hosts = list(dict.fromkeys(hosts))
+    parts = [f"trainers3d {__version__}", _commit(ROOT), f"Python {platform.python_version()}"]
+    parts.append(f"PyTorch {torch.__version__}")
+    parts.append(f"CUDA {torch.version.cuda}" if torch.version.cuda else "no CUDA")
+    parts.append(f"host {hosts[0]}" if len(hosts) == 1 else f"hosts {' '.join(hosts)}")
+    command = system.command_line(["python", *sys.argv])
+    return [f"launch: {', '.join(parts)}", f"command: {command}"]
+
+
+@cache
+def _commit(folder: Path) -> str:
+    """The commit of the repository around a folder, and whether tracked files differ from it."""
+    if "-packages" in str(folder):  # a repository around the environment is not this code's
+        return "no git commit"
+    words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]
+    try:
+        output = subprocess.check_output(words, cwd=folder, stderr=DEVNULL, timeout=_GIT_WAIT)
+    except subprocess.TimeoutExpired:
+        return f"git commit unknown (no answer in {_GIT_WAIT} s)"
+    except (OSError, subprocess.CalledProcessError):  # no git, or no repository
+        return "no git commit"
+    lines = output.decode(errors="replace").splitlines()
+    commit = next((line.split()[-1] for line in lines if line.startswith("# branch.oid")), "")
+    if not commit.isalnum():  # "(initial)"
+        return "no git commit"
+    is_modified = any(not line.startswith("#") for line in lines)
+    return f"git commit {commit[:12]} ({'modified' if is_modified else 'clean'})"

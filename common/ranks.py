@@ -1,0 +1,267 @@
+"""Checks that all ranks run the same experiment: code, options, data and initial weights.
+
+The ranks exchange one digest of their notes. Only if those differ do they exchange the notes, to
+find the cause. All ranks call these functions alike, and all raise the same ValueError.
+"""
+
+import hashlib
+import json
+import os
+import re
+import socket
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice, zip_longest
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from . import __version__, config, dist, source
+from .decision import PATHS
+from .record import OptionKinds
+from .weights import matches
+
+Names = Collection[str] | Collection[bytes]  # of the samples of a data set
+
+# Options that suit a rank to its machine, or that only the first rank uses
+_MAY_DIFFER = ("workers", "timeout", "remote_cache*", "compile", "cuda_graphs", "checkpointing")
+_MAY_DIFFER += ("model.msda", "workspace", "name", "keep_last", "keep_every", "local_rank")
+_PATHS = (*PATHS, "init", "checkpoint", "val.keep", "val.pictures", "*_list", "*scenes")
+_CHUNK = 4096  # names for each digest
+_ROUNDING = 1e-5  # of a tensor's largest value: processors round random weights differently
+
+
+class _Rank(NamedTuple):
+    number: int
+    host: str
+    notes: dict[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.host} (rank {self.number})"
+
+
+def compare_commands(cfg: config.Config, kinds: OptionKinds, code: source.Code) -> list[str]:
+    """Compare code and options, which decide what collectives follow: so this is the first one.
+    Returns the host of each rank.
+    """
+    if dist.world_size() == 1:
+        return [socket.gethostname()]
+    notes = {"version": __version__, "code": source.digests(code), "options": _options(cfg, kinds)}
+    hosts, pairs = _exchange(notes)
+    for first, other in pairs:
+        _compare_code(first, other)
+        _compare_options(first, other)
+    return hosts
+
+
+def compare_inputs(
+    cfg: config.Config,
+    kinds: OptionKinds,
+    data_code: source.Code,
+    sets: Mapping[str, Names],
+    weights: Mapping[str, Tensor],
+) -> None:
+    """Compare the data, the options as data and weights have completed them, and the weights."""
+    if dist.world_size() == 1:
+        return
+    whole = {name: value for name, value in weights.items() if _is_whole(value)}
+    notes = {"code": source.digests(data_code), "options": _options(cfg, kinds)}
+    notes["counts"] = {key: len(names) for key, names in sets.items()}
+    notes["names"] = {key: _chunk_digests(names) for key, names in sets.items()}
+    notes["shapes"] = {name: list(value.shape) for name, value in whole.items()}
+    notes["sums"] = {name: int(dist.checksum([value])) for name, value in whole.items()}
+    _, pairs = _exchange(notes)
+    for first, other in pairs:
+        _compare_data_code(first, other)
+        _compare_sets(first, other, sets)
+        _compare_options(first, other)
+        _compare_shapes(first, other)
+    _compare_values(pairs, whole)
+
+
+def check_workspace(workspace: Path, launch: dict[str, Any] | None, hosts: list[str]) -> str | None:
+    """A warning if some rank does not see the launch that the first one has added to the workspace.
+    launch: its line there; None if it could not be written.
+    """
+    launch = dist.gather(launch)[0]
+    is_seen = launch is None or dist.is_main() or _has_launch(workspace, launch)
+    seen = dist.gather(is_seen)
+    if all(seen):
+        return None
+    number = seen.index(False)
+    return (
+        f"WARNING: {hosts[number]} (rank {number}) does not see what {hosts[0]} (rank 0) writes to"
+        f" the workspace {workspace}, so these nodes cannot resume the run: put it on a shared disk"
+    )
+
+
+def _has_launch(workspace: Path, launch: dict[str, Any]) -> bool:
+    for folder in reversed((workspace.absolute() / source.LAUNCHES).parents[:4]):
+        with suppress(OSError), os.scandir(folder):
+            pass  # NFS remembers that a name was missing, until its folder is opened
+    return any(launch.items() <= each.items() for each in source.launches_of(workspace))
+
+
+def _exchange(notes: dict[str, Any]) -> tuple[list[str], list[tuple[_Rank, _Rank]]]:
+    """The host of each rank; and the first rank paired with each one that has other notes."""
+    digest = hashlib.sha256(json.dumps(notes, sort_keys=True).encode()).hexdigest()
+    answers = dist.gather((socket.gethostname(), digest))
+    for number, answer in enumerate(answers):
+        if not isinstance(answer, tuple):  # versions up to 0.9 begin with the last step
+            fault = f"rank {number} runs an earlier version than {socket.gethostname()}"
+            raise ValueError(f"{fault} (rank {dist.rank()}): give all nodes the same code")
+    hosts = [host for host, _ in answers]
+    digests = [digest for _, digest in answers]
+    if len(set(digests)) == 1:
+        return hosts, []
+    is_first_of_its_kind = digests.index(digest) == dist.rank()
+    gathered = dist.gather(notes if is_first_of_its_kind else None)
+    first, *others = [_Rank(i, hosts[i], each) for i, each in enumerate(gathered) if each]
+    return hosts, [(first, other) for other in others]
+
+
+def _differing(first: _Rank, other: _Rank, part: str) -> list[str]:
+    """The keys at which a part of their notes differs."""
+    mine, theirs = first.notes[part], other.notes[part]
+    return [key for key in mine | theirs if mine.get(key) != theirs.get(key)]
+
+
+# ------------------------------------------------------------------------------ code
+
+
+def _compare_code(first: _Rank, other: _Rank) -> None:
+    """A file that only one of them has is not used, or else the file that imports it differs."""
+    shared = first.notes["code"].keys() & other.notes["code"].keys()
+    names = [name for name in _differing(first, other, "code") if name in shared]
+    if names:
+        versions = [rank.notes["version"] for rank in (first, other)]
+        release = f" (version {versions[0]} and {versions[1]})" if len(set(versions)) > 1 else ""
+        fault = f"the code differs between {first} and {other}{release}, in {source.listed(names)}"
+        raise ValueError(f"{fault}: give all nodes the same code")
+
+
+def _compare_data_code(first: _Rank, other: _Rank) -> None:
+    """By content, as a file may have another name; and one rank may have imported more so far."""
+    mine, theirs = first.notes["code"], other.notes["code"]
+    only_mine = [name for name in mine if mine[name] not in theirs.values()]
+    only_theirs = [name for name in theirs if theirs[name] not in mine.values()]
+    if only_mine and only_theirs:
+        names = [name.removeprefix("data/") for name in dict.fromkeys(only_mine + only_theirs)]
+        fault = f"the code of the data differs between {first} and {other}"
+        raise ValueError(f"{fault}, in {source.listed(names)}: give all nodes the same files")
+
+
+# ------------------------------------------------------------------------------ options
+
+
+def _options(cfg: config.Config, kinds: OptionKinds) -> dict[str, list[str]]:
+    """{dotted key: [its value, what that means on any machine]} of the options that must agree.
+    Not among them are keys that a script has added by itself, such as its device.
+    """
+    known = getattr(cfg, "defaults", None) or cfg
+    plain = json.loads(json.dumps({key: cfg[key] for key in cfg if key in known}))
+    options = {}
+    for key, value in config.flatten(plain, lists=True).items():
+        if not matches(key, _MAY_DIFFER):
+            meaning = _meaning(value, matches(key, [*_PATHS, *kinds.weights]))
+            options[key] = [json.dumps(value, ensure_ascii=False).strip('"'), meaning]
+    return options
+
+
+def _meaning(value: Any, may_be_path: bool) -> str:
+    """A value without the spelling of a path. Words such as `base` and `off` stay, and so does the
+    end of FILE.py:NAME or RUN:STEP.
+    """
+    if isinstance(value, list):
+        return str([_meaning(item, may_be_path) for item in value])
+    if not isinstance(value, str):
+        return repr(float(value) if isinstance(value, int) and abs(value) < 2**53 else value)
+    if "://" in value:
+        return "an address"
+    ending = re.search(r"(:\w+)?$", value)[0]
+    path = value.removesuffix(ending)
+    if os.path.exists(path) or (may_be_path and re.search(r"[/\\.]", path)):
+        return f"a path{ending}"
+    return repr(value)
+
+
+def _compare_options(first: _Rank, other: _Rank) -> None:
+    keys, values = [], []
+    for key in _differing(first, other, "options"):
+        mine, my_meaning = first.notes["options"].get(key, ("unset", None))
+        theirs, their_meaning = other.notes["options"].get(key, ("unset", None))
+        if mine != theirs and my_meaning != their_meaning:
+            keys.append(key)
+            values.append(f"{mine} on {first}, but {theirs} on {other}")
+    if keys:
+        more = f"; also different: {source.listed(keys[1:])}" if keys[1:] else ""
+        remedy = "give all nodes the same command and config files"
+        raise ValueError(f"the option {keys[0]} is {values[0]}{more}: {remedy}")
+
+
+# ------------------------------------------------------------------------------ data
+
+
+def _chunks(names: Names) -> Iterator[list[bytes]]:
+    encoded = (
+        bytes(name) if isinstance(name, bytes) else str(name).encode(errors="surrogateescape")
+        for name in names
+    )
+    while chunk := list(islice(encoded, _CHUNK)):
+        yield chunk
+
+
+def _chunk_digests(names: Names) -> list[str]:
+    return [hashlib.sha256(b"\0".join(chunk)).hexdigest()[:16] for chunk in _chunks(names)]
+
+
+def _compare_sets(first: _Rank, other: _Rank, sets: Mapping[str, Names]) -> None:
+    for key in _differing(first, other, "names"):
+        counts = [rank.notes["counts"].get(key, 0) for rank in (first, other)]
+        if not any(counts):
+            continue
+        digests = [rank.notes["names"].get(key, []) for rank in (first, other)]
+        number = next(i for i, pair in enumerate(zip_longest(*digests)) if pair[0] != pair[1])
+        chunk = []
+        if dist.rank() in (first.number, other.number):
+            chunk = next(islice(_chunks(sets.get(key, ())), number, None), [])
+        chunks = dist.gather(chunk)
+        pairs = zip_longest(chunks[first.number], chunks[other.number], fillvalue=b"none")
+        names = next((pair for pair in pairs if pair[0] != pair[1]), (b"", b""))
+        mine, theirs = (name.decode(errors="replace") for name in names)
+        fault = f"the data set {key} has {counts[0]} samples on {first} and {counts[1]} on {other}"
+        place = f"the first names that differ are {mine} and {theirs}"
+        raise ValueError(f"{fault}; {place}: give all nodes the same data")
+
+
+# ------------------------------------------------------------------------------ weights
+
+
+def _is_whole(value: object) -> bool:
+    return isinstance(value, Tensor) and not dist.is_split(value) and not value.is_meta
+
+
+def _weights_fault(first: _Rank, other: _Rank, name: str) -> str:
+    remedy = "give all nodes the same files of weights, and seed all ranks alike"
+    return f"the initial weights differ between {first} and {other}, first in {name}: {remedy}"
+
+
+def _compare_shapes(first: _Rank, other: _Rank) -> None:
+    names = _differing(first, other, "shapes")
+    if names:
+        raise ValueError(_weights_fault(first, other, names[0]))
+
+
+def _compare_values(pairs: list[tuple[_Rank, _Rank]], weights: Mapping[str, Tensor]) -> None:
+    """Where the bits differ, see whether that is more than rounding."""
+    names = [name for first, other in pairs for name in _differing(first, other, "sums")]
+    for name in dict.fromkeys(names):
+        mine = weights[name].detach().to("cpu", torch.float32).nan_to_num()
+        of_first = dist.reduce(mine.clone() if dist.is_main() else torch.zeros_like(mine))
+        is_close = bool((mine - of_first).abs().max() <= _ROUNDING * of_first.abs().max())
+        close = dist.gather(is_close)
+        for first, other in pairs:
+            if not close[other.number]:
+                raise ValueError(_weights_fault(first, other, name))

@@ -1,0 +1,243 @@
+"""Print the difference in code between two runs, as a unified diff.
+
+    python -m common.source workspace/first workspace/second
+
+A run stands for the code of its last launch that had steps to train. For another state, name its
+archive: WORKSPACE/source/launches.jsonl lists the launches, each with its file DIGEST.zip.
+"""
+
+import difflib
+import hashlib
+import inspect
+import io
+import json
+import os
+import sys
+import sysconfig
+import zipfile
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from . import config, system
+from .errors import ROOT, tell
+from .files.disk import write_whole
+
+Code = dict[str, bytes]  # the content of source files, by names such as lbm/loss.py
+LAUNCHES = "source/launches.jsonl"  # in a workspace
+_ARCHIVES = "source/" + 12 * "[0-9a-f]" + ".zip"
+_SHOWN = 8  # files that a line names
+
+
+# ------------------------------------------------------------------------------ what a launch runs
+
+
+def of_scripts(scripts: Iterable[Mapping[str, Any]]) -> Code:
+    """common/, some scripts, given by their globals, and what these import from beside themselves
+    or from beside common/. Packages are taken whole.
+    """
+    places = {Path(__file__).resolve().parent}
+    for script in scripts:
+        if not script.get("__file__"):  # a notebook, or python -c
+            continue
+        path = Path(script["__file__"]).resolve()
+        home = path.parent.parent if _is_package(path.parent) else path.parent
+        for file in [path, *_imported_files(script)]:
+            place = _place_of(file, home)
+            if place:
+                places.add(place)
+
+    paths = {}
+    for place in sorted(places):
+        for path in _python_files(place):
+            paths[path.relative_to(place.parent).as_posix()] = path
+    return _read(paths)
+
+
+def of_data(files: Iterable[Path]) -> Code:
+    """The files of a user's data sets, as data/NAME.py; namesakes keep their folders."""
+    paths = {}
+    for path in files:
+        depth = 1
+        while "/".join(["data", *path.parts[-depth:]]) in paths and depth < len(path.parts) - 1:
+            depth += 1
+        paths["/".join(["data", *path.parts[-depth:]])] = path
+    return _read(paths)
+
+
+def digests(code: Code) -> dict[str, str]:
+    return {name: hashlib.sha256(code[name]).hexdigest()[:16] for name in sorted(code)}
+
+
+def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:
+    modules = set()
+    for value in list(script.values()):
+        if inspect.ismodule(value):
+            modules.add(value)
+        elif inspect.isclass(value) or inspect.isfunction(value):
+            modules.add(sys.modules.get(value.__module__))
+    for module in modules:
+        file = getattr(module, "__file__", None)
+        if isinstance(file, str) and file.endswith(".py") and os.path.isabs(file):
+            yield Path(file).resolve()
+
+
+def _place_of(file: Path, home: Path) -> Path | None:
+    """The package of a file, or else the file itself; None if it belongs to a library."""
+    if file.is_relative_to(ROOT) and "-packages" not in str(file.relative_to(ROOT)):
+        top = ROOT / file.relative_to(ROOT).parts[0]
+    elif file.is_relative_to(home) and not _is_library(file):
+        top = home / file.relative_to(home).parts[0]
+    else:
+        return None
+    return top if _is_package(top) else file
+
+
+def _is_library(file: Path) -> bool:
+    standard = Path(sysconfig.get_path("stdlib")).resolve()
+    return "-packages" in str(file) or file.is_relative_to(standard)
+
+
+def _is_package(folder: Path) -> bool:
+    return (folder / "__init__.py").is_file()
+
+
+def _python_files(place: Path) -> Iterator[Path]:
+    """Folders without Python files are not searched further: they may hold data, or workspaces."""
+    if place.is_file():
+        yield place
+    for folder, inner, names in os.walk(place):
+        found = [name for name in names if name.endswith(".py") and not name.startswith(".")]
+        inner[:] = [name for name in inner if found and not name.startswith(".")]
+        yield from (Path(folder, name) for name in found)
+
+
+def _read(paths: dict[str, Path]) -> Code:
+    code = {}
+    for name, path in paths.items():
+        with suppress(OSError):  # such as a broken link, which no launch can have run
+            code[name] = path.read_bytes().replace(b"\r\n", b"\n")
+    return code
+
+
+# ------------------------------------------------------------------------------ in the workspace
+
+
+def keep(code: Code, workspace: Path, launch: dict[str, Any]) -> None:
+    """Store the code, unless the workspace has it already, and add a line to its list of launches.
+    launch: that line, with "first_step" and "last_step".
+    """
+    archive = _archive_of(code, workspace)
+    if not archive.exists():
+        content = io.BytesIO()
+        with zipfile.ZipFile(content, "w") as file:
+            for name in sorted(code):
+                file.writestr(zipfile.ZipInfo(name), code[name], zipfile.ZIP_DEFLATED)
+        write_whole(archive, [content.getvalue()])
+    launches = [*launches_of(workspace), launch | {"code": archive.name}]
+    write_whole(workspace / LAUNCHES, [f"{json.dumps(each)}\n".encode() for each in launches])
+
+
+def launches_of(workspace: Path) -> list[dict[str, Any]]:
+    """The lines of `keep`, the oldest first. Runs of versions up to 0.9 have none."""
+    launches = []
+    with suppress(OSError):
+        for line in (workspace / LAUNCHES).read_bytes().splitlines():
+            with suppress(ValueError, TypeError):  # damaged
+                launch = dict(json.loads(line))
+                if {"first_step", "last_step", "code"} <= launch.keys():
+                    launches.append(launch)
+    return launches
+
+
+def kept_files(workspace: Path) -> list[Path]:
+    """What `keep` has written. The user may have files of their own in that folder."""
+    return [*workspace.glob(LAUNCHES), *sorted(workspace.glob(_ARCHIVES))]
+
+
+def describe_change(code: Code, workspace: Path, step: int) -> str | None:
+    """A line with the files that have changed since a run trained a step. None if there are none,
+    or the run has not kept its code.
+    """
+    archive = _trained_with(workspace, step)
+    if archive is None or archive == _archive_of(code, workspace):
+        return None
+    try:
+        names = _changed(_unpack(archive), code)
+    except ValueError as error:
+        return f"code changed since step {step}, in unknown files: {error}"
+    return f"code changed since step {step}: {listed(names)}"
+
+
+def listed(names: list[str]) -> str:
+    more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""
+    return ", ".join(names[:_SHOWN]) + more
+
+
+def _archive_of(code: Code, workspace: Path) -> Path:
+    digest = hashlib.sha256(json.dumps(digests(code)).encode()).hexdigest()
+    return (workspace / LAUNCHES).with_name(f"{digest[:12]}.zip")
+
+
+def _trained_with(workspace: Path, step: int | None = None) -> Path | None:
+    """The archive of the last launch that set out to train a step; None: any step."""
+    for launch in reversed(launches_of(workspace)):
+        steps = range(launch["first_step"] + 1, launch["last_step"] + 1)
+        if steps and (step is None or step in steps):
+            return (workspace / LAUNCHES).with_name(launch["code"])
+    return None
+
+
+def _unpack(archive: Path) -> Code:
+    try:
+        with zipfile.ZipFile(archive) as file:
+            return {name: file.read(name) for name in file.namelist()}
+    except Exception as error:  # a damaged archive raises anything
+        raise ValueError(f"{archive} is missing or damaged ({error})") from None
+
+
+def _changed(before: Code, after: Code) -> list[str]:
+    """The names of the files that differ, those of common/ last."""
+    names = [name for name in before | after if before.get(name) != after.get(name)]
+    return sorted(names, key=lambda name: (name.startswith("common/"), name))
+
+
+# ------------------------------------------------------------------------------ the command
+
+
+def _code_at(path: Path) -> Code:
+    archive = path if path.is_file() else _trained_with(path)
+    if archive is None:
+        remedy = "name the workspace of a run that was trained after version 0.9, or its archive"
+        raise ValueError(f"{path} has no record of its code: {remedy}")
+    return _unpack(archive)
+
+
+def _lines(code: Code, name: str) -> list[str]:
+    text = code.get(name, b"").decode(errors="replace")
+    return text.removesuffix("\n").split("\n") if text else []
+
+
+def main() -> None:
+    parser = config.parser(__doc__)
+    parser.add_argument("first", type=Path, help="a run's workspace, or an archive in its source/")
+    parser.add_argument("second", type=Path, help="the same")
+    args = parser.parse_args()
+    system.print_any_letter()
+    try:
+        before, after = _code_at(args.first), _code_at(args.second)
+    except ValueError as error:
+        tell(error)
+        sys.exit(2)
+    if before == after:
+        print("the code is the same")
+    for name in _changed(before, after):
+        texts = (_lines(before, name), _lines(after, name))
+        print(f"--- a/{name}\n+++ b/{name}")
+        for line in list(difflib.unified_diff(*texts, lineterm=""))[2:]:
+            print(line)
+
+
+if __name__ == "__main__":
+    main()
