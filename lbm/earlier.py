@@ -53,3 +53,11 @@ def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -
     if has_shape and not had_weights and stored.get("allow_random_backbone", True):
         cfg.allow_random_backbone = True
         log.text("this run began with a random ResNet-18; a new run would start from ImageNet")
+
+
+def keep_batch_statistics(cfg: config.Config, saved: Saved | None) -> None:
+    """Up to 0.9, batch norms used each batch's statistics with `lora` too. Such runs go on so."""
+    if not (cfg.lora and saved and saved.folder and saved.resumes):
+        return
+    if cfg.bn is None and "bn" not in cfg.typed:
+        cfg.bn = saved.record.options.get("bn", "train")

@@ -61,6 +61,7 @@ def main() -> None:
     if cfg.validation and _names_other_weights(cfg, run.saved):
         run.saved = None  # `init` is scored
     earlier.keep_random_backbone(cfg, run.saved, log)
+    earlier.keep_batch_statistics(cfg, run.saved)
 
     # Data
     if cfg.init:
@@ -87,7 +88,8 @@ def main() -> None:
     if run.saved is None:
         initial_weights(model, cfg, dataset, log.text)
     if cfg.lora:
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers))
+        idle = [model.transformer.layers[-1].reference_rho]
+        log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, cfg.bn == "train"))
     keeping = _freeze(model, cfg)
     state = build_state(model.to(device), cfg, log)
     tell_kernel(cfg.model.msda, device, log.text)
@@ -141,6 +143,8 @@ def main() -> None:
 def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
     cfg.backbone_lr = cfg.backbone_lr or 0.0
+    if cfg.bn not in (None, "train", "frozen"):
+        raise ValueError(f"bn must be train, frozen or null, not {cfg.bn}")
     cfg.workspace = earlier.workspace(cfg.workspace, cfg.defaults.workspace)
     cfg.data.resize = earlier.resizes(cfg)
     return cfg
@@ -158,6 +162,8 @@ def _freeze(model: LBM, cfg) -> list[nn.Module]:
     if not cfg.backbone_lr:
         keeping = [model.backbone]
         model.backbone.requires_grad_(False)
+    if cfg.bn == "frozen":
+        keeping = [model.backbone]
     return keeping
 
 

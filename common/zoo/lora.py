@@ -8,6 +8,7 @@ inference, export and `init` get plain weights. tools/convert.py writes the fact
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -32,8 +33,19 @@ class LoRALinear(nn.Linear):
         return super().forward(input) + self.lora_B(self.lora_A(input))
 
 
-def add_lora(model: nn.Module, rank: int, layers: Sequence[str]) -> str:
-    """Freeze a model, but for new factors on the linear layers that match; `*` crosses dots."""
+def add_lora(
+    model: nn.Module,
+    rank: int,
+    layers: Sequence[str],
+    unused: Sequence[nn.Module] = (),
+    batch_statistics: bool = False,
+) -> str:
+    """Freeze a model, but for new factors on the linear layers that match; `*` crosses dots.
+
+    unused: parts that no gradient reaches. Their factors are frozen too, as DistributedDataParallel
+    would wait for them. Batch norms keep their statistics, and stay in eval mode so that training
+    sees the network that inference runs. batch_statistics: they normalise by each batch instead.
+    """
     found = {}
     for name, module in model.named_modules():
         if type(module) is nn.Linear and any(fnmatchcase(name, pattern) for pattern in layers):
@@ -41,13 +53,31 @@ def add_lora(model: nn.Module, rank: int, layers: Sequence[str]) -> str:
     if not found:
         raise ValueError(f"lora_layers: no linear layer's name matches {', '.join(layers)}")
     model.requires_grad_(False)
+    idle = {module for part in unused for module in part.modules()}
     for name, linear in found.items():
-        model.set_submodule(name, LoRALinear(linear, rank))
-    for module in model.modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
-            module.momentum = 0.0
+        layer = LoRALinear(linear, rank)
+        if linear in idle:
+            layer.requires_grad_(False)
+        model.set_submodule(name, layer)
+    trained = [linear for linear in found.values() if linear not in idle]
+    if not trained:
+        raise ValueError(f"lora_layers: no gradient reaches the layers of {', '.join(layers)}")
+    norms = [it for it in model.modules() if isinstance(it, nn.modules.batchnorm._BatchNorm)]
+    for norm in norms:
+        norm.momentum = 0.0
+        if not batch_statistics:
+            norm.eval()
+            norm.train = partial(_stay_in_eval_mode, norm)
     count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
-    return f"LoRA of rank {rank} on {len(found)} linear layers: {count:,} trained parameters"
+    line = f"LoRA of rank {rank} on {len(trained)} linear layers: {count:,} trained parameters"
+    if norms and batch_statistics:
+        fault = "batch norms train on each batch's statistics, but infer with the old running ones"
+        line += f"\nWARNING: {fault}; `bn: frozen` uses those in both"
+    return line
+
+
+def _stay_in_eval_mode(norm: nn.Module, mode: bool = True) -> nn.Module:
+    return nn.Module.train(norm, False)
 
 
 def is_factor(name: str) -> bool:

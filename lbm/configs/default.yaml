@@ -46,6 +46,7 @@ resnet18: null                       # ImageNet weights of torchvision's ResNet-
 allow_random_backbone: false         # download nothing: without resnet18 and init, the backbone starts from random weights
 trained_stages: null                 # of the backbone's three stages, train the last N alone, and keep the batch statistics of
                                      # all, as suits a pretrained ResNet; null: train all
+bn: null                             # batch norms: train | frozen: they keep their statistics; null: frozen with lora, else train
 
 loss:                                # weights
   classification: 3.0                # the right cell

@@ -1,5 +1,8 @@
 """LoRA: only the factors train, and files with and without them give the same network."""
 
+import copy
+import json
+
 import pytest
 import runs
 import systems
@@ -29,6 +32,53 @@ def test_factors_change_nothing_at_first_and_merge_to_what_they_have_learnt():
     torch.testing.assert_close(plain(x), model(x))
     with pytest.raises(ValueError, match=r"lora_layers: no linear layer's name matches \*\.attn"):
         lora.add_lora(plain, 2, ["*.attn"])
+
+
+def test_factors_of_unused_parts_are_stored_but_do_not_train():
+    model = network()
+    line = lora.add_lora(model, 2, ["*"], unused=[model[1]])
+    assert line == "LoRA of rank 2 on 1 linear layers: 22 trained parameters"
+    trained = [name for name, value in model.named_parameters() if value.requires_grad]
+    assert trained == ["0.lora_A.weight", "0.lora_B.weight"]
+    assert "1.1.lora_A.weight" in model.state_dict()
+    model = network()
+    with pytest.raises(ValueError, match=r"no gradient reaches the layers of 1\.\*"):
+        lora.add_lora(model, 2, ["1.*"], unused=[model[1]])
+
+
+def test_batch_norms_train_with_the_statistics_of_inference():
+    build = lambda: nn.Sequential(network(), nn.BatchNorm1d(4))
+    model, x = build(), 5 + torch.randn(8, 6)
+    wanted = model.eval()(x)
+    assert "WARNING" not in lora.add_lora(model, 2, ["*"])
+    assert torch.equal(model.train()(x), wanted) and model[0].training
+    assert torch.equal(copy.deepcopy(model).train()(x), wanted)
+
+    model = build()
+    assert "WARNING: batch norms" in lora.add_lora(model, 2, ["*"], batch_statistics=True)
+    assert model.train()(x).mean(0).abs().max() < 1e-5
+    assert torch.equal(model.eval()(x), wanted)
+
+
+WITH_FROZEN_PARTS = {
+    "moge-unread-block": {"model": json.dumps(systems.MOGE | {"intermediate_layers": [0]})},
+    "pi3-frozen-encoder": {"freeze_encoder": "true"},
+    "pi3-confidence": {"model.train_conf": "true", "sky.ckpt": "null"},
+    "stereo-monocular": {"model.vit_size": "vits", "allow_random_vit": "true", "ema": "false"},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [*systems.NAMES, *WITH_FROZEN_PARTS])
+def test_lora_runs_on_two_ranks(tmp_path, tmp_path_factory, case):
+    name = case.partition("-")[0]
+    changes = WITH_FROZEN_PARTS.get(case, {})
+    system = systems.SYSTEMS[name]
+    data = systems.tiny_data(tmp_path_factory, name)
+    options = system.two | {"lora": 2, "max_steps": 3, "workers": 0}
+    runs.run(*system.words(data, tmp_path, options, changes), ranks=2)
+    weights, _ = read_tensors(tmp_path / "checkpoint" / "00000003.pt")
+    assert sum(bool(value.any()) for key, value in weights.items() if key.endswith(lora.B)) > 4
 
 
 @pytest.mark.parametrize("name", systems.NAMES)
