@@ -12,6 +12,7 @@ B batch, T frames, N points, C width. Queries are (t, x, y).
 
 import copy
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
@@ -32,6 +33,7 @@ from .nets.transformer import Attention, Layer, Memory, Transformer, empty_memor
 
 # Points that inference follows at a time: a GPU's grid ends at 65,535, and a CPU needs a gigabyte
 POINTS = 4096
+MEMORY = 20  # frames that a point remembers in `infer`, unless the weights have their own number
 _BLOCK = 64  # frames whose results are copied from the device together
 
 
@@ -45,7 +47,12 @@ class LBM(nn.Module):
     in training. visibility_threshold: a point counts as seen above this probability.
     spatial_penalty: see `closeness`; for inference alone. msda: form of the deformable attentions,
     auto | torch | triton | mmcv. checkpointing: recompute activations in the backward pass.
+
+    `settings` is how the weights are to be run, which `load_model` reads from their file under
+    "inference": "memory_size", and for the scripts "refine".
     """
+
+    settings: dict = {}  # replaced, never changed in place; whole models saved earlier have none
 
     def __init__(
         self,
@@ -78,6 +85,7 @@ class LBM(nn.Module):
         self.memory_size = memory_size
         self.spatial_penalty = spatial_penalty
         self.checkpointing = checkpointing
+        self.settings = {}
         self.backbone = Backbone(self.input_size, embed_dim, checkpointing, backbone_dim)
         self.transformer = Transformer(
             input_size=self.input_size,
@@ -141,11 +149,16 @@ class LBM(nn.Module):
     def device(self) -> torch.device:
         return self.backbone.frame_pos_embedding.device
 
+    @property
+    def default_memory_size(self) -> int:
+        """The frames that a point remembers in `infer`."""
+        return self.settings.get("memory_size", MEMORY)
+
     def infer(
         self,
         frames: Iterable[np.ndarray] | Iterable[Tensor],
         points: ArrayLike | Tensor | int = 10,
-        memory_size: int = 20,
+        memory_size: int | None = None,
         spatial_penalty: float | None = None,
         backward: bool = False,
     ) -> dict:
@@ -153,9 +166,9 @@ class LBM(nn.Module):
         0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
 
         points: (N, 3), rows of frame, x, y; or a number, for a grid of so many by so many in the
-        first frame. backward: also track each point through the frames before its query; these are
-        kept uncompressed in a temporary folder, not in memory. Returns what `track` does, and
-        "queries", the points.
+        first frame. memory_size: None: as the weights were validated, or else 20. backward: also
+        track each point through the frames before its query; these are kept uncompressed in a
+        temporary folder, not in memory. Returns what `track` does, and "queries", the points.
         """
         frames = iter(frames)
         first = next(frames)
@@ -166,7 +179,7 @@ class LBM(nn.Module):
         queries = points.detach().float().cpu().numpy() if isinstance(points, Tensor) else points
         check_points(queries, *size)
         queries = np.array(queries, np.float32, order="C")
-        model = self.with_memory_size(memory_size)
+        model = self.with_memory_size(memory_size or self.default_memory_size)
         follow = partial(track, model, spatial_penalty=spatial_penalty)
         found = _track_both_ways(follow, frames, queries) if backward else follow(frames, queries)
         if isinstance(first, Tensor):
@@ -403,52 +416,99 @@ class Tracker:
         for frame in frames:
             result = tracker.step(frame)
 
-    Frames are (3, h0, w0), uint8 or float, RGB 0..255; points (N, 2) as (x, y) in their pixels.
-    `features` are those of the frame seen last.
+    Frames are as for `LBM.infer`: arrays (H, W, 3) RGB in 0..255 give arrays; tensors (3, H, W),
+    uint8 or float in 0..1, give tensors. Float tensors may also be in 0..255, which is assumed from
+    the first value of 3 or more on. Points are (N, 2) as (x, y) in the frames' pixels. `features`
+    are those of the frame seen last.
     """
+
+    _white = 0  # of the float tensors so far: 1 or 255; 0 while all have been black
+    _at_queries = False  # the next step reports the points where they were given
 
     @torch.no_grad()
     def __init__(
-        self, model: LBM, points: Tensor, first_frame: Tensor, spatial_penalty: float | None = None
+        self,
+        model: LBM,
+        points: ArrayLike | Tensor,
+        first_frame: np.ndarray | Tensor,
+        spatial_penalty: float | None = None,
+        as_infer: bool = False,
     ):
-        """The first frame is only looked at where the points are: the memory begins empty."""
-        self.model = model
+        """The first frame is only looked at where the points are: the memory begins empty, and is
+        as long as in training. as_infer: give the tracks of `LBM.infer`, with its memory size. Call
+        `step` with every frame then, the first one too.
+        """
+        self.model = model.with_memory_size(model.default_memory_size) if as_infer else model
         self.spatial_penalty = spatial_penalty
-        self.size = first_frame.shape[-2:]
-        with eval_mode(model):
-            self.features = model.backbone(first_frame[None])
+        self._at_queries = as_infer
+        image = self._image(first_frame)
+        self.size = image.shape[-2:]
+        with eval_mode(self.model):
+            self.features = self.model.backbone(image[None])
         self.last, self.token = self.look(points)
-        self.memory = empty_memory(self.token, model.memory_size, encode(self.features).dtype)
+        self.memory = empty_memory(self.token, self.model.memory_size, encode(self.features).dtype)
 
-    def look(self, points: Tensor) -> tuple[Tensor, Tensor]:
+    def look(self, points: ArrayLike | Tensor) -> tuple[Tensor, Tensor]:
         """Points in the frame seen last, (1, N, 2) in the network's pixels, and their tokens."""
         size = self.model.input_size
-        points = rescale(points[None], self.size, size)
+        points = _as_tensor(points, self.features.device)
+        points = rescale(points.reshape(1, len(points), 2), self.size, size)
         return points, sample_tokens(self.features[:, None], at_frame(0, points), size)
 
     @torch.no_grad()
-    def step(self, frame: Tensor) -> dict[str, Tensor]:
+    def step(self, frame: np.ndarray | Tensor) -> dict:
         """What `LBM.inference` returns, of the next frame: (N, 2), (N,) and (N,)."""
-        self.size = frame.shape[-2:]
-        queried = torch.ones(self.last.shape[:2], dtype=torch.bool, device=frame.device)
+        image = self._image(frame)
+        self.size = image.shape[-2:]
+        queried = torch.ones(self.last.shape[:2], dtype=torch.bool, device=image.device)
         with eval_mode(self.model):
-            self.features = self.model.backbone(frame[None])
+            self.features = self.model.backbone(image[None])
             inputs = self.token, encode(self.features), self.memory, queried, self.last
             out, self.memory = self.model.find(*inputs, self.spatial_penalty)
-        self.last = out["cell"] + out["offset"]
-        return {name: value[0] for name, value in self.model.report(out, self.size).items()}
+        found = self.model.report(out, self.size)
+        if self._at_queries:
+            found = at_queries(found, rescale(self.last, self.model.input_size, self.size), queried)
+            self._at_queries = False
+        else:
+            self.last = out["cell"] + out["offset"]
+        if isinstance(frame, Tensor):
+            return {name: value[0] for name, value in found.items()}
+        return {name: value[0].cpu().numpy() for name, value in found.items()}
 
     @torch.no_grad()
-    def update(self, remove: Tensor, points: Tensor) -> None:
+    def update(self, remove: ArrayLike | Tensor, points: ArrayLike | Tensor) -> None:
         """Drop the points where `remove` (N,) bool is set, and follow new ones (N', 2) of the frame
         seen last, which come behind those that stay. To give a point a new look, do both.
         """
+        remove = _as_tensor(remove, self.features.device).bool()
         last, token = self.look(points)
         memory = empty_memory(token, self.model.memory_size, self.memory.collision.dtype)
         self.last = torch.cat((self.last[:, ~remove], last), 1)
         self.token = torch.cat((self.token[:, ~remove], token), 1)
         both = zip(self.memory, memory, strict=True)
         self.memory = Memory(*(torch.cat((old[:, ~remove], new), 1) for old, new in both))
+
+    def _image(self, frame: np.ndarray | Tensor) -> Tensor:
+        """A frame as (3, H, W) in 0..255, on the network's device."""
+        device = self.model.device
+        is_float = isinstance(frame, Tensor) and frame.is_floating_point()
+        if is_float and self._white != 255:
+            brightest = frame.max().item()
+            if brightest >= 3 and self._white == 1:
+                fault = "a frame is in 0..255, but the darker ones before it were taken for 0..1"
+                warnings.warn(f"{fault}: pass uint8 tensors or arrays", stacklevel=2)
+            if brightest > 0:
+                self._white = 255 if brightest >= 3 else 1
+        if not is_float or self._white != 255:
+            return image_tensor(frame, device)
+        checked = image_tensor(frame / 255, device)  # its values are rounded differently
+        return frame.to(device).expand_as(checked)
+
+
+def _as_tensor(values: ArrayLike | Tensor, device: torch.device) -> Tensor:
+    if not isinstance(values, Tensor):
+        values = torch.from_numpy(np.array(values, np.float32))
+    return values.to(device)
 
 
 def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None) -> str:

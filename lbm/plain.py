@@ -267,7 +267,7 @@ class Samples(Dataset):
         self, root: Path, size: tuple[int, int], frames: int, points: int, augment: bool = False
     ):
         for inner in ("movi_f", "kubric"):  # as synth and tools/data.py convert write them
-            if (root / inner).is_dir() and not any(root.glob("*/frames")):
+            if (root / inner).is_dir() and not any(root.glob("[!.]*/frames")):
                 root = root / inner
         self.folders = _list_folders(root)  # which are looked into when they are drawn
         first = next((folder for folder in self.folders if (folder / "frames").is_dir()), None)

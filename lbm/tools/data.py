@@ -139,7 +139,7 @@ def convert(
     raises only where nothing can be read, or a file is in the way.
     """
     source, out = Path(source), Path(out)
-    folders = sorted(path.parent for path in source.glob("*/tracks.npz"))
+    folders = sorted(path.parent for path in source.glob("[!.]*/tracks.npz"))
     if (source / "tracks.npz").exists():
         folders = [source]
     if not folders:
