@@ -19,13 +19,14 @@ from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
-from common.files.packed import address_of
 from common.log import Logger, set_of
 from common.sets import verdict
+from common.sets.further import with_all_keys
 
-from . import augment
-from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit
-from .readers import read_truth, read_views, spread
+from . import augment, further
+from .formats.user_pairs import UserPairs
+from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit, path_of
+from .readers import read_further, read_truth, read_views, spread
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (
@@ -45,9 +46,10 @@ class _NoTruth(ValueError):
 
 
 class StereoSet:
-    """An entry of `data.datasets` or `val.datasets`, see configs/default.yaml. weight None: the
-    root of the number of pairs. sparse None: as the format has it. flip_from_warp None: where
-    stereo_augmentation is True: stretching, and flipping both ways. files: see `list_pairs`.
+    """An entry of `data.datasets` or `val.datasets`, see configs/default.yaml. path: a folder, or
+    a data set class, FILE.py:NAME. weight None: the root of the number of pairs. sparse None: as
+    the format has it. flip_from_warp None: where stereo_augmentation is True: stretching, and
+    flipping both ways. files: see `list_pairs`.
     """
 
     def __init__(
@@ -87,8 +89,10 @@ class StereoSet:
             raise ValueError(f"data set {self.name}: jitter '{jitter}' must be mild or raft")
 
     def __str__(self) -> str:
-        some = spread(self.pairs, 1000)
         text = f"{self.name}: {len(self.pairs)} pairs"
+        if isinstance(self.pairs, UserPairs):
+            return text + self._describe_class(self.pairs)
+        some = spread(self.pairs, 1000)
         folders = dict.fromkeys(pair.name.split("/")[0] for pair in some if "/" in pair.name)
         if 0 < len(folders) <= 8:  # some may not belong there
             text += f" in {', '.join(folders)}"
@@ -99,6 +103,14 @@ class StereoSet:
             text += f" (judging by {len(some)} of them)"
         if self.incomplete:
             text += f"; WARNING: {len(self.incomplete)} left out, first {self.incomplete[0]}"
+        return text
+
+    def _describe_class(self, pairs: UserPairs) -> str:
+        text = f" of {pairs.items}"
+        if pairs.items.further:
+            text += f", with the further keys {', '.join(pairs.items.further)}"
+        if "flipping" in self.augment and not (self.flip_from_warp or pairs.has_right_disparity):
+            text += "; no flips of those without right_disparity (flip_from_warp)"
         return text
 
     def check(self, max_disparity: float) -> str:
@@ -131,7 +143,7 @@ class StereoDataset(EpochDataset):
     one is gone through in epochs. configs/default.yaml describes the options from `image_sizes` on.
     """
 
-    sets: list[StereoSet]  # or the path of one, which gets the published augmentations
+    sets: list[StereoSet]  # or one's folder or FILE.py:NAME, with the published augmentations
     seed: int = 0
     samples_per_step: int = 1  # on all ranks: these have one size
     max_disparity: float = 416  # larger ground truth does not count
@@ -211,15 +223,15 @@ class StereoDataset(EpochDataset):
             item = rng.integers(len(source.pairs))
         crop = self.crop_at(position // self.samples_per_step)
         pair = source.pairs[item]
-        sample = self.sample(source, pair, crop, rng) | {"path": address_of(pair.left)}
+        sample = self.sample(source, pair, crop, rng) | {"path": path_of(pair)}
         return sample | set_of([other.name for other in self.sets], self.sets.index(source))
 
     def sample(
         self, source: StereoSet, pair: Pair, crop: tuple[int, int], rng: np.random.Generator
     ) -> dict[str, np.ndarray]:
         """Read a pair and augment it: left_image and right_image (H, W, 3) uint8 RGB, disparity (H,
-        W) float32 pixels, disparity_mask (H, W) bool, label, the place of the label type, and name.
-        ValueError or OSError, naming the file, where the pair cannot be used.
+        W) float32 pixels, disparity_mask (H, W) bool, label, the place of the label type, name, and
+        the pair's further keys. ValueError or OSError, naming the file, where it cannot be used.
         """
         left, right = read_views(pair)
         size = left.shape[:2]
@@ -234,6 +246,9 @@ class StereoDataset(EpochDataset):
         if flip and not pair.right_disparity:
             truth = augment.right_view_disparity(truth)
         check_size(pair, truth, left)
+        maps, others = read_further(pair)
+        if flip and maps:
+            maps = further.exchange_views(maps, read_truth(pair), truth)
 
         stretch = "disparity_stretching" in source.augment
         scale = augment.draw_scale(rng, size, crop, stretch, sparse)
@@ -249,7 +264,9 @@ class StereoDataset(EpochDataset):
                 break
         else:
             few = f"too few disparities below {self.max_disparity:g} px"
-            fault = f"{few}, the largest is {truth.max():.4g}; `codec` may be wrong ({pair.codec})"
+            fault = f"{few}, the largest is {truth.max():.4g}"
+            if isinstance(pair, Pair):
+                fault += f"; `codec` may be wrong ({pair.codec})"
             kind = _NoTruth if truth.max() < self.max_disparity else ValueError
             raise kind(f"{pair.disparity}: {fault}")
 
@@ -259,8 +276,10 @@ class StereoDataset(EpochDataset):
         if "right_perturbation" in source.augment and rng.random() < 0.3:
             rows += rng.uniform(-1, 1)
             degrees = rng.uniform(-0.5, 0.5)
+        right_matrix = augment.misalign(matrix, rows, degrees, crop[1])
         left = augment.cut_image(left, matrix, crop)
-        right = augment.cut_image(right, augment.misalign(matrix, rows, degrees, crop[1]), crop)
+        right = augment.cut_image(right, right_matrix, crop)
+        maps = further.cut_maps(maps, matrix, right_matrix, crop, truth if sparse else None)
         if "jittering" in source.augment:
             preset = "raft_sparse" if sparse and source.jitter == "raft" else source.jitter
             left, right = augment.jitter(left, right, rng, preset)
@@ -273,6 +292,8 @@ class StereoDataset(EpochDataset):
             "disparity_mask": mask,
             "label": self.labels.index(source.label_type),
             "name": f"{source.name}/{pair.name}",
+            **maps,
+            **others,
         }
 
 
@@ -303,16 +324,28 @@ def open_held_out(cfg) -> list[StereoSet]:
 
 
 def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`."""
-    if not cfg.data.replay:
-        return dataset.read
+    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`. All of its
+    samples have the same keys.
+    """
+    sets = list(dataset.sets)
 
     def other(folder: Path, generated: bool) -> StereoDataset:
         path = str(folder / "train" if generated else folder)
-        return open_data(cfg, pairs, [{"path": path, "label_type": dataset.sets[0].label_type}])
+        opened = open_data(cfg, pairs, [{"path": path, "label_type": dataset.sets[0].label_type}])
+        sets.extend(opened.sets)
+        return opened
 
-    scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
-    return replay.with_named_replay(dataset, cfg, log, "stereo", scenes, other)
+    read = dataset.read
+    if cfg.data.replay:
+        scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
+        read = replay.with_named_replay(dataset, cfg, log, "stereo", scenes, other)
+    sources = [it.pairs.items if isinstance(it.pairs, UserPairs) else it for it in sets]
+    return with_all_keys(read, sources, _sizes_of, log.text)
+
+
+def _sizes_of(sample: dict) -> dict[str, int]:
+    height, width = sample["disparity"].shape
+    return {"H": height, "W": width}
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

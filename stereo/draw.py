@@ -1,6 +1,7 @@
 """Pictures of disparities."""
 
 import json
+import re
 from pathlib import Path
 
 import cv2
@@ -10,6 +11,7 @@ from common.draw import colorize
 from common.images import write_image
 
 ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`
+_OWN_KEYS = ("left_image", "right_image", "disparity", "disparity_mask")  # of a sample
 
 
 def draw_disparity(disparity: np.ndarray, like: np.ndarray | None = None) -> np.ndarray:
@@ -57,10 +59,21 @@ def draw_error(disparity: np.ndarray, truth: np.ndarray, mask: np.ndarray) -> np
     return colorize(np.where(mask, np.abs(disparity - truth), np.nan), 0.0, 4.0)
 
 
+def _draw_map(value: np.ndarray) -> np.ndarray:
+    """A further key (H, W, ...): an RGB image as it is, else its first channel in colours."""
+    if value.shape[2:] == (3,) and value.dtype == np.uint8:
+        return value
+    first = value.reshape(*value.shape[:2], -1)[..., 0].astype(np.float32)
+    finite = first[np.isfinite(first)]
+    return colorize(first, finite.min(initial=0), finite.max(initial=0))
+
+
 def write_sample(
     folder: Path, step: int, number: int, sample: dict, found: np.ndarray
 ) -> list[np.ndarray]:
-    """Write gt/NUMBER and step_STEP/NUMBER. Returns images, both disparities and the error."""
+    """Write gt/NUMBER, with the sample's further maps, and step_STEP/NUMBER. Returns images, both
+    disparities and the error.
+    """
     left, right, truth = sample["left_image"], sample["right_image"], sample["disparity"]
     mask = sample["disparity_mask"]
     drawn, drawn_found = draw_disparity(truth), draw_disparity(found, like=truth)
@@ -71,6 +84,10 @@ def write_sample(
         write_image(place / "right_image.jpg", right)
     write_image(true_folder / "disparity_vis.png", drawn)
     write_image(true_folder / "mask.png", 255 * mask.astype(np.uint8))
+    for key, value in sample.items():
+        if key not in _OWN_KEYS and isinstance(value, np.ndarray) and value.shape[:2] == mask.shape:
+            name = re.sub(r"[^\w.-]", "_", key)
+            write_image(true_folder / f"further_{name}.png", _draw_map(value))
     info = {"name": sample["name"], "position": sample["position"]}
     (true_folder / "info.json").write_text(json.dumps(info), encoding="utf-8")
     write_image(result / "pred_disparity_vis.png", drawn_found)

@@ -2,6 +2,7 @@
 
 python stereo/eval.py --checkpoint model.pth --data my_pairs --out out.json
 torchrun --nproc_per_node 4 stereo/eval.py --checkpoint model.pth --data kitti --benchmark kitti15
+python stereo/eval.py --checkpoint workspace/stereo_own --data my_data.py:HeldOut     your own class
 """
 
 import argparse
@@ -9,7 +10,9 @@ import math
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.util import spec_from_file_location
+from inspect import signature
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -21,7 +24,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from common import config, dist, watch
+from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.files import storage
 from common.files.outputs import add_overwrite
@@ -30,6 +33,7 @@ from common.gpu import DEVICES
 from common.memory import free_memory
 from common.progress import Result
 from common.sets import check_files
+from common.sets.user_set import is_class
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 
@@ -40,7 +44,9 @@ from .metrics import metrics, summary
 from .model import FoundationStereo, match
 from .formats.agreement import find_points
 from .formats.layouts import FORMATS, Pair
-from .readers import check_pairs, check_size, list_pairs, read_seen, read_truth, read_views
+from .nets.inputs import further_inputs
+from .readers import check_pairs, check_size, list_pairs
+from .readers import read_further, read_seen, read_truth, read_views
 from .weights import file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -63,20 +69,34 @@ def predictor(
     refined: bool = False,
 ) -> Method:
     """A function (left, right: (H, W, 3) uint8) -> disparities (H, W) float32, by `match`, and with
-    `refined` by `baselines.refine`. scale: None: the one that suits each pair.
+    `refined` by `baselines.refine`. scale: None: the one that suits each pair. The function also
+    takes a pair's `further` keys, and gives the network those that it has an argument for.
     """
 
-    def run(left: np.ndarray, right: np.ndarray, truth: np.ndarray | None = None) -> np.ndarray:
+    def run(
+        left: np.ndarray,
+        right: np.ndarray,
+        truth: np.ndarray | None = None,
+        further: dict | None = None,
+    ) -> np.ndarray:
         suiting = scale
         if suiting is None:
             _, farthest = find_points(left, right).reach()
             suiting, why = choose_scale(model, left.shape[:2], farthest, None, coarse_to_fine)
             if why:
                 tqdm.write(why)
-        disparity = match(model, left, right, iters, coarse_to_fine, suiting, dtype).clip(0)
+        more = {}
+        if further and (inputs := further_inputs(model, further)):
+            more["inputs"] = data.to_device(data.stack([inputs]), model.device)
+        disparity = match(model, left, right, iters, coarse_to_fine, suiting, dtype, **more).clip(0)
         return baselines.refine(left, right, disparity) if refined else disparity
 
     return run
+
+
+def with_further(run: Method, further: dict) -> Method:
+    """A method that gets these further keys, if it has an argument `further`."""
+    return partial(run, further=further) if "further" in signature(run).parameters else run
 
 
 def choose_scale(
@@ -138,6 +158,7 @@ def score(
 ) -> dict:
     """Metrics of a method over pairs, which the ranks share: those of `metrics.summary`, "seconds"
     for a pair, "per_pair", a row for each with ground truth, and "unreadable", {name: reason}.
+    A method with an argument `further` gets the further keys of each pair.
 
     mask: noc: only what both cameras see, where a set has such a mask. write(pair, left, truth,
     disparity): called for each pair of this rank. root: of the set, to wait for if it disappears.
@@ -164,8 +185,9 @@ def score(
             continue
         if not counts.any():
             continue
+        maps, others = read_further(pair)
         start = time.perf_counter()
-        disparity = run(left, right, truth)
+        disparity = with_further(run, maps | others)(left, right, truth)
         seconds += time.perf_counter() - start
         row = {"pair": pair.name, "largest_disparity": float(truth[counts].max())}
         disparity, truth = disparity - pair.x_offset, truth - pair.x_offset
@@ -199,7 +221,8 @@ def validate(
     for source in sets:
         # All of the reference, as small losses matter there
         count = None if source.name == "reference" else cfg.val.pairs
-        scored = score(run, source.pairs[:count], source.mask, limit, write=draw, root=source.path)
+        root = None if is_class(source.path) else source.path
+        scored = score(run, source.pairs[:count], source.mask, limit, write=draw, root=root)
         for reason in scored["unreadable"].values():
             say(f"WARNING: validation pair left out: {reason}")
         for row in scored["per_pair"]:
@@ -240,7 +263,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__)
     add = parser.add_argument
     add("--checkpoint", default="base", help=NAMES)
-    add("--data", required=True, help="folder of pairs")
+    add("--data", required=True, help="folder of pairs, or a data set class as FILE.py:NAME")
     add("--dataset", default="auto", choices=PROTOCOLS, help="its format and usual mask")
     add("--codec", default="", help="how disparities are coded, if not as usual (see codes.py)")
     add("--no_check", action="store_true", help="score even if disparities do not fit the images")
@@ -282,6 +305,9 @@ def main() -> None:
     if args.exclude:
         outputs, item = check_files.list_output(args.exclude, "eval.py", args.data, args.overwrite)
         outputs.check([item])
+    if is_class(args.data) and args.dataset != "auto":
+        option = "--benchmark" if args.benchmark else "--dataset"
+        raise ValueError(f"{args.data}: {option} reads a data set's own files: name their folder")
     device = dist.start(chosen=args.device)
     is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
@@ -340,7 +366,7 @@ def main() -> None:
     if args.refine:
         print(f"{name} is refined by OpenCV; --no-refine: the network alone")
     if mask == "noc":
-        lacking = sum(not pair.mask for pair in pairs)
+        lacking = sum(not pair.mask for pair in pairs if pair.name not in last["unreadable"])
         print(f"mask noc; of {lacking} pairs, which have no such mask, all pixels count")
     largest = max(row["largest_disparity"] for row in last["per_pair"])
     if largest * (args.scale or 1) > model.max_disp:

@@ -2,7 +2,8 @@
 
 A config's `loss` names them: {label type of a data set: {name: {function, weight, params}}}. Each
 function takes the network's output, the truth (B, H, W) in pixels, which may be NaN outside of the
-mask (B, H, W), and its params. An empty mask gives a zero that still has a graph.
+mask (B, H, W), and its params. An empty mask gives a zero that still has a graph. The whole batch,
+with the images and a data set's further keys, is in out["batch"].
 """
 
 import math
@@ -15,6 +16,12 @@ from torch import Tensor
 from .nets.host import in_float32
 
 
+class _MissingKey(ValueError, KeyError):
+    """A loss reads a key that neither the network nor the data gives."""
+
+    __str__ = Exception.__str__  # without the quotes of a KeyError
+
+
 @in_float32
 def total_loss(out: dict, batch: dict[str, Tensor], table: dict) -> dict[str, Tensor]:
     """{name: weighted term, "loss": their sum}.
@@ -23,13 +30,18 @@ def total_loss(out: dict, batch: dict[str, Tensor], table: dict) -> dict[str, Te
     place of each sample's label type in the table. A term counts by the share of its samples.
     """
     out = out | {"init": out["init"].float(), "preds": [pred.float() for pred in out["preds"]]}
+    out["batch"] = batch
     losses = {}
     for number, (label, terms) in enumerate(table.items()):
         mine = batch["label"] == number
         mask = batch["disparity_mask"] & mine[:, None, None]
         for name, term in terms.items():
             function = FUNCTIONS[term["function"]]
-            value = function(out, batch["disparity"], mask, **term.get("params", {}))
+            try:
+                value = function(out, batch["disparity"], mask, **term.get("params", {}))
+            except KeyError as error:
+                known = f"`out` has {', '.join(out)}, and out['batch'] has {', '.join(batch)}"
+                raise _MissingKey(f"loss.{label}.{name} reads {error}, but {known}") from error
             tag = name if label == "stereo" else f"{label}.{name}"
             losses[tag] = term.get("weight", 1.0) * mine.float().mean() * value
     nothing = 0.0 * (out["init"].sum() + out["preds"][-1].sum())  # a gradient for every parameter
@@ -164,17 +176,36 @@ FUNCTIONS = {
 }
 
 
-def check_losses(table: dict, iters: int) -> None:
-    """ValueError naming the term that cannot be computed: each is tried on a small map."""
-    out = {"init": torch.ones(1, 1, 4, 4), "preds": [torch.ones(1, 1, 16, 16)] * iters}
-    truth = torch.ones(1, 16, 16)
-    batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
+class _NotInBatch(KeyError):
+    """A loss has asked the batch for a key that it lacks."""
+
+
+class _Batch(dict):
+    def __missing__(self, key: str):
+        raise _NotInBatch(key)
+
+
+def check_losses(table: dict, iters: int, batch: dict | None = None) -> list[str]:
+    """Try each term on a batch, by default on a small map. ValueError names one that cannot be
+    computed. Returns those that could not be tried, as they read the output of an added head or,
+    if no batch is given, a key of the data.
+    """
+    is_real = batch is not None
+    if batch is None:
+        truth = torch.ones(1, 16, 16)
+        batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
+    pred = torch.ones_like(batch["disparity"])[:, None]
+    out = {"init": F.avg_pool2d(pred, 4), "preds": [pred] * iters}
+    untried = []
     for label, terms in table.items():
         for name, term in terms.items():
             try:
-                total_loss(out, batch, {label: {name: term}})
+                total_loss(out, _Batch(batch), {label: {name: term}})
+            except _MissingKey as error:
+                if is_real and isinstance(error.__cause__, _NotInBatch):
+                    raise
+                untried.append(f"{label}.{name}")
             except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
-                if isinstance(error, KeyError) and term.get("function") in FUNCTIONS:
-                    continue  # it takes the output of a head that was added
                 known = f"functions are {', '.join(FUNCTIONS)}"
                 raise ValueError(f"loss.{label}.{name}: {error!r}; {known}") from None
+    return untried

@@ -23,6 +23,7 @@ from .nets.features import DetailStem, FeatureNet
 from .nets.gru import UpdateBlock
 from .nets.host import eval_mode, image_tensor
 from .nets.hourglass import FeatureGate, Hourglass
+from .nets.inputs import Inputs, pad_maps, resize_maps
 from .nets.layers import ConvBlock, DisparityConv, Residual3d, WideConv
 from .nets.recompute import recompute
 
@@ -77,6 +78,7 @@ class FoundationStereo(nn.Module):
         self.corr_radius = corr_radius
         self.checkpointing = checkpointing
         self.bn_frozen = bn_frozen
+        self.inference = {}  # the settings that its weights are run with, from `load_model`
         dim = hidden_dims[0]
         cost_dim = corr_levels * (2 * corr_radius + 1) * (volume_dim + 1)
 
@@ -122,7 +124,11 @@ class FoundationStereo(nn.Module):
         return self.mean.device
 
     def infer(self, left: _Images, right: _Images, **options) -> _Images:
-        """Disparities of a pair; the arguments are those of `match`."""
+        """Disparities of a pair; the arguments are those of `match`. By default it runs as many
+        iterations as the weights were validated with, or 32 if they do not say.
+        """
+        if options.get("iters") is None:
+            options["iters"] = self.inference.get("iters", 32)
         return match(self, left, right, **options)
 
     def train(self, mode: bool = True):
@@ -276,11 +282,13 @@ def match(
     coarse_to_fine: bool = False,
     scale: float = 1.0,
     dtype: torch.dtype | None = None,
+    inputs: Inputs | None = None,
 ) -> _Images:
     """Disparities (H, W) float32 in pixels: an array for arrays (H, W, 3) RGB in 0..255, a tensor
     for tensors (3, H, W), uint8 or float in 0..1. A batch (B, 3, H, W) gives (B, H, W).
 
     coarse_to_fine: for large images. scale: of the size that the network sees. dtype: for autocast.
+    inputs: further arguments of `forward`, see nets/inputs.py.
     """
     device = model.device
     if isinstance(left, Tensor) and left.is_cpu and left.shape[2:] == (3,):
@@ -296,11 +304,12 @@ def match(
         small = [max(32, round(side * scale)) for side in size]
         views = F.interpolate(views, small, mode="bilinear", antialias=True)
     left_view, right_view = views.contiguous().chunk(2)
+    inputs = resize_maps(inputs or {}, size, views.shape[-2:])
     with eval_mode(model), torch.autocast(device.type, dtype, enabled=dtype is not None):
         if coarse_to_fine:
-            disparity = predict_coarse_to_fine(model, left_view, right_view, iters)
+            disparity = predict_coarse_to_fine(model, left_view, right_view, iters, inputs=inputs)
         else:
-            disparity = predict(model, left_view, right_view, iters)
+            disparity = predict(model, left_view, right_view, iters, inputs=inputs)
     if scale != 1:
         stretch = size[1] / disparity.shape[-1]
         disparity = stretch * F.interpolate(disparity, size, mode="bilinear")
@@ -309,11 +318,17 @@ def match(
 
 
 def predict(
-    model: FoundationStereo, left: Tensor, right: Tensor, iters: int, start: Tensor | None = None
+    model: FoundationStereo,
+    left: Tensor,
+    right: Tensor,
+    iters: int,
+    start: Tensor | None = None,
+    inputs: Inputs | None = None,
 ) -> Tensor:
     """Disparity (B, 1, H, W) of images (B, 3, H, W) of any size."""
     pads = padding(*left.shape[-2:])
-    out = model(pad(left, pads), pad(right, pads), iters, start, every_iteration=False)
+    inputs = pad_maps(inputs or {}, left.shape[-2:], pads)
+    out = model(pad(left, pads), pad(right, pads), iters, start, every_iteration=False, **inputs)
     return unpad(out["preds"][-1], pads)
 
 
@@ -324,17 +339,19 @@ def predict_coarse_to_fine(
     iters: int = 32,
     small_ratio: float = 0.5,
     shift_start: bool = False,
+    inputs: Inputs | None = None,
 ) -> Tensor:
     """The same for large images: disparities found at `small_ratio` of the size are the start.
     shift_start: add the padding on the left to them, as the public code does by mistake.
     """
     size = left.shape[-2:]
     small = [F.interpolate(x, scale_factor=small_ratio, mode="bilinear") for x in (left, right)]
-    disparity = predict(model, *small, iters) / small_ratio
+    small_inputs = resize_maps(inputs or {}, size, small[0].shape[-2:])
+    disparity = predict(model, *small, iters, inputs=small_inputs) / small_ratio
     disparity = F.interpolate(disparity, size=size, mode="bilinear", align_corners=True)
     pads = padding(*size)
     start = pad(disparity.clamp(min=0), pads)
     if shift_start:
         start = start + pads[0]
     start = F.interpolate(start, scale_factor=0.25, mode="bilinear", align_corners=True) / 4
-    return predict(model, left, right, iters, start)
+    return predict(model, left, right, iters, start, inputs)

@@ -1,7 +1,7 @@
-"""Files of stereo pairs, found and read.
+"""Stereo pairs, found and read: from files, or from a user's data set class.
 
 Left pixel (x, y) is right pixel (x - disparity, y). See layouts.py for where data sets keep their
-files, and codes.py for how they code disparities.
+files, codes.py for how they code disparities, and user_pairs.py for what a class gives.
 """
 
 import json
@@ -10,7 +10,7 @@ import re
 import zlib
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,14 +22,18 @@ import numpy as np
 
 from common.files import storage
 from common.files.index import InScenes, listed
+from common.files.packed import address_of
 from common.files.tables import read_names
 from common.images import read_image
 from common.sets import verdict
+from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 
 from .formats.agreement import check
 from .formats.codes import disparity_of, read_disparity, read_values
 from .formats.layouts import FORMATS, IMAGES, LAYOUTS, Pair, find_pairs
+from .formats.user_pairs import UserPair, UserPairs
+from .further import is_right
 
 # ------------------------------------------------------------------------------ lists
 
@@ -79,21 +83,28 @@ def list_pairs(
     x_offset: int = 0,
     index: str | None = None,
     without: Sequence[str] = (),
-) -> Pairs:
-    """The pairs below a folder, looked for once, see `common.files.index`, and `Pairs.incomplete`.
+) -> Pairs | UserPairs:
+    """The pairs below a folder, looked for once, see `common.files.index`, and `Pairs.incomplete`;
+    or those of a class, FILE.py:NAME, which are named by their indices.
 
     format, codec: see `find_pairs`. split: train leaves out folders named TEST; test takes them
     alone, if there are any. exclude: names of pairs and of folders to leave out, or a text file
     with one a line; index: the same for those to use alone. x_offset: see `Pair`. without:
     names of folders whose files are ignored, wherever they occur in a path.
     """
+    if split not in ("all", "train", "test"):
+        raise ValueError(f"split '{split}' of {root} must be all, train or test")
+    if is_class(root):
+        if format != "auto" or codec:
+            option = "codec" if codec else "format"
+            fault = f"`{option}` is for files, and a class gives disparities in pixels"
+            raise ValueError(f"{root}: {fault}: leave it out")
+        return _pairs_of_class(root, exclude, x_offset, index)
     root = storage.open_root(root)
     if not storage.is_dir(root):
         raise FileNotFoundError(f"{root}: no such folder of stereo pairs")
     if format not in FORMATS:
         raise ValueError(f"format '{format}' of {root} must be one of {', '.join(FORMATS)}")
-    if split not in ("all", "train", "test"):
-        raise ValueError(f"split '{split}' of {root} must be all, train or test")
 
     def find():
         files, folders = storage.walk(root)
@@ -132,6 +143,22 @@ def list_pairs(
     return Pairs(root, lines, rows, x_offset, lacking)
 
 
+def _pairs_of_class(
+    path: str | Path, exclude: str | list[str] | None, x_offset: int, index: str | None
+) -> UserPairs:
+    items = UserSet(path)
+    rows = range(len(items))
+    for option, names in {"index": index, "exclude": exclude}.items():
+        if names:
+            named = named_rows((f"0\t{name}" for name in items.names), names, option)
+            rows = np.asarray(rows)[np.isin(rows, list(named), invert=option == "exclude")]
+    if len(rows) == 0:
+        raise ValueError(f"{path}: none of {len(items)} pairs is left: they are excluded")
+    pairs = UserPairs(items, rows, x_offset)
+    pairs.probe()
+    return pairs
+
+
 def _depth_above_scenes(pairs: list[Pair]) -> int:
     """How far below the root the folders lie that hold scenes: the last level at which the paths to
     the left images part. Layouts have any number of folders above and inside their scenes.
@@ -140,7 +167,7 @@ def _depth_above_scenes(pairs: list[Pair]) -> int:
     return max((len(Path(os.path.commonpath(two)).parts) for two in pairwise(folders)), default=0)
 
 
-def named_rows(lines: Sequence[str], names: str | list[str], option: str) -> set[int]:
+def named_rows(lines: Iterable[str], names: str | list[str], option: str) -> set[int]:
     """The lines of pairs that are named, or lie in a named folder: in a list, or in a text file."""
     title = set()
     if isinstance(names, str):
@@ -168,16 +195,37 @@ def named_rows(lines: Sequence[str], names: str | list[str], option: str) -> set
 
 def left_images(pairs: Sequence[Pair]) -> Iterator[str]:
     """The path of each left image. Of `Pairs` only the start of each line is parsed."""
+    if isinstance(pairs, UserPairs):
+        yield from map(pairs.items.where, pairs.rows)
+        return
     if not isinstance(pairs, Pairs):
         yield from (str(pair.left) for pair in pairs)
         return
-    counts = np.zeros(len(pairs.lines), bool)
-    counts[pairs.rows] = True
     root = str(pairs.root)
     decode = json.JSONDecoder().raw_decode
-    for line in compress(pairs.lines, counts):
+    for line in _lines_of(pairs):
         left, _ = decode(line, line.rindex("\t[") + 2)
         yield f"{root}/{left}"
+
+
+def names_of(pairs: Sequence[Pair]) -> Iterator[str]:
+    """The name of each pair, which does not depend on where the data set lies."""
+    if isinstance(pairs, UserPairs):
+        return map(str, pairs.rows)
+    if isinstance(pairs, Pairs):
+        return (line.split("\t", 2)[1] for line in _lines_of(pairs))
+    return (pair.name for pair in pairs)
+
+
+def _lines_of(pairs: Pairs) -> Iterator[str]:
+    counts = np.zeros(len(pairs.lines), bool)
+    counts[pairs.rows] = True
+    return compress(pairs.lines, counts)
+
+
+def path_of(pair: Pair) -> str:
+    """What the log calls a pair."""
+    return pair.arrays.path if isinstance(pair, UserPair) else address_of(pair.left)
 
 
 def below(root: str | Path, pair: Pair) -> Pair:
@@ -263,8 +311,11 @@ def spread(pairs: Sequence[Pair], count: int) -> Sequence[Pair]:
 
 def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
     """Both images, (H, W, 3) uint8 RGB, the right one moved by the pair's x_offset."""
-    left = read_image(pair.left, beside=pair.right)
-    right = read_image(pair.right, beside=pair.left)
+    if isinstance(pair, UserPair):
+        left, right = pair.arrays.left, pair.arrays.right
+    else:
+        left = read_image(pair.left, beside=pair.right)
+        right = read_image(pair.right, beside=pair.left)
     if left.shape != right.shape:
         sizes = f"{size_of(right)}, but the left image is {size_of(left)}"
         raise ValueError(f"{pair.right}: {sizes}: the views of a rectified pair have one size")
@@ -286,9 +337,15 @@ def size_of(image: np.ndarray) -> str:
 def read_files(pair: Pair) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Both images and what the file of disparities holds, (H, W) or (H, W, 3)."""
     left, right = read_views(pair)
-    values = read_values(Path(pair.disparity))
+    values = _read_values(pair)
     check_size(pair, values, left)
     return left, right, values
+
+
+def _read_values(pair: Pair) -> np.ndarray:
+    if isinstance(pair, UserPair):
+        return pair.arrays.disparities["left"]
+    return read_values(Path(pair.disparity))
 
 
 def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[float], list[str]]:
@@ -327,7 +384,7 @@ def examine_pairs(pairs: Sequence[Pair], items: list[int], quick: bool = False) 
         finding = Finding("", result.share, result.fault, proven=result.proven)
         if not (result.fault and result.codec):
             return finding
-        if codec:
+        if codec and not isinstance(pair, UserPair):
             return finding._replace(setting=f"codec: {result.codec}")
         unit = f"they fit once decoded as {result.codec} (see stereo/formats/codes.py)"
         return finding._replace(fault=f"the disparities are not in pixels: {unit}")
@@ -342,9 +399,9 @@ def _coded_truth(pair: Pair) -> tuple[np.ndarray, str]:
     try:
         truth = read_truth(pair)
     except ValueError:  # the codec may be for another kind of file
-        return read_values(Path(pair.disparity)), codec_of(pair)
+        return _read_values(pair), codec_of(pair)
     with suppress(OSError, ValueError):
-        values = np.array(read_values(Path(pair.disparity)))
+        values = np.array(_read_values(pair))
         codec = codec_of(pair)
         stored = disparity_of(values, codec)
         if stored.shape == truth.shape and np.array_equal(stored * (truth > 0), truth):
@@ -380,15 +437,40 @@ def check_size(pair: Pair, truth: np.ndarray, image: np.ndarray) -> None:
 def read_truth(pair: Pair, side: str = "left") -> np.ndarray:
     """Disparities (H, W) float32 of a view, in pixels; 0 where there is none that counts."""
     if side == "right":
-        disparity = move_left(read_disparity(pair.right_disparity, codec_of(pair)), pair.x_offset)
+        disparity = move_left(_read_disparity(pair, side), pair.x_offset)
         disparity[:, disparity.shape[1] - pair.x_offset :] = 0
         return disparity
-    disparity = read_disparity(pair.disparity, codec_of(pair))
+    disparity = _read_disparity(pair, "left")
     for path in pair.hidden:
         disparity[read_mask(path, disparity.shape)] = 0
     if pair.shown:
         disparity[~read_mask(pair.shown, disparity.shape)] = 0
     return disparity
+
+
+def _read_disparity(pair: Pair, side: str) -> np.ndarray:
+    if isinstance(pair, UserPair):
+        return disparity_of(pair.arrays.disparities[side], codec_of(pair))
+    path = pair.right_disparity if side == "right" else pair.disparity
+    return read_disparity(path, codec_of(pair))
+
+
+def further_keys(pairs: Sequence[Pair]) -> list[str]:
+    """The further keys that some pairs were seen to have when their set was opened."""
+    return list(pairs.items.further) if isinstance(pairs, UserPairs) else []
+
+
+def read_further(pair: Pair) -> tuple[dict[str, np.ndarray], dict]:
+    """The further keys of a pair: maps (H, W, ...), see further.py, and all others. Those of the
+    right view move with it by the x_offset. Files have none.
+    """
+    if not isinstance(pair, UserPair):
+        return {}, {}
+    maps = dict(pair.arrays.maps)
+    for key in filter(is_right, maps) if pair.x_offset else ():
+        maps[key] = move_left(maps[key], pair.x_offset)
+        maps[key][:, -pair.x_offset :] = 0
+    return maps, pair.arrays.others
 
 
 def read_mask(path: str, size: tuple[int, int]) -> np.ndarray:
@@ -400,6 +482,8 @@ def read_mask(path: str, size: tuple[int, int]) -> np.ndarray:
 
 def read_seen(pair: Pair) -> np.ndarray:
     """(H, W) bool: the pixels that the right camera sees too, by the set's own mask."""
+    if isinstance(pair, UserPair):
+        return pair.arrays.maps["non_occluded"]
     mask = read_values(Path(pair.mask))
     if mask.dtype == np.uint8:  # Middlebury: 128 where only the left camera sees
         return (mask > 0) & (mask != 128)

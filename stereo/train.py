@@ -37,14 +37,16 @@ from .baselines import sgbm
 from .dataset import StereoDataset, open_data, open_held_out, reference_source
 from .dataset import with_replay as replay_pairs
 from .draw import ERROR_LIMIT, points_of, write_sample
-from .eval import predictor, validate
+from .eval import predictor, validate, with_further
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
-from .readers import left_images
+from .nets.inputs import further_inputs
+from .readers import further_keys, left_images
 from .weights import DEFAULTS, build_model, file_of
 
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
 _COUNTS = ("train_iters", "val.iters")
+_UNUSED = 2**40  # a position of the data that no step of the training reaches
 _KINDS = OptionKinds(
     free=["num_vis_images", "max_steps_per_run"],
     weights=["vit_checkpoint", "cnn_checkpoint", "allow_random_vit", "allow_random_cnn"],
@@ -81,6 +83,7 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log)
+    _check_keys(read, cfg, device)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
@@ -137,12 +140,29 @@ def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]
     return replay_pairs(dataset, cfg, data.samples_a_step(cfg), log)
 
 
+def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:
+    """Try the losses that read more than the disparities on a sample of the data."""
+    if check_losses(cfg.loss, cfg.train_iters):
+        batch = data.stack([data.Guarded(read)[_UNUSED]])
+        check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
+
+
+def _warn_of_missing_inputs(dataset: StereoDataset, held_out, state: TrainState) -> None:
+    trained = {key: None for source in dataset.sets for key in further_keys(source.pairs)}
+    for key in further_inputs(state.model, trained):
+        for source in held_out:
+            if key not in further_keys(source.pairs):
+                lacking = f"{source.name} has no '{key}'"
+                state.log.text(f"WARNING: {lacking}: the network is validated without that input")
+
+
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the sets that are held out."""
     if not held_out:
         return NoValidation(cfg, state.log)
     images = lambda sets: (image for source in sets for image in left_images(source.pairs))
     warn_if_shared(state.log, images(dataset.sets), images(held_out))
+    _warn_of_missing_inputs(dataset, held_out, state)
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
     measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]
     return Validation(
@@ -180,9 +200,10 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
         batch = data.to_device(batch, device)
         left = batch["left_image"].permute(0, 3, 1, 2)  # (B, H, W, 3) uint8 -> (B, 3, H, W)
         right = batch["right_image"].permute(0, 3, 1, 2)
+        inputs = further_inputs(state.model, batch)
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                out = net(left, right, cfg.train_iters)
+                out = net(left, right, cfg.train_iters, **inputs)
             losses = total_loss(out, batch, cfg.loss)
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
@@ -210,12 +231,12 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
     rows = []
     for number in range(cfg.num_vis_images):
         try:
-            sample = samples[2**40 + number]  # no step of the training gets there
+            sample = samples[_UNUSED + number]
         except data.Unreadable as error:  # the training itself waits for the data, or saves
             state.log.text(f"WARNING: no images at step {step}: {error}")
             state.model.train()
             return
-        disparity = run(sample["left_image"], sample["right_image"])
+        disparity = with_further(run, sample)(sample["left_image"], sample["right_image"])
         row = write_sample(state.log.folder / "vis", step, number, sample, disparity)
         if number < 4:
             rows.append((sample["name"], row))

@@ -2,7 +2,8 @@
 # Every option is here; `python stereo/train.py --help` prints this file.
 
 data:
-  # Keys of an entry: path; name, in the log; weight, its share of the samples: a number, or pairs for the number of pairs, default
+  # Keys of an entry: path, a folder or a data set class as FILE.py:NAME (see stereo/README.md);
+  # name, in the log; weight, its share of the samples: a number, or pairs for the number of pairs, default
   # its square root; split, default train, which is without SceneFlow's TEST folders; format and codec, how disparities are stored,
   # see stereo/formats/; exclude and index: pairs or folders to leave out, or the only ones to use, as names or a file with one a
   # line; x_offset, for converging cameras: by how many pixels disparities may be negative; label_type, the row in `loss`; sparse:
@@ -24,7 +25,7 @@ data:
   check: true                        # before training, test in some pairs that the disparities fit the images
   max_disparity: null                # ignore true disparities from this value on; null: model.max_disp
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated scenes | a folder of pairs
+  replay_from: generated             # generated scenes | a folder of pairs | FILE.py:NAME
 
 val:
   datasets: []                       # as data.datasets, and mask: noc for pixels that both cameras see
@@ -33,7 +34,7 @@ val:
   drawn: 4                           # pairs of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
+  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder | FILE.py:NAME;
                                      # auto: generated, if init is small
   keep_within: 0.05                  # the best weights may be worse there by this share
 

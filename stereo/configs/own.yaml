@@ -2,6 +2,7 @@
 # python stereo/tools/data.py convert my_pairs data/own --val 20
 # python stereo/tools/data.py check data/own/train
 # python stereo/train.py --config stereo/configs/own.yaml --data.datasets.0.path data/own/train --init model_best_bp2.pth
+# A data set class of your own: --data.datasets.0.path my_data.py:Train --val.datasets.0.path my_data.py:HeldOut
 # `--init small` and `--init base` need no GPU
 data:
   datasets:

@@ -8,7 +8,8 @@ python stereo/tools/data.py pack ROOT OUT          pack into a few large files, 
 python stereo/tools/data.py index ROOT             rebuild the index of pairs
 
 The result has left/rgb/NAME.png, right/rgb/NAME.png, left/disparity/NAME.png and, if known,
-right/disparity/NAME.png. docs/data-formats.md lists the formats that are read.
+right/disparity/NAME.png. docs/data-formats.md lists the formats that are read. For `check`, ROOT
+may also be a data set class, FILE.py:NAME.
 """
 
 import argparse
@@ -38,6 +39,7 @@ from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 from common.sets import check_files, survey, verdict
 from common.sets.held_out import split
+from common.sets.user_set import is_class
 
 from ..draw import draw_disparity, move_right
 from ..formats.codes import encode_pfm, read_disparity
@@ -207,6 +209,9 @@ def main() -> None:
     add("--seed", type=int, default=0)
     storage.add_command(command)
     args = parser.parse_args(commands(sys.argv[1:]))
+    if args.command in ("convert", "index", "pack") and is_class(args.root):
+        remedy = "train on the class as it is"
+        raise ValueError(f"{args.root}: `{args.command}` is for folders of files: {remedy}")
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
         return
@@ -224,7 +229,7 @@ def main() -> None:
         return
     if args.command == "index":
         index.keep(args.root)
-    if args.command == "check":  # files may have been repaired in their places
+    if args.command == "check" and not is_class(args.root):  # files may have been repaired in place
         index.forget(args.root)
     pairs = list_pairs(args.root, args.format, args.codec, x_offset=args.x_offset)
     if args.command == "index":

@@ -1,0 +1,147 @@
+"""Stereo pairs from a user's data set class, FILE.py:NAME. Each item is a dict with
+
+    left_image, right_image   (H, W, 3) RGB in 0..255
+    disparity                 (H, W) of the left view, in pixels; 0, negative or NaN: unknown
+
+and, if the data has them,
+
+    right_disparity           (H, W) the same of the right view: allows horizontal flips
+    disparity_mask            (H, W) bool, where `disparity` counts; also right_disparity_mask
+    non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
+    sparse                    True if the disparities are single points, as a laser gives them
+
+All other keys go into the batch: see further.py.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from common.sets.item import Item
+from common.sets.user_set import UserSet
+
+from ..further import twin_of
+from .codes import is_known
+
+_RESERVED = ("label",)  # what a sample has beside the keys above
+
+
+class Arrays(NamedTuple):
+    """An item, checked."""
+
+    left: np.ndarray
+    right: np.ndarray
+    disparities: dict[str, np.ndarray]  # by side, "left" and perhaps "right"
+    sparse: bool
+    maps: dict[str, np.ndarray]  # further keys of the images' size, (H, W, ...)
+    others: dict[str, Any]  # all other further keys
+    path: str  # for the log
+
+
+class UserPair:
+    """An item with the fields of a `Pair`, for the functions of readers.py. It is read once, when
+    it is first needed.
+    """
+
+    codec = "value"
+    hidden = ()
+    shown = ""
+
+    def __init__(self, items: UserSet, index: int, x_offset: int = 0) -> None:
+        self.items = items
+        self.index = index
+        self.x_offset = x_offset
+        self.name = str(index)
+        self.left = self.right = self.disparity = items.where(index)
+
+    @cached_property
+    def arrays(self) -> Arrays:
+        return _arrays_of(self.items.item(self.index))
+
+    @property
+    def right_disparity(self) -> str:
+        return self.right if "right" in self.arrays.disparities else ""
+
+    @property
+    def mask(self) -> str:
+        return self.left if "non_occluded" in self.arrays.maps else ""
+
+    @property
+    def sparse(self) -> bool:
+        return self.arrays.sparse
+
+
+@dataclass(eq=False)
+class UserPairs(Sequence):
+    """The items of a class in the place of `readers.Pairs`."""
+
+    items: UserSet
+    rows: Sequence[int]  # the indices that count
+    x_offset: int = 0
+    has_right_disparity: bool = False  # in all pairs that `probe` has read
+    lacking: Sequence[int] = ()  # none: a missing key is a mistake
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, item: Any) -> Any:
+        if isinstance(item, slice):
+            return replace(self, rows=self.rows[item])
+        return UserPair(self.items, int(self.rows[item]), self.x_offset)
+
+    def incomplete(self) -> list[str]:
+        return []
+
+    def probe(self) -> None:
+        """Read a few of the pairs that count. ValueError for a mistake in the class."""
+
+        def read(index: int) -> bool:
+            item = self.items.item(self.rows[index * len(self) // len(self.items)])
+            disparities = _arrays_of(item).disparities
+            _check_unit(item, disparities["left"])
+            return "right" in disparities
+
+        self.has_right_disparity = all(self.items.probe(read))
+
+
+def _arrays_of(item: Item) -> Arrays:
+    left = item.image("left_image")
+    right = item.image("right_image")
+    disparities = {"left": _masked(item, "disparity")}
+    if "right_disparity" in item:
+        disparities["right"] = _masked(item, "right_disparity")
+    sparse = item.value("sparse", False)
+    if not isinstance(sparse, int | np.bool_):
+        raise item.mistake("sparse", f"is a {type(sparse).__name__}", "True or False")
+    maps, others = item.further(_RESERVED, follow=[("H", "W")])
+    if "non_occluded" in item:  # for scoring, and a further key like any other
+        maps["non_occluded"] = item.array("non_occluded", ("H", "W"), bool)
+    _check_twins(item, maps)
+    return Arrays(left, right, disparities, bool(sparse), maps, others, item.path)
+
+
+def _masked(item: Item, key: str) -> np.ndarray:
+    disparity = item.array(key, ("H", "W"), np.float32)
+    if f"{key}_mask" in item:
+        disparity[~item.array(f"{key}_mask", ("H", "W"), bool)] = 0
+    return disparity
+
+
+def _check_twins(item: Item, maps: dict[str, np.ndarray]) -> None:
+    for key, value in maps.items():
+        twin = twin_of(key, maps)
+        if twin and (maps[twin].shape, maps[twin].dtype) != (value.shape, value.dtype):
+            expected = f"{maps[twin].shape} {maps[twin].dtype} as '{twin}': a flip exchanges them"
+            raise item.mistake(key, f"is {value.shape} {value.dtype}", expected)
+
+
+def _check_unit(item: Item, disparity: np.ndarray) -> None:
+    """Matches cannot lie farther apart than the images are wide."""
+    known = disparity[is_known(disparity)]
+    width = disparity.shape[1]
+    if known.size and np.median(known) >= width:
+        found = f"has a median of {np.median(known):.5g}"
+        raise item.mistake("disparity", found, f"pixels, less than the width of {width}")

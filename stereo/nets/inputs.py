@@ -1,0 +1,50 @@
+"""Further inputs of the network, such as sparse disparities from a lidar.
+
+Give `FoundationStereo.forward` an argument that is named as a further key of the data set. Training
+and validation then pass it as the batch has it, (B, H, W, ...) if it is a map of the images' size.
+"""
+
+from inspect import signature
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+Inputs = dict[str, Any]
+Size = tuple[int, ...]  # height, width
+
+# The arguments of `forward`, and the keys that every batch has
+_OWN = ("left", "right", "iters", "init_disp", "every_iteration", "detach")
+_OWN += ("left_image", "right_image", "disparity", "disparity_mask", "label")
+_OWN += ("name", "path", "set", "position", "bad")
+
+
+def further_inputs(model: nn.Module, batch: dict[str, Any]) -> Inputs:
+    """The further keys of a batch that `forward` has an argument for."""
+    names = signature(model.forward).parameters
+    return {name: batch[name] for name in names if name in batch and name not in _OWN}
+
+
+def resize_maps(inputs: Inputs, size: Size, new_size: Size) -> Inputs:
+    """Inputs with the maps of one size at another, by the nearest pixel. Values are not scaled."""
+    resized = dict(inputs)
+    for name in _maps(inputs, size):
+        for axis, (old, new) in enumerate(zip(size, new_size, strict=True), 1):
+            centres = torch.arange(new, device=inputs[name].device) + 0.5
+            resized[name] = resized[name].index_select(axis, (centres * old / new).long())
+    return resized
+
+
+def pad_maps(inputs: Inputs, size: Size, pads: tuple[int, int, int, int]) -> Inputs:
+    """Inputs with zeros around the maps of this size. pads: left, right, top, bottom."""
+    padded = dict(inputs)
+    for name in _maps(inputs, size):
+        channels = (0, 0) * (inputs[name].ndim - 3)
+        padded[name] = F.pad(inputs[name], (*channels, *pads))
+    return padded
+
+
+def _maps(inputs: Inputs, size: Size) -> list[str]:
+    tensors = {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
+    return [name for name, value in tensors.items() if value.shape[1:3] == tuple(size)]
