@@ -181,7 +181,8 @@ class Checkpoints:
         copy = {name: snapshot(part, name or "model") for name, part in parts.items()}
         copy[""] |= {"step": step, "format": FORMAT}
         if dist.is_main() and step != self.committed:
-            self.write(f"checkpoint {step}", self.commit, step, copy, interim)
+            what = f"checkpoint {step}"
+            self.write(what, self.commit, step, copy, interim, kind="checkpoint")
 
     def wait(self) -> None:
         """Wait until all writes have ended."""
@@ -198,13 +199,13 @@ class Checkpoints:
         if self.error:
             raise dist.Failure(self.error)
 
-    def write(self, what: str, function: Callable, *arguments) -> None:
+    def write(self, what: str, function: Callable, *arguments, kind: str = "") -> None:
         """Call a function in the background. A full disk does not end the training: the call is
-        repeated with every later write, until one whose `what` has the same first word replaces it.
+        repeated with every later write, until one of the same `kind`, or else `what`, replaces it.
         """
+        kind = kind or what
 
         def attempt() -> None:
-            kind = what.partition(" ")[0]
             self._unwritten.pop(kind, None)  # the order stays that of the calls
             self._unwritten[kind] = _Write(what, partial(function, *arguments))
             self._write_all()

@@ -15,8 +15,14 @@ _FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _FULL.append(" requested and ")  # numpy.save: "N requested and M written"
 
 
+class DiskFull(OSError):
+    """A disk or a quota is full. The message has the remedy."""
+
+
 def is_full(error: Exception) -> bool:
     """Whether an error says that a disk or a quota is full. Libraries often drop its number."""
+    if isinstance(error, DiskFull):
+        return True
     return isinstance(error, OSError) and any(words in str(error) for words in _FULL)
 
 

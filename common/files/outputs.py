@@ -2,7 +2,8 @@
 
 In a folder: only those that it has recorded as its own, and that nobody has changed since. The
 records are in FOLDER/.written, one for each item, so that several processes can share a folder.
-New files are staged there too, and replace the item's earlier ones once all are complete.
+New files are staged there too, and replace the item's earlier ones once all are complete; only a
+first conversion is written in place, so that an interruption keeps what is done.
 A single output file: any but an input or a checkpoint, once the new one is complete.
 """
 
@@ -25,11 +26,10 @@ from typing import Any, NamedTuple
 from tqdm import tqdm
 
 from .. import system
-from .disk import is_full, safe_join, write_whole
+from .disk import DiskFull, is_full, safe_join, write_whole
 
 RECORDS = ".written"
 _STAGE = re.compile(r"[/\\]?\.written[/\\]\w+\.new")
-_EARLIER = "are from an earlier run"
 _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 
@@ -79,6 +79,7 @@ class Outputs:
         self._inputs = inputs
         self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
         self._noted: dict[str, list] = {}  # see `note`
+        self._told: set[str] = set()  # items whose error from `staging` names their earlier results
 
     def check(self, items: Iterable[Item]) -> None:
         """InTheWay or OSError if one of the items cannot be written. Changes nothing."""
@@ -88,17 +89,20 @@ class Outputs:
 
     def check_space(self, items: Iterable[Item], least: float, likely: float, remedy: str) -> None:
         """OSError if the bytes that the items take at least do not fit on the disk, a warning if
-        the likely number does not. Their earlier files count as free.
+        the likely number does not. An item's earlier files stay until its new ones are complete.
         """
         free = shutil.disk_usage(_nearest(self.folder)).free
         if likely > free:
-            own = (name for item in items for name in self.files_of(item))
-            free += sum((self.folder / name).stat().st_size for name in own)
+            sizes = [self._size_of(item) for item in items]
+            free += sum(sizes) - max(sizes, default=0)
         room = f"{free / 1e9:.3g} GB are free: {remedy}, or choose another {self._option}"
         if least > free:
             raise OSError(f"{self.folder}: the results need {least / 1e9:.3g} GB or more, {room}")
         if likely > free:
             print(f"WARNING: {self.folder}: the results may need {likely / 1e9:.3g} GB, {room}")
+
+    def _size_of(self, item: Item) -> int:
+        return sum((self.folder / name).stat().st_size for name in self.files_of(item))
 
     def forget_job(self, item: Item) -> None:
         """Make `progress` say "" of an item, whose files stay until it is written again."""
@@ -122,10 +126,38 @@ class Outputs:
 
     def with_earlier(self, item: Item, fault: str) -> str:
         """The error message of an item, which also says so if it has earlier results."""
+        folder = self._folder_of(item)
+        return _with_earlier(fault, folder) if folder and item.name not in self._told else fault
+
+    def _folder_of(self, item: Item) -> Path | None:
         folders = [os.path.dirname(name) for name in self.files_of(item)]
-        if not folders:
-            return fault
-        return _with_earlier(fault, self.folder / os.path.commonpath(folders))
+        return self.folder / os.path.commonpath(folders) if folders else None
+
+    @contextmanager
+    def converting(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
+        """`staging` for a data set. If it has no finished earlier result, this yields the output
+        folder itself, so that an interruption or a full disk keeps the files that are done.
+        """
+        if self._replaced(item) and self._read(item).get("done", True):
+            with self.staging(item, faults) as stage:
+                yield stage
+            return
+        try:
+            with self.writing(item):
+                yield self.folder
+        except (KeyboardInterrupt, DiskFull):
+            count = len(self.files_of(item))
+            remedy = "run the same command again to complete it"
+            self._say(f"{self.folder} is incomplete, with {count} files of {item.name}: {remedy}")
+            raise
+        except Exception:  # the source is unusable, and a part of it must not pass for the whole
+            names = self.files_of(item)
+            self._delete(names)
+            self._remove_empty_folders(names)
+            self._record_of(item).unlink(missing_ok=True)
+            raise
+        record = self._read(item) | {"faults": len(faults)}
+        write_whole(self._record_of(item), [json.dumps(record).encode()])
 
     @contextmanager
     def staging(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
@@ -137,6 +169,7 @@ class Outputs:
         """
         earlier = self._replaced(item)
         stage = self._record_of(item).with_suffix(".new")
+        self._told.discard(item.name)
         try:
             with self._naming_a_full_disk():
                 shutil.rmtree(stage, ignore_errors=True)  # left by a killed process
@@ -144,7 +177,10 @@ class Outputs:
                 yield stage
                 self._commit(item, stage, earlier, faults)
         except (OSError, ValueError) as error:
-            _reword(error, self.with_earlier(item, unstaged(str(error))))
+            _reword(error, unstaged(str(error)))
+            folder = self._folder_of(item)
+            if folder and _name_earlier(error, folder):
+                self._told.add(item.name)
             raise
         finally:
             shutil.rmtree(stage, ignore_errors=True)
@@ -205,10 +241,10 @@ class Outputs:
         try:
             yield
         except OSError as error:
-            if not is_full(error) or "free some space" in str(error):  # it has its remedy
+            if not is_full(error) or isinstance(error, DiskFull):
                 raise
             remedy = f"free some space, or choose another {self._option}"
-            raise OSError(f"{self.folder} cannot be written ({error}): {remedy}") from None
+            raise DiskFull(f"{self.folder} cannot be written ({error}): {remedy}") from None
 
     def _recording(self, item: Item, keep: bool) -> Iterator[None]:
         earlier = self._replaced(item)
@@ -363,12 +399,20 @@ def naming_earlier(result: Path) -> Iterator[None]:
         yield
     except (OSError, ValueError, KeyboardInterrupt) as error:
         if before and _identity(result) == before and not isinstance(error, InTheWay):
-            _reword(error, _with_earlier(str(error), result.parent))
+            _name_earlier(error, result.parent)
         raise
 
 
 def _with_earlier(fault: str, folder: Path) -> str:
-    return fault if _EARLIER in fault else f"{fault}; the results in {folder} {_EARLIER}"
+    return f"{fault}; the results in {folder} are from an earlier run"
+
+
+def _name_earlier(error: BaseException, folder: Path) -> bool:
+    """Let an error say, once, that the results in a folder are old. False if it cannot."""
+    if len(error.args) < 2 and not vars(error).get("names_earlier"):
+        _reword(error, _with_earlier(str(error), folder))
+        vars(error)["names_earlier"] = True
+    return "names_earlier" in vars(error)
 
 
 def _reword(error: BaseException, message: str) -> None:

@@ -23,7 +23,7 @@ import cv2
 import numpy as np
 from PIL import Image
 
-from .disk import blame, tell_once
+from .disk import DiskFull, blame, is_full, tell_once
 from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
 
 if TYPE_CHECKING:
@@ -454,7 +454,8 @@ class Mp4Writer:
             with suppress(OSError):
                 self.path.unlink()
             reason = f"{error.strerror}: free some space, or choose another folder"
-            raise OSError(f"{self.path}: cannot write this video: {reason}") from None
+            kind = DiskFull if is_full(error) else OSError
+            raise kind(f"{self.path}: cannot write this video: {reason}") from None
 
 
 def _url(path: str | Path) -> str:

@@ -222,3 +222,55 @@ def test_a_single_file_is_no_input_and_no_checkpoint(tmp_path):
             check_file(tmp_path / "exported.pt", [given])
     check_file(tmp_path / "exported.pt", [tmp_path], is_result=lambda path: True)
     check_file(tmp_path / "new.pt", [tmp_path])
+
+
+def convert(folder, text, error=None, faults=(), names=ITEM.files):
+    lines = []
+    with suppress(type(error) if error else ()):
+        with Outputs(folder, "test", say=lines.append).converting(ITEM, faults) as place:
+            put(place / names[0], text)
+            if error:
+                raise error
+            for name in names[1:]:
+                put(place / name, text)
+    return lines
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, os.strerror(28))])
+def test_a_stopped_first_conversion_keeps_what_is_done(error, tmp_path):
+    (line,) = convert(tmp_path, "first", error)
+    assert content(tmp_path) == {"a.txt": "first"} and "is incomplete, with 1 files" in line
+    convert(tmp_path, "whole")
+    assert not convert(tmp_path, "later", error)
+    assert content(tmp_path) == dict.fromkeys(ITEM.files, "whole")
+
+
+def test_a_refused_first_conversion_leaves_nothing(tmp_path):
+    convert(tmp_path, "first", ValueError("too few frames"))
+    assert content(tmp_path) == {}
+
+
+def test_a_first_conversion_records_its_faults(tmp_path):
+    convert(tmp_path, "first", faults=["frame 3"])
+    convert(tmp_path, "second", faults=["frame 4"], names=["a.txt"])
+    assert content(tmp_path) == {"a.txt": "second"}
+
+
+def test_an_earlier_result_takes_room_until_it_is_replaced(tmp_path, monkeypatch):
+    items = [Item(name, [name]) for name in "abc"]
+    for item in items:
+        outputs = write(tmp_path, item, 100 * "x")
+    usage = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=99))
+    for some in (items[:1], items):
+        with pytest.raises(OSError, match="the results need"):
+            outputs.check_space(some, 100 * len(some), 100 * len(some), "")
+        outputs.check_space(some, 100 * len(some) - 1, 100 * len(some) - 1, "")
+
+
+def test_an_error_names_the_earlier_results_once_whatever_it_says(tmp_path):
+    outputs = write(tmp_path)
+    with pytest.raises(ValueError) as caught, outputs.staging(ITEM), outputs.staging(ITEM):
+        raise ValueError("the frames are from an earlier run")
+    said = f"the frames are from an earlier run; the results in {tmp_path} are from an earlier run"
+    assert outputs.with_earlier(ITEM, str(caught.value)) == said
