@@ -30,6 +30,9 @@ def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, 
         args, kwargs = _upcast(args), _upcast(kwargs)
         return function(*args, **kwargs)
 
+    # torch.compile limits the graphs of a code object, so each loss needs its own
+    wrapper.__code__ = wrapper.__code__.replace(co_name=wrapper.__name__)
+    vars(wrapper)["__prepare_scriptable__"] = lambda: function  # what torch.jit.script compiles
     return wrapper
 
 
