@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from itertools import tee
+from typing import Any
 
 import cv2
 import numpy as np
@@ -326,6 +327,9 @@ def stack(samples: list[dict]) -> dict:
         if key == "bad":
             out[key] = [reason for sample in samples for reason in sample.get(key, [])]
             continue
+        if key in ("path", "set"):  # for the log; a subclass may add samples without them
+            out[key] = [sample.get(key, "unnamed") for sample in samples]
+            continue
         has_key = [key in sample for sample in samples]
         first = samples[has_key.index(True)][key]
         is_array = isinstance(first, np.ndarray | np.generic | int | float | torch.Tensor)
@@ -416,17 +420,24 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
         tell_once(f"WARNING: cannot start data workers ({error}): using threads, which are slower")
         iterator = in_threads(dataset, batches, workers)
     try:
-        yield from map(received, iterator)
-    except Unreadable as error:  # of a worker, it has the whole traceback as its text
-        raise Unreadable(str(error).rpartition("Unreadable: ")[2].strip()) from error
+        for batch in iterator:
+            if isinstance(batch, Unreadable):
+                raise batch
+            yield received(batch)
+    except Unreadable:
+        raise
     # A dead worker is found, or it is gone while a tensor is fetched from it
     except (RuntimeError, OSError, EOFError) as error:
         if not workers or "in DataLoader worker process" in str(error):  # raised by the data set
             raise
-        # With a GPU, the thread that pins memory fetches the tensors, and hides its error
-        if isinstance(error, FileNotFoundError) or "Pin memory thread" in str(error):
-            remedy = "if TMPDIR was cleaned, set it to a folder that lasts"
-            raise _Disconnected(f"cannot reach the data workers ({error}): {remedy}") from error
+        fault = f"cannot reach the data workers ({error})"
+        remedy = "if TMPDIR was cleaned, set it to a folder that lasts"
+        if isinstance(error, FileNotFoundError):
+            raise _Disconnected(f"{fault}: {remedy}") from error
+        # With a GPU, the thread that pins memory fetches the tensors, and prints its own error
+        if "Pin memory thread" in str(error):
+            others = "if memory or open files ran out, lower `workers` or raise `ulimit -n`"
+            raise _Disconnected(f"{fault}, see the error above: {others}; {remedy}") from error
         raise dist.Failure(
             f"a data worker was killed ({error}); the memory or /dev/shm may be full: lower"
             f" `workers` (now {workers}). The same command resumes"
@@ -436,11 +447,29 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
             iterator._shutdown_workers()  # type: ignore[attr-defined]
 
 
-def _start_processes(dataset, batches, workers: int) -> Iterator[dict]:
+@dataclass
+class _WholeBatches:
+    """Data set of the batch for a list of keys. It returns an Unreadable instead of raising it, as
+    the DataLoader would replace its message by a traceback.
+    """
+
+    dataset: Any
+
+    def __getitem__(self, keys: list) -> dict | Unreadable:
+        try:
+            if hasattr(self.dataset, "__getitems__"):  # as the DataLoader does
+                return stack(self.dataset.__getitems__(keys))
+            return stack([self.dataset[key] for key in keys])
+        except Unreadable as error:
+            return error
+
+
+def _start_processes(dataset, batches, workers: int) -> Iterator[dict | Unreadable]:
     data_loader = DataLoader(
-        dataset,
-        batch_sampler=batches,
-        collate_fn=stack,
+        _WholeBatches(dataset),
+        sampler=batches,
+        batch_size=None,
+        collate_fn=lambda batch: batch,
         num_workers=workers,
         pin_memory=torch.cuda.is_available(),
         generator=torch.Generator(),  # so the global one stays as it is

@@ -174,7 +174,7 @@ class Logger:
                 with suppress(ValueError):  # cut short
                     row = json.loads(line)
                     if row["step"] < step:
-                        kept.append(line)
+                        kept.append(_json_line(row))
                         self._best |= {tag: row[tag] for tag in row if tag.startswith("best/")}
         write_whole(path, ["".join(kept).encode()])
         if changed:
@@ -187,7 +187,7 @@ class Logger:
         """One line of metrics.jsonl, which also gets `notes`, and a TensorBoard point a tag."""
         row = {"step": step} | {tag: float(value) for tag, value in values.items()}
         self._unplotted += [(tag, row[tag], step) for tag in values]
-        self._append("metrics.jsonl", json.dumps(row | (notes or {})) + "\n")
+        self._append("metrics.jsonl", _json_line(row | (notes or {})))
         self._plot()
 
     def best(self, step: int, scores: dict[str, float], beside: dict | None = None) -> None:
@@ -195,7 +195,7 @@ class Logger:
         first; names that no longer apply get NaN. beside: more values for the same line. Without
         any, only a change is logged.
         """
-        before = {tag: value for tag, value in self._best.items() if not math.isnan(value)}
+        before = {tag: value for tag, value in self._best.items() if _is_number(value)}
         self._best = {f"best/{name}": value for name, value in scores.items()}
         if beside or self._best != before:
             self.scalars(step, (beside or {}) | dict.fromkeys(before, math.nan) | self._best)
@@ -511,6 +511,16 @@ def rates(cfg: dict) -> dict[str, float]:
     leaves = config.flatten(cfg, lists=True)
     keys = [key for key in leaves if re.fullmatch(r"(.*[._])?lr", key)]
     return {key: leaves[key] for key in keys if isinstance(leaves[key], int | float)}
+
+
+def _is_number(value: float | None) -> bool:
+    return value is not None and not math.isnan(value)
+
+
+def _json_line(row: dict) -> str:
+    """A line of metrics.jsonl. JSON has no NaN and no infinity, so they become null."""
+    strict = json.loads(json.dumps(row), parse_constant=lambda word: None)
+    return json.dumps(strict) + "\n"
 
 
 def set_of(names: list[str], number: int) -> dict[str, str]:

@@ -3,6 +3,7 @@
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module, util
 from pathlib import Path
 from types import SimpleNamespace
@@ -55,11 +56,13 @@ def named(dataset: Any, set_name: str = "") -> Callable[..., dict]:
     """`dataset.read`, whose samples have the "path" and the "set" that the log names them by. A
     data set whose samples are arrays alone gives the path by `path_of(key, attempt)`.
     """
-    path_of = getattr(dataset, "path_of", lambda key, attempt: f"at position {key}")
     in_set = {"set": set_name} if set_name else {}
 
     def read(key: int | tuple[int, ...], attempt: int = 0) -> dict:
-        return {"path": path_of(key, attempt), **in_set, **dataset.read(key, attempt)}
+        path = f"at position {key}"
+        with suppress(Exception):  # it may have none, or inherit one that does not fit its `read`
+            path = dataset.path_of(key, attempt)
+        return {"path": path, **in_set, **dataset.read(key, attempt)}
 
     return read
 

@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -250,3 +251,21 @@ def test_stop_signal_to_the_process_group_leaves_the_workers_alone():
         finally:
             os._exit(status)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+
+
+def test_batches_that_wait_keep_no_file_open():
+    read = lambda position, attempt: {key: np.zeros(2) for key in "abcde"}
+    cfg = config.Config({"remote_cache": None, "workers": 1, "accumulation": 64, "seed": 0})
+    cfg.max_bad_fraction = 0
+    before = len(os.listdir("/dev/fd"))
+    batches = data.Batches(read, [[i] for i in range(128)], 0, cfg, mock.Mock(waited=0))
+    step = next(batches)
+    assert len(step) == 64 and len(os.listdir("/dev/fd")) < before + 40
+
+
+def test_an_unreadable_sample_of_a_worker_keeps_its_message():
+    def read(position, attempt):
+        raise ValueError("Unreadable: a.png")
+
+    with pytest.raises(data.Unreadable, match=r"^sample 3: 10 attempts failed: Unreadable: a.png$"):
+        next(data.loader(data.Guarded(read), [[3]], 1))
