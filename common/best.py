@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from . import aside, dist
-from .checkpoint import Checkpoints, file_name, load_file, write_file
+from .checkpoint import Checkpoints, file_name, load_file, snapshot, write_file
 from .progress import Progress
 
 
@@ -76,5 +76,17 @@ def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
         content = {"model": source["model"], "config": source.get("config", {})}
         content |= {"inference": source["inference"]} if "inference" in source else {}
         content |= {"step": progress.best} | ({"run": progress.run} if progress.run else {})
+        checkpoints.write("best.pt", write_file, path, content)
+        checkpoints.wait()
+
+
+def match_settings(checkpoints: Checkpoints, inference: dict) -> None:
+    """Give best.pt the settings with which it has been scored again. All ranks call it."""
+    path = checkpoints.folder / "best.pt"
+    if not (inference and dist.is_main() and _about(path)):
+        return
+    content = load_file(path)
+    if content.get("inference") != inference:
+        content = snapshot(content | {"inference": inference})  # its tensors are part of the file
         checkpoints.write("best.pt", write_file, path, content)
         checkpoints.wait()

@@ -310,7 +310,8 @@ class Checkpoints:
         if which != "latest" and not which.isdigit():
             found = find_checkpoint(which)
             if found is None:
-                return Saved.of(read_weights(which)[0])
+                weights, about = read_weights(which)
+                return Saved.of(weights, inference=about.get("inference"))
             folder, step = found
             return Checkpoints(folder, say=self.say).load(step)
         record = self.record()

@@ -32,6 +32,7 @@ _AHEAD = 2  # steps that all ranks still make after one of them has asked to sto
 _BRIEF_WAIT = 2  # seconds for an unreadable sample that is more likely damaged than briefly missing
 _ATTEMPTS_LIMIT = 240  # seconds for all attempts at a sample: a failing store takes 64 for each
 _SOCKET_FOLDER_BYTES = 70  # a socket's path holds 107, of which multiprocessing adds up to 36
+_NUMBERS = (np.ndarray, np.generic, int, float, torch.Tensor)  # what `stack` makes a tensor of
 
 # ------------------------------------------------------------------------------ positions
 
@@ -331,11 +332,11 @@ def stack(samples: list[dict]) -> dict:
             out[key] = [sample.get(key, "unnamed") for sample in samples]
             continue
         has_key = [key in sample for sample in samples]
-        first = samples[has_key.index(True)][key]
-        is_array = isinstance(first, np.ndarray | np.generic | int | float | torch.Tensor)
+        given = [sample[key] for sample in samples if key in sample]
+        is_array = all(isinstance(value, _NUMBERS) for value in given)
         blank = None
         if not all(has_key):
-            blank = torch.zeros_like(torch.as_tensor(first)) if is_array else None
+            blank = torch.zeros_like(torch.as_tensor(given[0])) if is_array else None
             out[f"has_{key}"] = torch.tensor(has_key)
             _warn_of_blanks(key)
         values = [sample.get(key, blank) for sample in samples]

@@ -14,9 +14,16 @@ class Saved(dict):
     """
 
     @staticmethod
-    def of(weights: dict[str, Tensor], step: int = 0, training: dict | None = None) -> "Saved":
+    def of(
+        weights: dict[str, Tensor],
+        step: int = 0,
+        training: dict | None = None,
+        inference: dict | None = None,
+    ) -> "Saved":
         """Of a file that is none of our checkpoints."""
         saved = Saved({"step": step, "": {"model": weights}})
+        if inference:
+            saved[""]["inference"] = inference
         if training is not None:
             saved["optimizer"] = training
         return saved

@@ -24,7 +24,7 @@ import torch.distributed
 from torch import nn
 
 from . import aside, dist
-from .best import find_files, match_best
+from .best import find_files, match_best, match_settings
 from .checkpoint import Checkpoints, snapshot, write_file
 from .draw import GAP, sample_sheet
 from .files.disk import write_whole
@@ -169,7 +169,9 @@ class Validation:
         files = find_files(self.checkpoints, progress, step)
         known = [old for old in (progress.best, *progress.scores) if old in files.paths]
         results = {old: self._score_file(files.paths[old]) for old in known[:1]}
-        if progress.scores and not any(self._is_same(*found) for found in results.items()):
+        is_same = any(self._is_same(*found) for found in results.items())
+        has_changed = bool(progress.scores) and not is_same
+        if has_changed:
             earlier = aside.next_folder(self.log.folder)
             if dist.is_main():
                 aside.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
@@ -186,6 +188,8 @@ class Validation:
                 progress.add(old, found)
                 self._show(old, found["own"])
         match_best(self.checkpoints, progress, step)
+        if has_changed:
+            match_settings(self.checkpoints, self.state.inference)
 
     def _is_same(self, step: float, results: dict[str, Result]) -> bool:
         """Whether these results of a step are of the samples that its stored scores are of."""

@@ -62,7 +62,10 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
         finally:
             timer.cancel()
 
-    dist.first(update, on_each_machine)
+    # ROOT/.index is usually shared, and listed once; but each machine may have a copy of ROOT
+    lists_for_all = dist.is_main() and not on_each_machine
+    dist.first(update if lists_for_all else lambda: None)
+    dist.first(update if not lists_for_all else lambda: None, on_each_machine=True)
     return Lines(shared if use_shared else path, first=1)
 
 

@@ -147,7 +147,14 @@ class UserSet:
             fault = f"has {count} items now, and had {self._count} when it was opened"
             raise ValueError(f"{self} {fault}: it must be the same every time it is built")
         with user_code.running(self.file, self.where(index), int(index)):
-            yield dataset[int(index)]
+            # The last sequence is kept, as its frames are asked for one by one; not after an error
+            built = user_code.built_of(self.file)
+            last_index, raw = built.pop(f"{self.name}[]", (None, None))
+            if last_index != index:
+                raw = dataset[int(index)]
+            yield raw
+            if _is_sequence(raw):
+                built[f"{self.name}[]"] = index, raw
 
     def _as_item(self, values: Any, where: str) -> Item:
         if not isinstance(values, dict):

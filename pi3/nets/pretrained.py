@@ -71,8 +71,11 @@ def read_file(path: Path) -> dict[str, Any]:
     try:
         if path.suffix == ".safetensors":
             with safe_open(path, "pt") as file:
-                config = (file.metadata() or {}).get("config", "{}")
-            return {"model": load_file(path), "config": json.loads(config)}
+                metadata = file.metadata() or {}
+            content = {"model": load_file(path), "config": json.loads(metadata.get("config", "{}"))}
+            if "inference" in metadata:
+                content["inference"] = json.loads(metadata["inference"])
+            return content
         with torch.serialization.safe_globals(HARMLESS):
             return dict(torch.load(path, map_location="cpu", weights_only=True))
     except Exception as error:  # damaged files raise anything

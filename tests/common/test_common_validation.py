@@ -166,3 +166,23 @@ def test_other_options_that_change_no_score_keep_the_best_weights(tmp_path):
     again.at(20, 3.0)
     assert again.end()["best"] == 10 and stored(tmp_path).weight == 9
     assert not list(tmp_path.glob("earlier_*"))
+
+
+def test_the_best_weights_carry_the_settings_that_they_were_scored_with(tmp_path):
+    run = Run(tmp_path)
+    run.validation.state.inference = {"iters": 8}
+    run.validation.note = "validated without refinement: eval.py --no-refine"
+    run.validation.start(0, 30)
+    run.at(10, 9.0)
+    assert "--no-refine" not in (tmp_path / "log.txt").read_text()
+    run.end()
+    assert "--no-refine" in (tmp_path / "log.txt").read_text()
+    assert stored(tmp_path, "start.pt").about["inference"] == {"iters": 8}
+    assert stored(tmp_path).about["inference"] == {"iters": 8}
+
+    again = Run(tmp_path, step=10, reference=lambda weight: 2.0)  # they change the scores
+    again.validation.state.inference = {"iters": 16}
+    again.validation.start(10, 30)
+    again.at(20, 5.0)
+    assert again.end()["best"] == 10 and stored(tmp_path).weight == 9
+    assert stored(tmp_path).about["inference"] == {"iters": 16}
