@@ -13,14 +13,12 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from common.files import storage
-from common.files.disk import safe_join
 from common.sets import consistency as fit
 from common.sets import verdict
 from common.sets.verdict import Finding
 
 from .draw import normals_of, unproject
-from .readers import read_instance, read_normal
+from .instances import Instances, open_instances
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
 USUAL = (0.5, 15.0)  # and where that of most lies
@@ -32,7 +30,7 @@ HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
 
 
 def check_set(
-    root: str | Path,
+    root: str | Path | Instances,
     names: Sequence[str],
     depth: str,
     unit: float | None,
@@ -42,7 +40,7 @@ def check_set(
     """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`.
     warn: gets the result too, if there is a warning in it.
     """
-    some = partial(examine, root, names, depth, unit)
+    some = partial(examine, open_instances(root, depth), names, depth, unit)
     findings = verdict.sample(len(names), some, RUNS, RUN).values()
     figures = figures_of(findings) + verdict.extent(len(findings), len(names))
     warnings = verdict.decide(findings, way_out)
@@ -57,21 +55,24 @@ def figures_of(findings: Iterable[Finding]) -> str:
 
 
 def examine(
-    root: str | Path, names: Sequence[str], depth: str, unit: float | None, items: list[int]
+    root: str | Path | Instances,
+    names: Sequence[str],
+    depth: str,
+    unit: float | None,
+    items: list[int],
 ) -> list[Finding]:
     """The findings for some instances of a set, looked at together and one by one."""
+    source = open_instances(root, depth)
     instances = []
 
-    def read(folder: Path) -> Finding:
-        instance = read_instance(folder, depth)
-        if storage.is_file(folder / "normal.png"):
-            instance["normal"] = read_normal(folder / "normal.png")
+    def read(name: str) -> Finding:
+        instance = source.read(name, normal=True)
         instances.append(instance)
         return check_alone(view_of(instance))
 
     singles = []
     for item in items:
-        singles.append(verdict.guard(f"{root}/{names[item]}", read, safe_join(root, names[item])))
+        singles.append(verdict.guard(source.where(names[item]), read, names[item]))
     return verdict.pooled(verdict.guard("", check, instances, unit), singles)
 
 

@@ -121,6 +121,24 @@ def warp_image(
     return warp(image, T, size, INTERPOLATIONS[interpolation])
 
 
+def warp_maps(
+    maps: dict[str, np.ndarray], T: np.ndarray, size: tuple[int, int]
+) -> dict[str, np.ndarray]:
+    """Warp maps (H, W, ...) of one size and any dtype by the nearest pixel; 0 outside. Their values
+    are only moved: depth or directions stay those of the old camera.
+    """
+    if not maps:
+        return {}
+    height, width = next(iter(maps.values())).shape[:2]
+    numbers = np.arange(1, height * width + 1, dtype=np.int32).reshape(height, width)
+    index = warp(numbers, T, size, cv2.INTER_NEAREST) - 1
+    warped = {}
+    for key, values in maps.items():
+        warped[key] = values.reshape(height * width, *values.shape[2:])[index]
+        warped[key][index < 0] = 0
+    return warped
+
+
 def warp_depth(depth: np.ndarray, T: np.ndarray, size: tuple[int, int]) -> np.ndarray:
     """Depth in the new camera. Smooth surfaces are interpolated as disparity, which keeps planes
     plane; at edges and beside unknown pixels the nearest pixel counts.
@@ -224,7 +242,7 @@ def training_sample(
 
     Returns "image" (H, W, 3) uint8, "depth" (H, W) float32, "depth_mask_fin" and "depth_mask_inf"
     (H, W) bool, "intrinsics" (3, 3) float32, "is_metric", "shows_depth", false if hardly any pixel
-    does, and "normal" (H, W, 3) float32, NaN where unknown.
+    does, "normal" (H, W, 3) float32, NaN where unknown, and the instance's further keys.
     """
     size = (height, width)
     K = instance["intrinsics"]
@@ -236,11 +254,12 @@ def training_sample(
     shows_depth = np.isfinite(depth).mean() >= 0.001
     if not shows_depth:
         depth = np.ones(size, np.float32)
+    maps = warp_maps(instance.get("maps", {}), T, size)
     mirrored = rng.choice([True, False])
     if mirrored:
         image = cv2.flip(image, 1)
         depth = cv2.flip(depth, 1)
-    maps = {}
+        maps = {key: values[:, ::-1].copy() for key, values in maps.items()}
     if normals:
         normal = warp(seen_normals(instance["depth"], K, T), T, size, cv2.INTER_LINEAR)
         if mirrored:
@@ -252,7 +271,9 @@ def training_sample(
     depth = depth * np.float32(depth_unit or 1)
     finite, infinite = np.isfinite(depth), np.isinf(depth)
     limit = clamp_max_depth * np.quantile(depth[finite], 0.01)
-    return maps | {
+    return {
+        **instance.get("others", {}),
+        **maps,
         "image": image,
         "depth": np.where(finite, np.minimum(depth, limit), depth).astype(np.float32),
         "depth_mask_fin": finite if finite_depth_mask == "only_known" else ~infinite,
@@ -282,8 +303,8 @@ def evaluation_sample(
     segments of at least min_seg_area pixels are kept.
 
     Returns "image" (H, W, 3) uint8, "depth" (H, W) and "points" (H, W, 3) float32, "depth_mask" (H,
-    W) bool, "intrinsics" (3, 3), "is_metric", and the instance's "segmentation" (H, W) with
-    "labels", {name: id}.
+    W) bool, "intrinsics" (3, 3), "is_metric", the instance's "segmentation" (H, W) with
+    "labels", {name: id}, and its further keys.
     """
     K = instance["intrinsics"].astype(np.float64)
     aspect = width / height
@@ -315,6 +336,7 @@ def evaluation_sample(
         "intrinsics": new_K.astype(np.float32),
         "is_metric": depth_unit is not None,
     }
+    sample |= warp_maps(instance.get("maps", {}), T, (height, width)) | instance.get("others", {})
     if "segmentation" in instance:
         ids = cv2.resize(instance["segmentation"], (columns, rows), interpolation=cv2.INTER_NEAREST)
         sample["segmentation"] = nearest(ids)

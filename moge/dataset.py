@@ -10,7 +10,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 import difflib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,15 +20,17 @@ import torch
 from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
-from common.files.disk import safe_join
-from common.files.packed import address_of
+from common.files.disk import tell_once
 from common.log import Logger, set_of
 from common.sets import verdict
+from common.sets.further import with_all_keys
 from common.sets.survey import kept_rows
+from common.sets.user_set import UserSet, is_class
 
 from .agreement import check_set
 from .augment import AUGMENTATIONS, INTERPOLATIONS, training_sample
-from .readers import read_index, read_instance, read_meta, unit_of
+from .instances import Instances, open_instances
+from .readers import unit_of
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
@@ -41,6 +43,8 @@ TRIES = 5  # for a view that shows depth
 
 class Source:
     """One data set: its instances, and how they are augmented."""
+
+    _opened: Instances | None = None  # a user's class, which is opened once
 
     def __init__(self, entry: dict, section: dict):
         for key in entry:
@@ -56,10 +60,12 @@ class Source:
                 known = ", ".join(AUGMENTATIONS)
                 raise ValueError(f"unknown image_augmentation '{name}': there are {known}")
         self.root = Path(entry["path"])
-        self.name = entry.get("name", self.root.name)
+        self.depth = entry.get("depth", "depth.png")
+        if is_class(self.root):
+            self._opened = open_instances(self.root, self.depth)
+        self.name = entry.get("name", self.instances.name)
         self.label_type = entry["label_type"]
         self.weight = entry.get("weight", 1.0)
-        self.depth = entry.get("depth", "depth.png")
         self.aspect_ratio_range = options.pop("aspect_ratio_range")
         options["clamp_max_depth"] = section["clamp_max_depth"]
         options["interpolation"] = section.get("interpolation", "lanczos")
@@ -68,16 +74,29 @@ class Source:
             raise ValueError(f"data.interpolation is '{options['interpolation']}': use {known}")
         alone = {key: entry.get(key) for key in ("depth_unit", "finite_depth_mask")}
         self.options = options | alone
-        names = read_index(self.root, entry.get("index", ".index.txt"))
+        names = self.instances.names(entry.get("index", ".index.txt"))
         if entry.get("exclude"):
             names = [names[row] for row in kept_rows(names, entry["exclude"])]
         self.names = np.array([name.encode() for name in names])  # one block: workers share it
+
+    @property
+    def instances(self) -> Instances:
+        return open_instances(self._opened or self.root, self.depth)
+
+    @property
+    def user_set(self) -> UserSet | None:
+        return self.instances.user_set
+
+    def where(self, item: int) -> str:
+        """What messages and the log call an instance."""
+        return self.instances.where(self.names[item].decode())
 
     def check(self) -> str:
         """A line with figures of some instances, and warnings; ValueError on proof of a fault."""
         names = [name.decode() for name in self.names]
         unit = self.options["depth_unit"]
-        line = check_set(self.root, names, self.depth, unit, "--data.check false trains anyway")
+        way_out = "--data.check false trains anyway"
+        line = check_set(self.instances, names, self.depth, unit, way_out)
         return f"{self.name}: {len(names)} images, {line}"
 
     def describe_unit(self) -> str:
@@ -85,7 +104,7 @@ class Source:
         units = []
         for name in self.names[:: len(self.names) // 6 + 1]:
             with suppress(OSError, ValueError):  # the training replaces and counts it
-                meta = read_meta(safe_join(self.root, name.decode()) / "meta.json")
+                meta = self.instances.meta(name.decode())
                 units.append(unit_of(meta, self.options["depth_unit"]))
         checked = verdict.extent(len(units), len(self.names))
         if any(units):
@@ -99,8 +118,10 @@ class MoGeDataset(EpochDataset):
     """Views of the instances of several data sets; each is a pure function of (seed, key).
 
     section: the config's `data`. Several sets are drawn from by weight, one is read in epochs. Or
-    the path of one set, with options: see `section_of`.
+    the path of one set, a folder or FILE.py:NAME, with options: see `section_of`.
     """
+
+    replayed: Sequence[Source] = ()  # what `with_replay` mixes in
 
     def __init__(self, section: dict | str | Path, seed: int = 0, normals: bool = True, **options):
         if isinstance(section, str | Path):
@@ -130,10 +151,12 @@ class MoGeDataset(EpochDataset):
         for _ in range(TRIES):
             sample = self.view(self.sources[part], item, size, rng)
             if sample:
+                sample = completed(dict, self, tell_once)(sample)
                 sample = as_tensors(sample, channels_first=("image",))
                 return sample | {"image": sample["image"] / 255}
-        folder = self.sources[part].root / self.sources[part].names[item].decode()
-        raise ValueError(f"{folder}: five views in a row show no depth: take it out of the index")
+        where = self.sources[part].where(item)
+        remedy = "take it out of the index, or list it in `exclude`"
+        raise ValueError(f"{where}: five views in a row show no depth: {remedy}")
 
     @property
     def label_types(self) -> set[str]:
@@ -191,7 +214,7 @@ class MoGeDataset(EpochDataset):
         for _ in range(TRIES):
             sample = self.view(source, item, (width, height), rng)
             if sample:
-                sample["path"] = address_of(source.root / source.names[item].decode())
+                sample.setdefault("path", source.where(item))
                 sets = [other.name for other in self.sources]
                 return sample | set_of(sets, self.sources.index(source))
             item = int(rng.integers(count))
@@ -202,7 +225,7 @@ class MoGeDataset(EpochDataset):
     ) -> dict | None:
         """A random view of an instance, of this (width, height); None if it shows no depth."""
         name = source.names[item].decode()
-        instance = read_instance(safe_join(source.root, name), source.depth)
+        instance = source.instances.read(name)
         unit = unit_of(instance, source.options["depth_unit"])
         options = source.options | {"normals": self.normals, "depth_unit": unit}
         sample = training_sample(instance, *size, rng, **options)
@@ -210,6 +233,8 @@ class MoGeDataset(EpochDataset):
             return None
         if self.normals:
             sample["normal"] = torch.from_numpy(sample["normal"]).half().numpy()
+        if "path" in instance:
+            sample["path"] = instance["path"]
         return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
 
 
@@ -234,15 +259,41 @@ def open_data(cfg) -> MoGeDataset:
     return MoGeDataset(cfg.data, cfg.seed, normals="normal_map_loss" in functions)
 
 
+def _user_sets(dataset: MoGeDataset) -> list[UserSet | None]:
+    """The class behind each source, also of the replay; None for a folder."""
+    sources = [*dataset.sources, *getattr(dataset, "replayed", ())]
+    return [getattr(source, "user_set", None) for source in sources]
+
+
+def further_keys(dataset: MoGeDataset) -> set[str]:
+    """The keys that the user's classes add to the samples."""
+    return {key for user_set in filter(None, _user_sets(dataset)) for key in user_set.further}
+
+
+def completed(
+    read: Callable[..., dict], dataset: MoGeDataset, warn: Callable[[str], None]
+) -> Callable[..., dict]:
+    """`read`, whose samples have all `further_keys` of the data set: see `with_all_keys`."""
+
+    def sizes_of(sample: dict) -> dict[str, int]:
+        height, width = sample["depth"].shape
+        return {"H": height, "W": width}
+
+    return with_all_keys(read, _user_sets(dataset), sizes_of, warn)
+
+
 def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives images of `data.replay_from`."""
-    if not cfg.data.replay:
-        return dataset.read
 
     def other(folder: Path, generated: bool) -> MoGeDataset:
         label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
         entry = {"name": "replay", "path": str(folder), "label_type": label}
-        return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+        replayed = MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+        dataset.replayed = replayed.sources
+        return replayed
 
-    scenes = "--scenes 200 --val_scenes 0"
-    return replay.with_named_replay(dataset, cfg, log, "moge", scenes, other)
+    read = dataset.read
+    if cfg.data.replay:
+        scenes = "--scenes 200 --val_scenes 0"
+        read = replay.with_named_replay(dataset, cfg, log, "moge", scenes, other)
+    return completed(read, dataset, log.text)

@@ -1,7 +1,9 @@
 """Pictures and point clouds of depth, normals and errors. Maps are arrays (H, W, ...)."""
 
 import json
+import re
 from pathlib import Path
+from urllib.parse import quote
 
 import cv2
 import numpy as np
@@ -11,10 +13,13 @@ from common.draw import colorize, sample_sheet
 from common.files.ply import masked
 from common.images import write_image, write_ply
 
+from .inputs import further_inputs
+from .instances import OWN_KEYS
 from .nets.geometry import depth_to_points, points_to_normal
 
 OPENGL = np.float32([1, -1, -1])  # from x right, y down, z forward to x right, y up, z backward
 ERROR_LIMIT = "25 %"  # what red stands for in the error of a `comparison`
+_CLAIM = re.compile(r"_(metric|scale_invariant|affine_invariant)$")  # see metrics.py
 
 
 def depth_picture(depth: np.ndarray, limits: tuple[float, float] | None = None) -> np.ndarray:
@@ -110,7 +115,7 @@ def comparison(image: np.ndarray, truth: np.ndarray, out: dict[str, np.ndarray])
 def held_out_row(sample: dict, prediction: dict[str, torch.Tensor]) -> list[np.ndarray]:
     """The `comparison` of a sample and a prediction of eval.py."""
     truth = torch.where(sample["depth_mask"], sample["depth"], torch.nan).numpy()
-    out = {name.split("_")[0]: value.numpy() for name, value in prediction.items()}
+    out = {_CLAIM.sub("", name): value.numpy() for name, value in prediction.items()}
     return comparison(sample["image"], truth, out)
 
 
@@ -123,9 +128,17 @@ def draw_truth(samples: list[dict], folder: Path) -> None:
         write_image(to / "depth_vis.png", depth_picture(sample["depth"]))
         write_image(to / "normal.png", normal_picture(normals_of(points)))
         np.save(to / "points.npy", points)
+        _write_further(to, {key: value for key, value in sample.items() if key not in OWN_KEYS})
         info = {name: sample[name] for name in ("name", "label_type")}
         info["intrinsics"] = sample["intrinsics"].tolist()
         (to / "info.json").write_text(json.dumps(info), encoding="utf-8")
+
+
+def _write_further(folder: Path, values: dict) -> None:
+    """Write the arrays among a user's further labels or outputs as further_KEY.npy."""
+    for key, value in values.items():
+        if isinstance(value, np.ndarray):
+            np.save(folder / f"further_{quote(key, safe='')}.npy", value)
 
 
 def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarray, tuple]:
@@ -136,7 +149,8 @@ def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarr
     for number, sample in enumerate(samples):
         to = folder / f"{number:04d}"
         tokens = model.num_tokens_range[0]
-        out = model.infer_image(sample["image"], num_tokens=tokens, apply_mask=False)
+        inputs = further_inputs(model, sample)
+        out = model.infer_image(sample["image"], num_tokens=tokens, apply_mask=False, **inputs)
         row = comparison(sample["image"], sample["depth"], out)
         rows.append((sample.get("name", ""), row))
         image, _, depth, normal, _, mask = row
@@ -145,6 +159,7 @@ def draw_predictions(model, samples: list[dict], folder: Path) -> tuple[np.ndarr
         write_image(to / "normal_vis.png", normal)
         write_image(to / "mask.png", mask)
         np.save(to / "points.npy", out["points"])
+        _write_further(to, {key: out[key] for key in getattr(model, "output_keys", ())})
         clouds.append((out["points"].reshape(-1, 3), sample["image"].reshape(-1, 3)))
     captions = ["image", "ground truth", "depth", "normals", "error", "mask"]
     return sample_sheet(rows[:8], captions, 256, ERROR_LIMIT), clouds[0]

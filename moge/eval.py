@@ -1,6 +1,7 @@
 """Score a MoGe checkpoint on data sets in the MoGe format: depth, points and field of view.
 
 python moge/eval.py --checkpoint model.pt --data data/my_set --split .val.txt --out results.json
+python moge/eval.py --checkpoint model.pt --data my_data.py:Images      a class, docs/changing.md
 torchrun --nproc_per_node 4 moge/eval.py --checkpoint model.pt --benchmark moge2 --data data/eval
 """
 
@@ -37,6 +38,7 @@ from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
 from common.progress import Measure, Result
+from common.sets.user_set import is_class
 from common.state import TrainState
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
@@ -46,17 +48,19 @@ from .agreement import check_set
 from .augment import evaluation_sample
 from .baselines import constant_plane, load_baseline
 from .draw import held_out_row
+from .inputs import further_inputs
+from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
-from .readers import read_index, read_instance, unit_of
+from .readers import unit_of
 from .weights import file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PUBLISHED = Path(__file__).parent / "configs" / "eval.json"
 # Keys of an evaluation set, in --config and in the training's `val.datasets`, and their defaults.
 KEYS = {
-    "path": None,  # root of the data set
-    "name": None,  # default: that of its folder
+    "path": None,  # root of the data set, or FILE.py:NAME
+    "name": None,  # default: that of its folder, or NAME
     "split": ".index.txt",  # index file in the root
     "depth": "depth.png",
     "width": None,  # size that the images are brought to; default: their own
@@ -78,7 +82,7 @@ PROTOCOL = (
 )
 
 # A method: (image (H, W, 3) uint8, its intrinsics (3, 3), None unless --oracle) -> tensors on the
-# CPU under the names of metrics.py.
+# CPU under the names of metrics.py. One with `input_keys` gets those of the sample too, by name.
 Method = Callable[[np.ndarray, Tensor | None], dict[str, Tensor]]
 
 
@@ -95,12 +99,20 @@ def open_set(entry: dict, way_out: str = "") -> dict:
     entry = KEYS | entry
     if bool(entry["width"]) != bool(entry["height"]):
         raise ValueError(f"{entry['path']}: give width and height, or neither")
-    entry["name"] = entry["name"] or Path(entry["path"]).name
-    names = read_index(entry["path"], entry["split"])[:: entry["subset"]]
+    instances = open_instances(entry["path"], entry["depth"])
+    if instances.user_set:  # it is opened once
+        entry["opened"] = instances
+    entry["name"] = entry["name"] or instances.name
+    names = instances.names(entry["split"])[:: entry["subset"]]
     if way_out and entry["name"] not in config.read(PUBLISHED):
         warn = partial(print, f"{entry['name']}:") if dist.is_main() else None
-        check_set(entry["path"], names, entry["depth"], entry["depth_unit"], way_out, warn)
+        check_set(instances, names, entry["depth"], entry["depth_unit"], way_out, warn)
     return entry | {"images": list(enumerate(names))}
+
+
+def instances_of(entry: dict) -> Instances:
+    """Those of a set of `open_set`."""
+    return open_instances(entry.get("opened") or entry["path"], entry["depth"])
 
 
 def reference_source() -> tuple[str, str, replay.Open]:
@@ -135,6 +147,7 @@ def open_benchmark(benchmark: Benchmark) -> list[dict]:
     """Those sets of a benchmark that --data holds, with the images that are there."""
     args = benchmark.args
     protocol = benchmark.protocol
+    refuse_class(args.data, "--benchmark")
     root = storage.open_root(args.data)
     paths = {name: root / name for name in protocol.sets}
     if len(paths) == 1 and storage.is_file(root / args.split):  # the folder of the set itself
@@ -175,8 +188,7 @@ def typed_keys(args: argparse.Namespace) -> dict:
 
 def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None) -> dict:
     """What `augment.evaluation_sample` makes of an image of a set, its maps as tensors."""
-    folder = safe_join(entry["path"], image)
-    instance = read_instance(folder, entry["depth"], entry["include_segmentation"])
+    instance = instances_of(entry).read(image, entry["include_segmentation"])
     height, width = instance["image"].shape[:2]
     keys = ("drop_max_depth", "max_segments", "min_seg_area", "center_augmentation")
     options = {key: entry[key] for key in keys}
@@ -192,13 +204,14 @@ def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None)
 def predictor(model: MoGe, **options) -> Method:
     """The method that a model is. options: further arguments of `MoGe.infer`."""
 
-    def predict(image: np.ndarray, intrinsics: Tensor | None) -> dict[str, Tensor]:
+    def predict(image: np.ndarray, intrinsics: Tensor | None, **inputs) -> dict[str, Tensor]:
         fov = None if intrinsics is None else fov_x(intrinsics)
-        out = model.infer_image(image, fov_x=fov, apply_mask=False, **options)
+        out = model.infer_image(image, fov_x=fov, apply_mask=False, **options, **inputs)
         kind = "metric" if getattr(model, "scale_head", None) is not None else "scale_invariant"
         named = {f"points_{kind}": out.pop("points"), f"depth_{kind}": out.pop("depth")}
         return {name: torch.from_numpy(value) for name, value in (named | out).items()}
 
+    predict.input_keys = getattr(model, "input_keys", ())
     return predict
 
 
@@ -221,12 +234,13 @@ def score(
     rows = []
     mine = entry["images"][dist.rank() :: dist.world_size()]
     bar = bar and dist.is_main()
+    location = instances_of(entry).location
     for number, image in tqdm(mine, entry["name"], unit="image", disable=not bar):
         watch.at(number, f"evaluate {image}")
         rng = None if crop_seed is None else data.rng(crop_seed, number)
         about = {"set": entry["name"], "image": image}
         try:
-            sample = storage.read_patiently(entry["path"], read_sample, entry, image, rng)
+            sample = storage.read_patiently(location, read_sample, entry, image, rng)
         except (OSError, ValueError) as error:
             with suppress(OSError):  # a full disk must not end a training run
                 tqdm.write(f"left out: {image}: {error}", file=sys.stderr)
@@ -235,8 +249,9 @@ def score(
         gt = data.to_device(sample, device)
         predictions = {}
         for name, method in methods.items():
+            inputs = further_inputs(method, sample)
             start = time.perf_counter()
-            pred = method(sample["image"], sample["intrinsics"] if oracle else None)
+            pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
             row = about | {"method": name, "seconds": time.perf_counter() - start}
             for metric, kinds in compute_metrics(data.to_device(pred, device), gt).items():
                 row |= {f"{metric}.{kind}": v for kind, v in kinds.items() if not math.isnan(v)}
@@ -429,7 +444,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     positive = config.number(int, 1)
     add("--checkpoint", "--pretrained", help=NAMES)
-    add("--data", help="data set folder")
+    add("--data", help="data set: a folder, or FILE.py:NAME, a class of yours")
     add("--config", help="JSON file with several data sets, such as moge/configs/eval.json")
     add("--split", default=KEYS["split"], help="index file in --data")
     add("--width", type=positive, help="resize the images to this size")
@@ -488,6 +503,8 @@ def main() -> None:
             entries = [{"name": name} | entry for name, entry in config.read(args.config).items()]
         way_out = "" if args.no_check else "--no_check scores it anyway"
         sets = [open_set(entry, way_out) for entry in entries]
+        if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():
+            print("--split has no effect: all items of a class are scored")
 
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
     folders = [entry["path"] for entry in sets]

@@ -22,6 +22,7 @@ from .nets.host import in_float32
 MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
 NEIGHBOURS = 64  # pixels that are looked at to tell how dense the surface is around a candidate
+_LOGGED = ("label_type", "name", "path", "set", "bad")  # lists of a batch that are not the user's
 
 
 @in_float32
@@ -32,7 +33,8 @@ def total_loss(out: dict, batch: dict, table: dict) -> dict[str, Tensor]:
     out: of the network. batch: "depth" (B, H, W), NaN where unknown and infinite for sky,
     "intrinsics" (B, 3, 3), "depth_mask_fin" and "depth_mask_inf" (B, H, W) bool, "is_metric" (B,)
     bool, "normal" (B, H, W, 3), NaN where unknown, and "label_type", a list of B names. table: the
-    config's {label type: {name: {"function", "weight", "params"}}}.
+    config's {label type: {name: {"function", "weight", "params"}}}. Further keys of the batch reach
+    every loss, in `truth`.
     """
     # Zero, but every head gets a gradient: other processes wait for it.
     total = 0.0 * sum(value.sum() for value in out.values())
@@ -71,9 +73,17 @@ def sample_losses(losses: dict[str, Tensor], batch: dict, table: dict) -> Tensor
 
 
 def select(values: dict, images: list[int]) -> dict[str, Tensor]:
-    """The tensors of some images of a batch. (Indexing by a list would make the host wait.)"""
-    tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
-    return {name: torch.stack([value[i] for i in images]) for name, value in tensors.items()}
+    """The tensors of some images of a batch, and its further lists. (Indexing by a list would make
+    the host wait.)
+    """
+    count = len(values.get("label_type", ()))
+    chosen = {}
+    for name, value in values.items():
+        if isinstance(value, Tensor):
+            chosen[name] = torch.stack([value[i] for i in images])
+        elif isinstance(value, list) and 0 < len(value) == count and name not in _LOGGED:
+            chosen[name] = [value[i] for i in images]
+    return chosen
 
 
 def planes(out: dict, batch: dict) -> tuple[dict[str, Tensor], dict[str, Tensor]]:

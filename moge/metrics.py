@@ -12,6 +12,7 @@ that of the disparity is a least-squares fit on all of them. "rel" is the mean r
 """
 
 import math
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
@@ -46,7 +47,7 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
     for name, points in align(pred, gt, samples, "points").items():
         metrics[name] = errors(points[mask], gt["points"][mask])
     points = strongest(pred, "points", CLAIMS)
-    if "segmentation" in gt and points is not None:
+    if "segmentation" in gt and isinstance(gt.get("labels"), Mapping) and points is not None:
         metrics |= segment_errors(points, gt, samples)
     if "normal" in pred:
         metrics["normal"] = normal_errors(pred["normal"], gt)

@@ -38,6 +38,10 @@ class MoGe(nn.Module):
 
     version = ""
     mask_threshold = 0.5
+    # For a changed network, see docs/changing.md: the keys of a batch that `forward` also takes, by
+    # name, and those of its result that `infer` also returns
+    input_keys: tuple[str, ...] = ()
+    output_keys: tuple[str, ...] = ()
 
     def __init__(self, remap_output: str, num_tokens_range: tuple[int, int]):
         super().__init__()
@@ -64,6 +68,7 @@ class MoGe(nn.Module):
         use_fp16: bool = True,
         dtype: torch.dtype | None = None,
         depth_only: bool = False,
+        **inputs,
     ) -> dict:
         """The geometry of an image, an array (H, W, 3) RGB in 0..255, as arrays; or, as tensors,
         of images (B, 3, H, W) or of one (3, H, W), uint8 or float in 0..1.
@@ -71,19 +76,21 @@ class MoGe(nn.Module):
         resolution_level: 0, fast, to 9, fine, or `num_tokens` themselves. use_fp16: run the network
         in half precision on a GPU; dtype: in this one, wherever. The other arguments, and the
         result: see `postprocess`. Without a head for them, "normal" follows from the points.
+        inputs: those of `input_keys`, arrays or tensors; for one image without the batch's axis.
         """
         is_array = not isinstance(image, Tensor)
         image = image_tensor(image, self.device, white=1, batches=True)
         single = image.ndim == 3
         if single:
             image = image[None]
+        inputs = {key: self._as_batch(key, value, single) for key, value in inputs.items()}
         if num_tokens is None:
             low, high = self.num_tokens_range
             num_tokens = int(low + resolution_level / 9 * (high - low))
         if dtype is None and use_fp16 and image.is_cuda:
             dtype = torch.float16
         with eval_mode(self), torch.autocast(image.device.type, dtype, enabled=dtype is not None):
-            out = self(image, num_tokens)
+            out = self(image, num_tokens, **inputs)
         heads = [out.get(name) for name in ("mask", "normal", "metric_scale")]
         options = (fov_x, force_projection, apply_mask, self.version, self.mask_threshold)
         result = postprocess(out["points"], *heads, *options, depth_only)
@@ -91,11 +98,22 @@ class MoGe(nn.Module):
             side = 3 * math.sqrt(num_tokens / (image.shape[2] * image.shape[3]))  # 3 cells a patch
             size = [max(1, round(side * pixels)) for pixels in image.shape[2:]]
             result["normal"] = smooth_normals(result["points"], size)
+        result |= {key: out[key] for key in self.output_keys}
         if single:
             result = {name: value[0] for name, value in result.items()}
         if is_array:
             result = {name: value.cpu().numpy() for name, value in result.items()}
         return result
+
+    def _as_batch(self, key: str, value: object, single: bool) -> object:
+        """A further input of `infer` as it is in a batch: a tensor on the device, or a list."""
+        if key not in self.input_keys:
+            raise TypeError(f"infer() has no argument '{key}', nor is it in the model's input_keys")
+        if isinstance(value, np.ndarray | np.generic | int | float):
+            value = torch.from_numpy(np.array(value, order="C"))
+        if isinstance(value, Tensor):
+            return (value[None] if single else value).to(self.device)
+        return [value] if single else value
 
     def infer_image(self, image: np.ndarray, **options) -> dict[str, np.ndarray]:
         """`infer` of an array, under its former name."""

@@ -36,9 +36,10 @@ from common.zoo.lora import add_lora
 
 from . import earlier, official
 from .baselines import constant_plane
-from .dataset import open_data, with_replay
+from .dataset import completed, further_keys, open_data, with_replay
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, reference_source, validate
+from .inputs import further_inputs, warn_of_unlisted
 from .loss import check_table, sample_losses, total_loss
 from .loss_table import losses_for
 from .model import MoGe
@@ -72,6 +73,7 @@ def main() -> None:
     if getattr(model, "scale_head", None) is not None:
         for source in dataset.sources:
             log.text(source.describe_unit())
+    warn_of_unlisted(model, further_keys(dataset), log.text)
     check = cfg.data.check and run.is_new
     for source in dataset.sources if check else []:
         log.text(source.check())
@@ -143,7 +145,7 @@ def _samples_to_show(dataset, cfg, log: Logger) -> list[dict]:
     """The training samples that are drawn every `vis_every` steps. Writes their ground truth."""
     if not cfg.vis_every or not dist.is_main():
         return []
-    samples = data.Guarded(dataset.read)
+    samples = data.Guarded(completed(dataset.read, dataset, lambda line: None))  # said before
     size = dataset.size_of(range(cfg.num_vis_images), 0)
     shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
     with log.writing():
@@ -233,7 +235,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                out = net(image, tokens)
+                out = net(image, tokens, **further_inputs(state.model, batch))
             losses = total_loss(out, batch, cfg.loss)
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count

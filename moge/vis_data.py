@@ -28,6 +28,7 @@ from common.images import write_image
 from common.inference import digest_of
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
+from .instances import refuse_class
 from .readers import read_instance
 
 _FILES = ("depth_vis.png", "normal_vis.png", "pointcloud.ply")
@@ -91,6 +92,8 @@ def main() -> None:
     if not args.ply and (args.inf or args.max_depth < math.inf):
         print("--inf and --max_depth have no effect without --ply")
 
+    for path in args.paths:
+        refuse_class(path, "vis_data.py")
     folders = sorted({folder for path in args.paths for folder in _instances_in(path)})
     if not folders:
         raise ValueError(f"{args.paths[0]}: contains no instance (a folder with a meta.json)")

@@ -3,6 +3,7 @@
 # Every option is here; `python moge/train.py --help` prints this file.
 
 data:
+  # A path, here and below, is a folder, or FILE.py:NAME for a data set class of yours (docs/changing.md), which needs no index.
   # Keys of an entry: path; label_type, the row in `loss`; name, in the log; weight, its share of the samples; index, a file with the
   # instances to use; depth, the file name of the depth maps; depth_unit, metres per unit, which makes the depth metric (0: no
   # unit; by default as meta.json says, where `convert` notes metres);
@@ -24,7 +25,7 @@ data:
   samples: null                      # so many views are drawn, kept in memory and repeated; null: each is new
   check: true                        # before training, test in some images that the depth is plausible
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated scenes | a folder of the same form
+  replay_from: generated             # generated scenes | the path of a data set
 
 val:
   datasets: []                       # list of {path, name, split, width, height, depth_unit}, see moge/eval.py; []: no validation.
@@ -33,7 +34,7 @@ val:
   drawn: 4                           # images of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
+  keep: auto                         # score also what the weights were trained on: generated scenes | off | the path of a data set;
                                      # auto: generated, if init is small
   keep_within: 0.05                  # the best weights may be worse there by this share
 

@@ -38,7 +38,7 @@ import numpy as np
 from common import config, dist
 from common.draw import contact_sheet
 from common.files import storage
-from common.files.disk import safe_join, write_whole
+from common.files.disk import write_whole
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
 from common.sets import check_files, survey, verdict
@@ -46,7 +46,7 @@ from common.sets.held_out import split
 
 from .. import agreement
 from ..draw import instance_row
-from ..readers import read_index, read_instance
+from ..instances import open_instances, refuse_class
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
@@ -62,20 +62,21 @@ def check(
     """Read every instance, draw twelve, and test the depth of those in `scope`. Prints and returns
     the problems.
     """
-    names = read_index(root, index)
+    instances = open_instances(root, depth)
+    names = instances.names(index)
     drawn = set(names[:: math.ceil(len(names) / 12)])
 
     def read(item: int) -> list[np.ndarray] | None:
         name = names[item]
-        instance = read_instance(safe_join(root, name), depth)
-        check_instance(instance, name)
+        instance = instances.read(name)
+        check_instance(instance, instance.get("path", name))
         return instance_row(instance, name) if name in drawn else None
 
     rows, unusable = survey.read_all(len(names), read, scope, "instance")
     pictures = [picture for row in rows for picture in row]
     if pictures:
         write_image(out, contact_sheet(pictures, columns=6, height=240))
-    examine = partial(agreement.examine, root, names, depth, depth_unit)
+    examine = partial(agreement.examine, instances, names, depth, depth_unit)
     findings = survey.examine(len(names), examine, scope, agreement.RUN, together=32)
     bad = survey.report(findings, unusable, scope, names.__getitem__)
     figures = agreement.figures_of(findings.values()) + verdict.extent(len(findings), len(names))
@@ -120,6 +121,7 @@ def convert(
     """Write the frames of a source as out/FOLDER/NAME, and the index files. Returns their names,
     and the problems of others. ValueError for an option that would have no effect.
     """
+    refuse_class(source, "convert")
     problems = []
     given = {name: options[name] for name in options if options[name] not in (None, 0, math.inf)}
     reader, known = open_scenes(source.resolve(), given)
@@ -206,6 +208,7 @@ def _sequence_of(name: str) -> str:
 
 def write_index(root: Path, overwrite: bool = False) -> list[str]:
     """List the instances below a folder in its .index.txt, unless that is the user's selection."""
+    refuse_class(root, "index")
     files, _ = storage.walk(root)
     names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
     if not names:
@@ -259,7 +262,7 @@ def main() -> None:
     survey.add_options(command, "exclude")
     add_overwrite(command)
     add = command.add_argument
-    add("root")
+    add("root", help="a folder, or FILE.py:NAME, a class of yours: see docs/changing.md")
     add("--index", default=".index.txt", help="index file of the data set")
     add("--depth", default="depth.png", help="name of the depth maps")
     words = "metres in which depth is stored; default: unknown, it is right up to scale"
@@ -284,6 +287,7 @@ def main() -> None:
     if chosen == "index":
         print(f"{len(write_index(**args))} instances")
     elif chosen == "pack":
+        refuse_class(args["root"], "pack")
         storage.pack(**args)
     elif chosen == "convert":
         names, problems = convert(**args)
