@@ -63,8 +63,8 @@ def convert_folders(
     for folder, item in items.items():
         new, failed, left_out = [], [], []
         with noting(failed):
-            staging = outputs.staging(item, left_out)
-            new = convert_folder(folder, found[folder], out, left_out, writing=staging, **options)
+            writing = outputs.converting(item, left_out)
+            new = convert_folder(folder, found[folder], out, left_out, writing=writing, **options)
             names += new
             if not is_metric(folder):
                 unit = "is right up to scale: no depth_unit"

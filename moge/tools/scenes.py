@@ -49,11 +49,11 @@ def convert_scenes(
     for item in range(len(reader)):
         new, left_out = [], []
         with noting(failed):
-            with outputs.staging(_item(reader, item, out, stride), left_out) as stage:
+            with outputs.converting(_item(reader, item, out, stride), left_out) as folder:
                 for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
                     name = f"{reader.name(item)}/{number:06d}"
                     with noting(left_out, name):
-                        unknown |= _write_frame(reader, item, number, stage / name)
+                        unknown |= _write_frame(reader, item, number, folder / name)
                         new.append(name)
             names += new
             problems += left_out

@@ -13,7 +13,7 @@ from runs import call
 from common.depth import is_stretched
 from common.io import read_image, write_image, write_png16
 from moge import agreement, eval, infer, panorama, readers, vis_data
-from moge.tools import convert_rgbd
+from moge.tools import convert_rgbd, folders
 from moge.tools import data as tools
 
 WIDTH, HEIGHT = 64, 48
@@ -366,3 +366,21 @@ def test_eval_prints_the_check_only_if_it_warns(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().out == ""
     eval.open_set({"path": str(tmp_path), "depth_unit": 1000}, "go on")
     assert "depth_unit may be wrong" in capsys.readouterr().out
+
+
+def test_an_interrupted_first_conversion_keeps_its_frames(tmp_path, monkeypatch, capsys):
+    source = room(tmp_path / "room")
+    for part in ("color", "depth"):
+        shutil.copy(source / part / "a.png", source / part / "b.png")
+
+    def write_instance(folder, *arguments, **meta):
+        if folder.name == "b":
+            raise KeyboardInterrupt
+        readers.write_instance(folder, *arguments, **meta)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(folders, "write_instance", write_instance)
+        tools.convert(source, tmp_path / "out")
+    assert "is incomplete, with 3 files of room" in capsys.readouterr().out
+    check_room(readers.read_instance(tmp_path / "out/room/a"))
+    assert tools.convert(source, tmp_path / "out") == (["room/a", "room/b"], [])
