@@ -29,7 +29,7 @@ from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
-from common.state import NoValidation, TrainState, new_state
+from common.state import NoValidation, TrainState, begins_trained, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
@@ -90,13 +90,14 @@ def main() -> None:
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     state = build_state(model.to(device), cfg, log)
     step = run.restore(state)
+    read = with_replay(dataset, cfg, log)
+    run.compare(model, _names_of_sets(dataset, held_out, cfg))
     if cfg.compile:
         for block in model.backbone.blocks:
             block.compile(dynamic=True)
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log)
     keys = dataset.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
@@ -139,6 +140,22 @@ def parse(words: list[str]) -> config.Config:
     official.fit_saving(cfg, words)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
+
+
+def _names_of_sets(dataset, held_out: list[dict], cfg) -> dict:
+    """{option: names of the instances}, which must be the same on all ranks."""
+    used = [i for i, entry in enumerate(cfg.data.datasets) if entry.get("weight", 1) > 0]
+    sets = {}
+    for i, source in zip(used, dataset.sources, strict=False):
+        sets[f"data.datasets.{i}"] = source.names
+    for source in getattr(dataset, "replayed", ()):
+        sets["data.replay_from"] = source.names
+    scored = {f"val.datasets.{i}": entry for i, entry in enumerate(held_out)}
+    is_named = cfg.val.keep not in ("auto", "off", "generated")
+    if is_named and held_out and begins_trained(cfg) and dist.world_size() > 1:
+        _, _, open_reference = reference_source()
+        (scored["val.keep"],) = open_reference(Path(cfg.val.keep), False)
+    return sets | {key: [name for _, name in entry["images"]] for key, entry in scored.items()}
 
 
 def _samples_to_show(dataset, cfg, log: Logger) -> list[dict]:
