@@ -105,16 +105,20 @@ def check_launcher() -> None:
     """ValueError where srun or mpirun has started a training several times, without torchrun: each
     process would train alone, on its share of the batch.
     """
-    if "WORLD_SIZE" in os.environ or "SLURM_PTY_PORT" in os.environ:  # the latter: in a shell
+    world = os.environ.get("WORLD_SIZE")
+    if world == "1" or (world and "RANK" in os.environ):
         return
     for name, launcher in LAUNCHERS.items():
         tasks = int(os.environ.get(name, 1))
-        if tasks > 1:
+        if tasks > 1 and "SLURM_PTY_PORT" not in os.environ:  # not in an interactive shell
             raise ValueError(
                 f"{launcher} has started {tasks} tasks, which would each train alone: start one"
                 " torchrun on each node (docs/training.md, SLURM and containers). For separate"
                 " trainings, set WORLD_SIZE=1"
             )
+    if world:
+        fault = f"WORLD_SIZE is {world}, but RANK is not set, so this process trains alone"
+        print(f"WARNING: {fault}: for several processes, use torchrun", flush=True)
 
 
 def communication() -> str:

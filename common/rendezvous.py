@@ -13,8 +13,10 @@ import torch
 import torch.distributed
 
 from . import watch
+from .errors import Failure
 
 ROUTES = "/proc/net/route"  # IPv4's; numbers are hexadecimal, with the first byte last
+_REMEDY = "see the output of the other nodes, and raise `timeout` if they are only slow to start"
 
 
 def each_has_a_gpu(
@@ -43,7 +45,7 @@ def interface_to(host: str) -> str | None:
 
 def join(timeout: float) -> None:
     wait = timedelta(seconds=timeout)
-    store, number, world = next(torch.distributed.rendezvous("env://", timeout=wait))
+    store, number, world = _connect(wait)
     store = own_store(store, number, world, time.monotonic() + timeout)
     if world > int(os.environ.get("LOCAL_WORLD_SIZE", 1)):
         # Gloo would take the address of this machine's name, which Debian maps to 127.0.1.1
@@ -69,6 +71,22 @@ def join(timeout: float) -> None:
     watch.share(store, number, world, timeout)
 
 
+def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:
+    """The store, this rank, and the number of ranks."""
+    missing = [name for name in ("WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if not os.getenv(name)]
+    try:
+        return next(torch.distributed.rendezvous("env://", timeout=wait))
+    except ValueError:
+        if not missing:
+            raise
+        fault = f"RANK is set, but not {', '.join(missing)}"
+        raise ValueError(f"{fault}: use torchrun, or unset RANK for a single process") from None
+    except torch.distributed.DistError as error:
+        address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+        reason = str(error).partition("\n")[0]
+        raise Failure(f"the ranks have not met at {address} ({reason}): {_REMEDY}") from error
+
+
 def own_store(
     store: torch.distributed.Store, number: int, world: int, deadline: float
 ) -> torch.distributed.Store:
@@ -77,12 +95,18 @@ def own_store(
     has read the same ones.
     """
     store.set(f"token/{number}", uuid.uuid4().hex)
+    keys = [f"token/{i}" for i in range(world)]
     mine = None
     while time.monotonic() < deadline:
-        tokens = store.multi_get([f"token/{i}" for i in range(world)])
+        try:
+            tokens = store.multi_get(keys)
+        except torch.distributed.DistStoreError:  # its time is up
+            break
         name = hashlib.sha256(b"".join(tokens)).hexdigest()
         if store.add(name, int(name != mine)) == world:
             return torch.distributed.PrefixStore(name, store)
         mine = name
         time.sleep(0.02)
-    raise TimeoutError(f"rank {number}: not all of {world} ranks have started")
+    absent = [str(i) for i, key in enumerate(keys) if not store.check([key])]
+    which = f" (missing: {', '.join(absent[:8])}{' ...' if absent[8:] else ''})" if absent else ""
+    raise TimeoutError(f"rank {number}: not all of {world} ranks have started{which}: {_REMEDY}")
