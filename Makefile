@@ -3,7 +3,7 @@
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long test-very-long test-blender test-windows quick quick-common fuzz stress lint bench gpu
+.PHONY: demo test test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
@@ -49,6 +49,10 @@ test-blender:
 # Installs Wine, and Python for Windows with the wheels: see tests/windows/python.sh
 test-windows: .venv/ready
 	$(PY) tests/windows/check.py
+
+# Installs SLURM, and runs job.sh on two nodes that share this machine's loopback. Needs root or sudo
+test-slurm: .venv/ready
+	bash tests/slurm/isolated.sh $(PY) -m pytest -vv --durations=0 tests/slurm/check.py
 
 quick:
 	@echo "make quick-FOLDER: the tests that concern lbm, stereo, moge, pi3, mvdiff, common, synth or bench"

@@ -12,6 +12,7 @@ This file reads and writes; the rules are in decision.py.
 import hashlib
 import json
 import math
+import os
 import sys
 import time
 import traceback
@@ -279,6 +280,8 @@ class Run:
         if dist.is_main():
             self.log.early_lines[:0] = launch.describe(self._hosts)
             self._tell_changed_code(code)
+        if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
+            self.log.text(f"workspace: {self.log.folder.resolve()}")
         dist.first(self._take_workspace)
         samples = data.samples_a_step(self.cfg)
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)

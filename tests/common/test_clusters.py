@@ -5,15 +5,12 @@ file systems, nodes without internet.
 import errno
 import mmap
 import os
-import re
 import runpy
 import signal
-import socket
 import stat
 import subprocess
-import sys
 import time
-from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,7 +20,8 @@ import numpy as np
 import pytest
 import safetensors.torch
 import torch
-from runs import ENV, ROOT, metrics, script
+import trivial
+from runs import ENV, ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 from test_common_checkpoint import holds, parts, saved
 
@@ -69,6 +67,8 @@ def test_srun_without_torchrun_is_refused(name, monkeypatch):
     ("variables", "refused"),
     [
         ({"OMPI_COMM_WORLD_SIZE": "2"}, True),
+        ({"OMPI_COMM_WORLD_SIZE": "2", "WORLD_SIZE": "2"}, True),
+        ({"OMPI_COMM_WORLD_SIZE": "2", "WORLD_SIZE": "2", "RANK": "1"}, False),
         ({"SLURM_STEP_NUM_TASKS": "1"}, False),
         ({"SLURM_NTASKS": "4"}, False),  # in the job script itself
         ({"SLURM_STEP_NUM_TASKS": "4", "WORLD_SIZE": "1"}, False),
@@ -125,91 +125,124 @@ def test_expandable_segments_stay_off_under_wsl(release, setting, monkeypatch):
     assert os.environ.get("PYTORCH_CUDA_ALLOC_CONF") == setting
 
 
-# What the job script calls of SLURM, for two nodes at the loopback address
-SLURM = {
+def test_a_world_size_without_a_rank_gets_a_warning(monkeypatch, capsys):
+    monkeypatch.setattr(os, "environ", {"WORLD_SIZE": "8"})
+    dist.check_launcher()
+    assert "WORLD_SIZE is 8, but RANK is not set, so this process" in capsys.readouterr().out
+
+
+def test_a_rank_without_an_address_is_told_what_is_missing(monkeypatch):
+    monkeypatch.setattr(os, "environ", {"RANK": "0", "WORLD_SIZE": "2"})
+    with pytest.raises(ValueError, match="RANK is set, but not MASTER_ADDR, MASTER_PORT: use"):
+        rendezvous.join(1)
+
+
+def test_ranks_that_never_start_are_named():
+    store = torch.distributed.HashStore()
+    store.set_timeout(timedelta(seconds=0.1))
+    store.set("token/2", "started")
+    with pytest.raises(TimeoutError, match=r"not all of 4 ranks have started \(missing: 1, 3\)"):
+        rendezvous.own_store(store, 0, 4, time.monotonic() + 60)
+
+
+def test_a_first_rank_that_nobody_joins_ends_with_a_message(monkeypatch):
+    variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    monkeypatch.setattr(os, "environ", variables)
+    with pytest.raises(dist.Failure, match=r"the ranks have not met at 127\.0\.0\.1:0 \(Timed out"):
+        rendezvous.join(0.1)
+
+
+# ------------------------------------------------------------------------------ job.sh
+
+# Stand-ins for the decisions of the script; `make test-slurm` runs it under SLURM, with training.
+# torchrun runs its last argument, and on SIGTERM the one before. It then ends as the real one does.
+STAND_INS = {
     "srun": """
         while [[ $1 == --* ]]; do shift; done
-        for node in 0 1; do
-            SLURM_STEP_NUM_TASKS=2 SLURM_NODEID=$node SLURM_PROCID=$node "$@" &
-            echo $! >> "$JOB/tasks"
-        done
-        wait $! && wait
+        SLURM_NODEID=0 "$@" & first=$!
+        SLURM_NODEID=1 "$@" && wait $first || { wait; exit 1; }
     """,
     "scancel": """
-        [ "$*" = "--signal=TERM $SLURM_JOB_ID.0" ] && kill -TERM $(cat "$JOB/tasks")
+        echo "scancel $*" >> calls
+        until [ -s node_0 -a -s node_1 ]; do sleep 0.05; done
+        kill $(cat node_0 node_1) 2> /dev/null
     """,
     "scontrol": """
-        if [ "$1" = show ]; then printf '127.0.0.1\\n127.0.0.1\\n'
-        else echo "$*" > "$JOB/requeued"; fi
+        if [ "$1" = show ]; then echo 127.0.0.1; else echo "scontrol $*" >> calls; fi
     """,
-    "torchrun": f"""
-        exec {sys.executable} -m torch.distributed.run "$@"
+    "torchrun": """
+        fault='Traceback (most recent call last):\\n  File "api.py"\\n%s\\n'
+        signal="api.SignalException: Process $$ got signal: 15"
+        trap 'eval "${@: -2:1}"; printf "$fault" "$signal" >&2; exit 1' TERM
+        echo $PPID $$ > node_$SLURM_NODEID
+        eval "${@: -1}"
+        touch ready_$SLURM_NODEID
+        while true; do sleep 0.05; done
     """,
 }
+SAVES = "echo stop signal: saved at step 5"
+FAILS_TO_SAVE = "echo error: checkpoint 5 was NOT saved"
 
 
-@contextmanager
-def submitted(folder: Path, arguments: list[str]):
-    """Start the manual's job script as SLURM would; its output goes to folder/output."""
-    page = (ROOT / "docs" / "training.md").read_text()
-    folder.mkdir()
-    (folder / "job.sh").write_text(re.search(r"```sh\n(#!/bin/bash\n#SBATCH.*?)```", page, re.S)[1])
-    for name, text in SLURM.items():
+def submit(folder: Path, stop: str, start: str, sent: int = 0, **variables: str):
+    """Run job.sh as job 7, and send it a signal once it trains. Returns its exit code, its output
+    and its calls of SLURM.
+    """
+    for name, text in STAND_INS.items():
         (folder / name).write_text(f"#!/bin/bash{text}")
         (folder / name).chmod(0o755)
-    for job in range(os.getpid(), os.getpid() + 100):  # one whose port is free
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", 20000 + job % 10000)):
-                break
-    variables = {
-        "SLURM_JOB_ID": str(job),
-        "SLURM_JOB_NODELIST": "node[1-2]",
-        "SLURM_NNODES": "2",
-        "SLURM_GPUS_ON_NODE": "1",
-        "GLOO_SOCKET_IFNAME": "lo",
-        "JOB": str(folder),
-        "PATH": f"{folder}:{ENV['PATH']}",
-    }
-    with open(folder / "output", "w") as output:
-        process = subprocess.Popen(
-            ["bash", folder / "job.sh", *arguments],
-            cwd=ROOT,
-            env=ENV | variables,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-        )
+    (folder / "calls").touch()
+    env = ENV | {"SLURM_JOB_ID": "7", "PATH": f"{folder}:{ENV['PATH']}"} | variables
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    job = subprocess.Popen([ROOT / "job.sh", stop, start], cwd=folder, env=env, **pipes)
     try:
-        yield process
+        while sent and len(list(folder.glob("ready_*"))) < 2 and job.poll() is None:
+            time.sleep(0.05)
+        if sent:
+            job.send_signal(sent)
+        output, _ = job.communicate(timeout=120)
     finally:
-        if process.poll() is None:
-            forks.kill_all(process.pid)
+        if job.poll() is None:
+            forks.kill_all(job.pid)
+    return job.returncode, output, (folder / "calls").read_text().splitlines()
 
 
-@pytest.mark.parametrize("requeued", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_the_job_script_saves_before_the_time_limit_and_resumes(requeued, words, tmp_path):
-    """The short form resumes without the script, which starts four processes."""
-    command = words("lbm", SYSTEMS["lbm"].two, {"save_every": 10**6, "epochs": 10**6})
-    logged = tmp_path / "run" / "metrics.jsonl"
-    with submitted(tmp_path / "first", [*command, "max_steps=100000"]) as job:
-        while not (logged.exists() and logged.read_text()):
-            assert job.poll() is None, (tmp_path / "first" / "output").read_text()
-            time.sleep(0.1)
-        job.send_signal(signal.SIGUSR1)
-        job.wait(300)
-    output = (tmp_path / "first" / "output").read_text()
-    assert "device: cpu; precision: float32; 2 processes over gloo" in output
-    assert (tmp_path / "first" / "requeued").read_text().startswith("requeue ")
-    step = int(re.search(r"stop signal: saved at step (\d+)", output)[1])
+def test_a_job_that_has_saved_is_requeued_without_a_traceback(tmp_path):
+    code, output, calls = submit(tmp_path, SAVES, "echo 100%a", signal.SIGUSR1)
+    assert (code, calls) == (0, ["scancel --signal=TERM 7", "scontrol requeue 7"])
+    assert "100%a" in output and "Traceback" not in output and "api.py" not in output
 
-    command.append(f"max_steps={step + 1}")
-    if requeued:
-        with submitted(tmp_path / "second", command) as job:
-            assert job.wait(300) == 0
-        assert not (tmp_path / "second" / "requeued").exists()
-    else:
-        script(*command)
-    assert f"resumed at step {step}" in (tmp_path / "run" / "log.txt").read_text()
-    assert sorted(metrics(tmp_path / "run")) == list(range(1, step + 2))
+
+def test_a_task_of_an_array_gets_its_number_and_requeues_only_itself(tmp_path):
+    array = {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "2"}
+    _, output, calls = submit(tmp_path, SAVES, "echo seed=%a run_%a", signal.SIGUSR1, **array)
+    assert calls == ["scancel --signal=TERM 7_2", "scontrol requeue 7_2"]
+    assert "seed=2 run_2" in output
+
+
+@pytest.mark.parametrize("has_saved_earlier", [False, True])
+def test_only_a_job_with_a_new_checkpoint_is_requeued(has_saved_earlier, tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    (tmp_path / "train.json").write_text("[1]")
+    options = {"data.root": tmp_path / "train.json", "workspace": tmp_path / "my run"}
+    (tmp_path / "printed").write_text(trivial.train(tmp_path, options).output)
+    save = "sleep 0.05; touch 'my run/checkpoint/latest.pt'" if has_saved_earlier else ""
+    code, output, calls = submit(tmp_path, FAILS_TO_SAVE, f"cat printed; {save}", signal.SIGUSR1)
+    assert ("scontrol requeue 7" in calls) == has_saved_earlier == (code == 0)
+    assert ("job.sh: not requeued" in output) != has_saved_earlier
+
+
+def test_a_node_that_fails_stops_the_other_and_keeps_its_traceback(tmp_path):
+    start = """[ $SLURM_NODEID = 0 ] || { printf "$fault" "KeyError: 'lr'" >&2; exit 1; }"""
+    code, output, calls = submit(tmp_path, "", start)
+    assert (code, calls) == (1, ["scancel --signal=TERM 7"])
+    assert output.count("Traceback") == 1 and "KeyError: 'lr'" in output
+
+
+@pytest.mark.parametrize(("start", "expected"), [("exit 0", 0), ("kill $PPID $$", 1)])
+def test_only_a_finished_job_succeeds(start, expected, tmp_path):
+    code, _, calls = submit(tmp_path, SAVES, start)
+    assert (code, calls) == (expected, [])
 
 
 # ------------------------------------------------------------------------------ stop signals

@@ -86,6 +86,10 @@ TESTS = {  # by the fault's name on the page
         "test_faults.py::test_drifting_ranks_are_found_and_nothing_is_saved",
         "test_common_dist.py::test_checksum_sees_any_bit_and_the_order",
     ],
+    "the nodes differ in code, options, data or initial weights": [
+        "test_ranks.py::test_a_difference_is_named_on_all_ranks_before_anything_is_written",
+        "test_ranks.py::test_an_edited_file_ends_both_nodes_with_one_line",
+    ],
     "few samples for many GPUs": [
         "test_faults.py::test_small_data_sets_give_all_ranks_the_same_steps"
     ],
@@ -137,7 +141,7 @@ PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 def test_every_fault_has_tests_that_exist():
     table = PAGE.split("| fault | result |\n|---|---|\n")[1].split("\n\n")[0]
     faults = re.findall(r"^\| (.*?) \| .+ \|$", table, re.M)
-    assert faults == list(TESTS) and len(faults) == 30 and all(TESTS.values())
+    assert faults == list(TESTS) and len(faults) == 31 and all(TESTS.values())
     named = [name.split("::") for names in TESTS.values() for name in names]
     assert len(named) >= 40
     for file, test in named:
