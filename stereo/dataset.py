@@ -15,17 +15,18 @@ from pathlib import Path
 
 import numpy as np
 
-from common import config, data, replay
+from common import config, data, dist, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
 from common.sets import verdict
 from common.sets.further import with_all_keys
+from common.state import begins_trained
 
 from . import augment, further
 from .formats.user_pairs import UserPairs
-from .readers import Pair, check_pairs, check_size, list_pairs, mean_fit, path_of
+from .readers import Pair, PairNames, check_pairs, check_size, list_pairs, mean_fit, path_of
 from .readers import read_further, read_truth, read_views, spread
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -71,6 +72,7 @@ class StereoSet:
         self.name = name or Path(path).name
         self.pairs = list_pairs(path, split=split, **files)
         self.incomplete = self.pairs.incomplete()
+        self.eval_options = {key: files[key] for key in ("codec", "x_offset") if files.get(key)}
         self.weight = {None: len(self.pairs) ** 0.5, "pairs": len(self.pairs)}.get(weight, weight)
         self.label_type = label_type
         self.sparse = sparse
@@ -321,6 +323,20 @@ def open_held_out(cfg) -> list[StereoSet]:
     if len({source.name for source in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
     return sets
+
+
+def names_to_compare(dataset: StereoDataset, held_out: list, cfg) -> dict[str, PairNames]:
+    """For `Run.compare`: the names of the pairs of each set, by the option that names it."""
+    if dist.world_size() == 1:
+        return {}
+    pairs = {}
+    for option, sets in (("data.datasets", dataset.sets), ("val.datasets", held_out)):
+        pairs |= {f"{option}.{i}": source.pairs for i, source in enumerate(sets)}
+    if cfg.data.replay and cfg.data.replay_from != "generated":
+        pairs["data.replay_from"] = list_pairs(cfg.data.replay_from, split="train")
+    if held_out and begins_trained(cfg) and cfg.val.keep not in ("auto", "generated", "off"):
+        pairs["val.keep"] = list_pairs(cfg.val.keep, split="test")
+    return {option: PairNames(found) for option, found in pairs.items()}
 
 
 def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:

@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from common import config, data, dist, watch
+from common import config, data, dist, settings, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.files import storage
 from common.files.outputs import add_overwrite
@@ -47,7 +47,7 @@ from .formats.layouts import FORMATS, Pair
 from .nets.inputs import further_inputs
 from .readers import check_pairs, check_size, list_pairs
 from .readers import read_further, read_seen, read_truth, read_views
-from .weights import file_of, load_model
+from .weights import SETTINGS, file_of, load_model
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 COLUMNS = ("epe", "bp1", "bp2", "bp3", "d1_kitti", "rmse")
@@ -62,16 +62,20 @@ Method = Callable[[np.ndarray, np.ndarray, np.ndarray | None], np.ndarray]
 
 def predictor(
     model: FoundationStereo,
-    iters: int = 32,
+    iters: int | None = 32,
     dtype: torch.dtype | None = None,
     coarse_to_fine: bool = False,
     scale: float | None = 1.0,
-    refined: bool = False,
+    refined: bool | None = False,
 ) -> Method:
     """A function (left, right: (H, W, 3) uint8) -> disparities (H, W) float32, by `match`, and with
-    `refined` by `baselines.refine`. scale: None: the one that suits each pair. The function also
-    takes a pair's `further` keys, and gives the network those that it has an argument for.
+    `refined` by `baselines.refine`. scale: None: the one that suits each pair. iters, refined:
+    None: as the weights say. The function also takes a pair's `further` keys, and gives the network
+    those that it has an argument for.
     """
+    if iters is None or refined is None:
+        given = {"iters": iters, "refine": refined}
+        iters, refined = settings.choose(SETTINGS, model.inference, given).values()
 
     def run(
         left: np.ndarray,
@@ -234,6 +238,40 @@ def validate(
     return result
 
 
+def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
+    """For the final table of a training: the options with which eval.py scores as `validate`.
+    inference: what the best weights hold.
+    """
+    stored = SETTINGS | inference
+    shared = ["--no-refine"] if stored["refine"] else []
+    if stored["iters"] != cfg.val.iters:
+        shared.append(f"--iters {cfg.val.iters}")
+    shared += ["--scale 1", f"--max_disparity {cfg.data.max_disparity or cfg.model.max_disp:g}"]
+    commands = {}
+    for source in sets:
+        options = list(shared)
+        if len(source.pairs[: cfg.val.pairs]) < len(source.pairs):
+            options.append(f"--limit {cfg.val.pairs}")
+        if source.mask != "all":
+            options.append(f"--mask {source.mask}")
+        options += [f"--{key} {value}" for key, value in source.eval_options.items()]
+        commands[source.name] = " ".join(options)
+    options = " and ".join(f"{command} for {name}" for name, command in commands.items())
+    if len(set(commands.values())) == 1:
+        options = commands[sets[0].name]
+    note = f"eval.py reproduces these scores with {options}"
+    if stored["refine"]:
+        return f"validation is without the refinement that eval.py and infer.py apply; {note}"
+    return note
+
+
+def choose_settings(args: argparse.Namespace, stored: dict) -> str:
+    """Set `iters` and `refine` as the weights say, unless given. Returns a line about them."""
+    line = settings.describe(SETTINGS, stored, vars(args))
+    vars(args).update(settings.choose(SETTINGS, stored, vars(args)))
+    return line
+
+
 def table(results: dict[str, dict], mean: str) -> str:
     """A text table of named results. mean: per_image | per_pixel."""
     lines = [f"{mean:28}" + "".join(f"{column:>10}" for column in COLUMNS)]
@@ -246,13 +284,15 @@ def table(results: dict[str, dict], mean: str) -> str:
 def add_network_options(add: Callable) -> None:
     """The options of eval.py and infer.py that say how the network is run."""
     add("--x_offset", type=config.number(int, 0), default=0, help="how far disparities go below 0")
-    add("--iters", "--valid_iters", type=config.number(int, 1), default=32, help="refinement steps")
+    words = "iterations of the network; default: as the weights were validated, else 32"
+    add("--iters", "--valid_iters", type=config.number(int, 1), default=32, help=words)
     words = "resize the images by this factor first; default: 1, or less if memory is short or"
     words += " disparities exceed the range of the network"
     add("--scale", type=config.number(float, 0.01), help=words)
     add("--hiera", type=int, default=0, help="1: from coarse to fine, for images over 1000 pixels")
     add("--max_disp", type=int, help="largest disparity to search; default: that of the weights")
-    words = "take the disparities of OpenCV's SGBM where it is certain; default: with base alone"
+    words = "take the disparities of OpenCV's SGBM where it is certain; default: as the weights"
+    words += " say, which is on for base and what was fine-tuned from it"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
@@ -278,10 +318,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--exclude", type=Path, help="file for the names of bad pairs, for `exclude` in training")
     add("--exclude_above", type=float, default=60.0, help="bp2 above which a pair counts as bad")
     add_overwrite(parser)
-    args = parse_with_benchmark(parser, BENCHMARKS)
-    if args.refine is None:
-        args.refine = args.checkpoint == "base"
-    return args
+    parser.set_defaults(iters=None)  # see `choose_settings`
+    return parse_with_benchmark(parser, BENCHMARKS)
 
 
 def score_benchmark(
@@ -343,6 +381,9 @@ def main() -> None:
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
     model = load_model(args.checkpoint, device, **changes)
     tell_weights(file_of(args.checkpoint))
+    line = choose_settings(args, model.inference)
+    if dist.is_main():
+        print(line)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     run = predictor(model, args.iters, dtype, bool(args.hiera), args.scale, args.refine)
     methods[Path(args.checkpoint).stem] = run

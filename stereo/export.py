@@ -18,7 +18,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from common import config, dist
+from common import config, dist, settings
 from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
@@ -27,6 +27,7 @@ from .nets.depth_anything import vit_input_size
 from .weights import file_of, load_model
 
 LIMITS = {"disparity": (1e-3, 0)}  # largest difference from PyTorch, pixels
+_SETTINGS = {"iters": 16}  # for weights that do not say how they are to be run
 
 
 class Graph(nn.Module):
@@ -88,14 +89,19 @@ def main() -> None:
     positive = config.number(int, 1)
     words = "image size, padded to multiples of 32; default: 480 640"
     add("--size", type=positive, nargs=2, default=(480, 640), metavar=("H", "W"), help=words)
-    add("--iters", type=positive, default=16, help="iterations of the refinement; default: 16")
+    words = "iterations of the network; default: as the weights were validated, else 16"
+    add("--iters", type=positive, help=words)
     add("--max_disp", type=positive, help="largest disparity; default: that of the weights")
     args = parser.parse_args()
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, **changes)
     tell_weights(file_of(args.checkpoint))
-    export_model(model, args.out, args.size, args.iters, str(args.checkpoint))
+    print(settings.describe(_SETTINGS, model.inference, vars(args)))
+    if model.inference.get("refine"):
+        print("these weights are run with refinement, which is not in the file: infer.py --refine")
+    iters = settings.choose(_SETTINGS, model.inference, vars(args))["iters"]
+    export_model(model, args.out, args.size, iters, str(args.checkpoint))
 
 
 if __name__ == "__main__":

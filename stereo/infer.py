@@ -44,7 +44,7 @@ from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise, tell_weights
 
 from . import baselines
-from .eval import add_network_options, choose_scale, predictor
+from .eval import add_network_options, choose_scale, choose_settings, predictor
 from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
@@ -53,7 +53,7 @@ from .labels import write_labels
 from .model import FoundationStereo
 from .readers import read_views, spread
 from .results import Scene, check_outputs, write_pair
-from .weights import NETWORKS, QUALITY, file_of, load_model
+from .weights import NETWORKS, QUALITY, file_of, load_model, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view
 _MATCHED = 3  # pairs of a folder that SIFT checks, where it need not choose each one's scale
@@ -86,10 +86,13 @@ def main() -> None:
     _check_calibration(args, sizes)
     pixels = sum(width * height for width, height in filter(None, sizes.values()))
     weights = args.onnx or find_weights(file_of(args.checkpoint))
+    settings = choose_settings(args, {} if args.onnx else stored_settings(weights))
     outputs = check_outputs(args, pairs, pixels, _job(args, pairs, weights), weights)
     tell_unused(_unused_options(args) | unused_amp(args, device))
 
     model = _open_model(args, device)
+    if dist.is_main() and not args.onnx:
+        print(settings)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     mine = remaining(outputs, "pair")
     matched = _pairs_to_match(args, mine)
@@ -147,14 +150,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--denoise_nb_points", type=int, default=30, help="that is, fewer than this ...")
     add("--denoise_radius", type=float, default=0.03, help="... within this distance in metres")
     add_overwrite(parser)
+    parser.set_defaults(iters=None)  # see `choose_settings`
     args = parser.parse_args()
     if args.images and (args.left or args.right):
         print("--left and --right have no effect: the positional arguments name the images")
     args.images = args.images or [path for path in (args.left, args.right) if path]
     if len(args.images) != 2:
         parser.error("name two images, the left and the right one, or two folders")
-    if args.refine is None:
-        args.refine = args.checkpoint == "base" and not args.onnx
     return args
 
 
@@ -339,6 +341,7 @@ def write_results(
     calibration returns points, colours and poses.
     """
     args = argparse.Namespace(**{"labels": None} | vars(args))
+    choose_settings(args, getattr(model, "inference", {}))
     work = _write(args, _predict(args, model, dtype, _read(args, _Work(pair))))
     for line in work.lines:
         tqdm.write(line)

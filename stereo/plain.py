@@ -166,6 +166,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
                 "trained": {name: parameter.detach() for name, parameter in trained.items()},
                 "config": recipe["model"],
+                "inference": recipe.get("inference", {}),
                 "recipe": recipe,
                 "step": step,
                 "optimizer": optimizer.state_dict(),
@@ -439,6 +440,8 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
         path = find_file(recipe["init"])
         weights, config = read_weights(path)
         if any(name.startswith("update_block.") for name in weights):  # a whole FoundationStereo
+            if config:  # one of our files, which may say how the weights are to be run
+                recipe = recipe | {"inference": read_file(path).get("inference", {})}
             if not config and path.with_name("cfg.yaml").is_file():  # as published
                 config = yaml.safe_load(path.with_name("cfg.yaml").read_bytes())
             arguments = known_arguments(FoundationStereo, config) or recipe["model"]

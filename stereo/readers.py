@@ -208,13 +208,21 @@ def left_images(pairs: Sequence[Pair]) -> Iterator[str]:
         yield f"{root}/{left}"
 
 
-def names_of(pairs: Sequence[Pair]) -> Iterator[str]:
-    """The name of each pair, which does not depend on where the data set lies."""
-    if isinstance(pairs, UserPairs):
-        return map(str, pairs.rows)
-    if isinstance(pairs, Pairs):
-        return (line.split("\t", 2)[1] for line in _lines_of(pairs))
-    return (pair.name for pair in pairs)
+@dataclass
+class PairNames:
+    """The names of pairs, without their root, made while they are iterated."""
+
+    pairs: Sequence[Pair]
+
+    def __len__(self) -> int:
+        return len(self.pairs)
+
+    def __iter__(self) -> Iterator[str]:
+        if isinstance(self.pairs, UserPairs):
+            return map(str, self.pairs.rows)
+        if isinstance(self.pairs, Pairs):
+            return (line.split("\t", 2)[1] for line in _lines_of(self.pairs))
+        return (pair.name for pair in self.pairs)
 
 
 def _lines_of(pairs: Pairs) -> Iterator[str]:

@@ -34,15 +34,15 @@ from common.validation import Validation, warn_if_shared
 
 from . import earlier
 from .baselines import sgbm
-from .dataset import StereoDataset, open_data, open_held_out, reference_source
+from .dataset import StereoDataset, names_to_compare, open_data, open_held_out, reference_source
 from .dataset import with_replay as replay_pairs
 from .draw import ERROR_LIMIT, points_of, write_sample
-from .eval import predictor, validate, with_further
+from .eval import predictor, validate, validation_note, with_further
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .nets.inputs import further_inputs
 from .readers import further_keys, left_images
-from .weights import DEFAULTS, build_model, file_of
+from .weights import DEFAULTS, build_model, file_of, stored_settings
 
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
 _COUNTS = ("train_iters", "val.iters")
@@ -75,6 +75,7 @@ def main() -> None:
     last_step = run.decide(cfg.steps, sum(len(source.pairs) for source in dataset.sets))
     state = build_state(model, cfg, log)
     step = run.restore(state)
+    run.compare(model, names_to_compare(dataset, held_out, cfg))
     last_step = min(last_step, step + (cfg.max_steps_per_run or last_step))
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
     if cfg.compile:
@@ -165,6 +166,8 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
     _warn_of_missing_inputs(dataset, held_out, state)
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
     measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]
+    best = checkpoints.folder / "best.pt"  # may be of an earlier version, or of other options
+    inference = stored_settings(best) if best.exists() else state.inference
     return Validation(
         cfg,
         state,
@@ -176,13 +179,16 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         baseline=("SGBM (OpenCV)", lambda sets: validate(sgbm, sets, cfg)),
         columns=["left", "ground truth", "disparity", "error"],
         error_limit=ERROR_LIMIT,
+        note=validation_note(held_out, cfg, inference),
     )
 
 
 def build_state(model: nn.Module, cfg, log: Logger) -> TrainState:
     """All that a checkpoint holds, at step 0."""
     ema = optim.make_ema(model) if cfg.ema else None
-    return new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
+    state = new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
+    state.inference = getattr(model, "inference", {}) | {"iters": cfg.val.iters}
+    return state
 
 
 def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:

@@ -1,6 +1,8 @@
 """Weights of FoundationStereo: ours, the published files, and those of its two branches alone."""
 
+import json
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -8,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from common import config, dist
+from common.files.mapped import load_torch, read_metadata
 from common.log import Logger
 from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, unused_weights
@@ -28,6 +31,7 @@ QUALITY = {  # of the included models, docs/results.md
     "base": "is 0.9 to 1.3 pixels off on pairs of Middlebury once OpenCV has refined its result,"
     " and 1.1 to 1.9 without (--no-refine)",
 }
+SETTINGS = {"iters": 32, "refine": False}  # for weights that do not say how they are to be run
 TERMS = "non-commercial research"
 NETWORKS = [
     Network("official", PAGE, "23-51-11/model_best_bp2.pth: 375 M parameters", TERMS),
@@ -64,7 +68,17 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
     weights, about = read_network(name)
     model = FoundationStereo(**arguments_of(weights, about, file_of(name)) | changes)
     load_weights(model, weights, name)
+    model.inference = about.get("inference", {})
     return model.to(device).eval()
+
+
+def stored_settings(path: Path) -> dict:
+    """The `inference` that `load_model` will find in a file, without reading its tensors."""
+    with suppress(Exception):  # a published file with other objects; or `load_model` reports it
+        if path.suffix == ".safetensors":
+            return json.loads(read_metadata(path)["inference"])
+        return load_torch(path)["inference"]
+    return {}
 
 
 def arguments_of(weights: dict[str, Tensor], about: dict, name: str | Path) -> dict:
@@ -119,21 +133,44 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     if cfg.init:
         stored = arguments_of(weights, about, file_of(cfg.init))
         config.adopt(cfg.model, config.read(DEFAULTS).model, stored)
+        _adopt_iters(cfg, about.get("inference", {}), log)
     if weights:
         cfg.model.vit_size = vit_size(weights, cfg.init or cfg.checkpoint)
     frozen = cfg.bn == "frozen" or (cfg.bn is None and started_from_weights(cfg, saved))
     if frozen:
         log.text("batch norms keep their statistics (bn: frozen)")
     model = FoundationStereo(**cfg.model, checkpointing=cfg.checkpointing, bn_frozen=frozen)
+    model.inference = about.get("inference", {})
     if saved is None:
         for line in initial_weights(model, weights, cfg):
             log.text(line)
     if cfg.lora:
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers))
+        unused = [] if _optimizes_monocular_factors(saved) else [model.feature.dino]
+        log.text(add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics=not frozen))
     if dist.world_size() > 1 and torch.cuda.is_available():
         # On the GPU first: a later move would part the buffers of a norm that has two names.
         model = share_batch_norms(model.cuda())
     return model
+
+
+def _adopt_iters(cfg, inference: dict, log: Logger) -> None:
+    """Validate as the initial weights were validated, unless `val.iters` is set."""
+    before = cfg.val.iters
+    config.adopt(cfg.val, config.read(DEFAULTS).val, {"iters": inference.get("iters", before)})
+    if cfg.val.iters != before:
+        log.text(f"val.iters is {cfg.val.iters}, from the weights")
+
+
+def _optimizes_monocular_factors(saved: Saved | None) -> bool:
+    """Whether a resumed run has LoRA factors of the monocular branch in its optimizer, as up to
+    version 0.9. No gradient reaches them.
+    """
+    groups = saved.training.get("optimizer", {}).get("param_groups", []) if saved else []
+    for group in groups:
+        names = group.get("param_names")
+        if names is None or any(name.startswith("feature.dino.") for name in names):
+            return True
+    return False
 
 
 def started_from_weights(cfg, saved: dict | None) -> bool:

@@ -30,7 +30,8 @@ data:
 val:
   datasets: []                       # as data.datasets, and mask: noc for pixels that both cameras see
   pairs: null                        # use only the first N of each data set; null: all
-  iters: 32                          # iterations
+  iters: 32                          # iterations; the weights keep this number for eval.py and infer.py. With `init`, the default
+                                     # is the number that those weights hold
   drawn: 4                           # pairs of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)

@@ -1,10 +1,12 @@
 """Write any checkpoint in the published form: FILE with model, global_step and epoch, and cfg.yaml.
 
 python stereo/tools/convert.py -i workspace/stereo -o released/model.pth
+python stereo/tools/convert.py -i workspace/stereo -o shared/model.safetensors       for our scripts
 python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_only    LoRA factors
 python stereo/tools/convert.py -i model.pth --lora mine.safetensors -o merged/model.pth
 """
 
+import json
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -18,17 +20,28 @@ import torch
 import yaml
 
 from common import dist
+from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import convert
 from common.zoo.find import find_weights
 
 from ..model import FoundationStereo
-from ..weights import arguments_of, file_of
+from ..weights import SETTINGS, arguments_of, file_of
 
 _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults__))  # with lists
 # The official code reads these from cfg.yaml and has no defaults for them
 _SIZES = ("max_disp", "corr_levels", "corr_radius", "hidden_dims", "n_gru_layers")
 _REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed_precision": True}
+# The official code has layers for only the default value of these
+_FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
+# It reads these from cfg.yaml, or they only concern the training
+_SAME = ("vit_size", "max_disp", "corr_levels", "corr_radius", "checkpointing", "bn_frozen")
+_OVER_HEADS = "note: these weights attend over heads: use official code from June 2025 or later"
+_OVER_DISPARITIES = (
+    "note: these weights attend over disparities, as the published ones do. Since June 2025 the"
+    " official code attends over heads, and gives other results: use an earlier commit, or in its"
+    " disparity transformer swap axes 1 and 2 of the attention's queries, keys, values and result"
+)
 
 
 def _read_config(path: Path) -> dict:
@@ -43,6 +56,35 @@ def _network(cfg: dict) -> dict:
     return {key: cfg.get(key, default) for key, default in _DEFAULTS.items()}
 
 
+def _write(path: Path, weights: dict[str, torch.Tensor], stored: dict, progress: dict) -> None:
+    """Write weights in the format that the suffix names."""
+    if path.suffix == ".safetensors":
+        # Copies, as that format refuses the norms that have two names
+        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
+        save_safetensors(tensors, path, {key: json.dumps(value) for key, value in stored.items()})
+        return
+    with replacing(path) as new:
+        torch.save({"model": weights} | stored | progress, new)
+
+
+def _differences(network: dict, inference: dict) -> list[str]:
+    """A line for each reason why the official code would not compute what ours does."""
+    added = network.keys() - {*_FIXED, *_SAME, "legacy_head_attention"}  # by a user
+    own = [key for key in (*_FIXED, *sorted(added)) if network[key] != _DEFAULTS[key]]
+    if network["vit_size"] is None:
+        own.append("vit_size")
+    if own:
+        values = ", ".join(f"{key}={network[key]}" for key in own)
+        return [f"WARNING: the official code cannot load these weights: it has no {values}"]
+    lines = [_OVER_HEADS if network["legacy_head_attention"] else _OVER_DISPARITIES]
+    iters = inference.get("iters", SETTINGS["iters"])
+    if iters != SETTINGS["iters"]:
+        lines.append(f"note: give the official code --valid_iters {iters}, as in the validation")
+    if inference.get("refine"):
+        lines.append("note: the official code has no refinement: it matches our --no-refine")
+    return lines
+
+
 def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code")
     weights, about = convert.read(args)
@@ -55,18 +97,16 @@ def main() -> None:
     cfg = _REQUIRED | original | existing | arguments
     step = about.get("global_step", about.get("step", 0))
     progress = {"global_step": int(step), "epoch": int(about.get("epoch", 0))}
-    with replacing(args.output) as new:
-        torch.save({"model": weights, "config": arguments} | progress, new)
+    inference = about.get("inference", {})
+    stored = {"config": arguments} | ({"inference": inference} if inference else {})
+    _write(args.output, weights, stored, progress)
     if cfg != existing:
         beside.write_text(yaml.safe_dump(cfg), encoding="utf-8")
     print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is beside it")
-    fixed = ("volume_dim", "cnn_dims", "cnn_depths")
-    own = [key for key in fixed if _network(cfg)[key] != _DEFAULTS[key]]
-    if cfg["vit_size"] is None:
-        own.append("vit_size")
-    if own:
-        settings = ", ".join(f"{key}={cfg[key]}" for key in own)
-        print(f"WARNING: the official code cannot load these weights: it has no {settings}")
+    if args.output.suffix == ".safetensors":
+        print("note: the official code cannot read .safetensors: for it, name a .pth file")
+    for line in _differences(_network(cfg), inference):
+        print(line)
 
 
 if __name__ == "__main__":

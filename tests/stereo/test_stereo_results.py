@@ -1,6 +1,7 @@
 """stereo's results for other programs: weights for the official code, and what a cloud lacks."""
 
 import numpy as np
+import pytest
 import torch
 import yaml
 from runs import script
@@ -42,6 +43,33 @@ def test_a_network_that_the_official_code_lacks_is_named(tmp_path):
     for _ in range(2):
         assert "cannot load these weights" in convert("small", tmp_path / "model.pth")
     assert load_model(tmp_path / "model.pth").max_disp == 64
+
+
+@pytest.mark.parametrize(
+    "config, inference, told",
+    [
+        ({}, {}, ["attend over disparities"]),
+        ({"legacy_head_attention": True, "corr_levels": 4}, {"iters": 32}, ["attend over heads"]),
+        ({}, {"iters": 8, "refine": True}, ["disparities", "--valid_iters 8", "--no-refine"]),
+        ({"hidden_dims": [64] * 3}, {}, ["cannot load these weights: it has no hidden_dims"]),
+        ({"n_gru_layers": 2}, {}, ["cannot load these weights: it has no n_gru_layers=2"]),
+    ],
+)
+def test_what_the_official_code_does_otherwise_is_told(config, inference, told, tmp_path):
+    torch.save({"model": VITS, "config": config, "inference": inference}, tmp_path / "in.pth")
+    _, *lines = convert(tmp_path / "in.pth", tmp_path / "out/model.pth").splitlines()
+    assert all(words in line for words, line in zip(told, lines, strict=True))
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
+def test_converted_weights_follow_the_suffix_and_keep_their_settings(name, tmp_path):
+    convert("base", tmp_path / name)
+    convert(tmp_path / name, tmp_path / "again.safetensors")
+    base = load_model("base").state_dict()
+    for path in (tmp_path / name, tmp_path / "again.safetensors"):
+        model = load_model(path)
+        assert model.inference == {"refine": True}
+        assert all(torch.equal(value, base[key]) for key, value in model.state_dict().items())
 
 
 def test_points_beyond_z_far_are_counted(tmp_path):

@@ -1,0 +1,110 @@
+"""stereo's weights hold their iterations and refinement, and all that runs them follows these."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from runs import ROOT, call, checkpoint, metrics, script
+
+from stereo import baselines, export
+from stereo.formats.codes import read_disparity
+from stereo.tools.data import textured_pair, write_pair
+from stereo.weights import load_model
+
+TRAIN = """stereo/train.py --config stereo/configs/own.yaml batch_size=1 data.image_sizes=[[64,64]]
+    train_iters=1 data.replay=0 data.check=false val.keep=off workers=0 amp=off ema=false
+    checkpointing=false"""
+LEFT, RIGHT, TRUTH = textured_pair(np.random.default_rng(0), (64, 96))
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory):
+    """Pairs, and `run`: a copy of base, fine-tuned for a step."""
+    place = tmp_path_factory.mktemp("settings")
+    for part in ("train", "val"):
+        write_pair(place / part, "0", [LEFT, RIGHT], [TRUTH])
+    shutil.copy(ROOT / "stereo/base.safetensors", place / "copy.safetensors")
+    train(place, "run", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
+    return place
+
+
+def train(place, name, *more) -> str:
+    places = f"data.datasets.0.path={place}/train", f"workspace={place / name}"
+    return script(*TRAIN.split(), *places, *more)
+
+
+def evaluate(place, weights, *more) -> tuple[float, str]:
+    words = "--data", place / "val", "--no_check", "--out", place / "scores.json"
+    output = script("stereo/eval.py", "--checkpoint", weights, *words, *more)
+    (result,) = json.loads((place / "scores.json").read_text()).values()
+    return result["per_image"]["epe"], output
+
+
+def test_the_table_names_the_options_that_reproduce_it(place):
+    (note,) = [line for line in (place / "run/log.txt").open() if "eval.py reproduces" in line]
+    assert "without the refinement" in note
+    options = note.split("these scores with ")[1].split()
+    assert options == "--no-refine --scale 1 --max_disparity 64".split()
+    best = min(row["val/epe"] for row in metrics(place / "run").values())
+    assert evaluate(place, place / "run", *options)[0] == pytest.approx(best, rel=1e-6)
+    refined, output = evaluate(place, place / "run")
+    assert "iters 2 (from the weights), refine on (from the weights)" in output
+    assert refined != pytest.approx(best, rel=1e-3)
+
+
+def test_infer_follows_the_weights_unless_told_otherwise(place, tmp_path):
+    def infer(*more) -> np.ndarray:
+        images = place / "val/left/rgb/0.png", place / "val/right/rgb/0.png"
+        script("stereo/infer.py", *images, "--checkpoint", place / "run", "--out", tmp_path, *more)
+        return read_disparity(tmp_path / "0.pfm", "value")
+
+    model = load_model(place / "run")
+    alone = model.infer(LEFT, RIGHT)
+    assert np.array_equal(alone, model.infer(LEFT, RIGHT, iters=2))
+    assert np.array_equal(infer(), baselines.refine(LEFT, RIGHT, alone))
+    once = model.infer(LEFT, RIGHT, iters=1)
+    assert np.array_equal(infer("--iters", 1, "--no-refine"), once) and (once != alone).any()
+
+
+def test_export_follows_the_weights(place, monkeypatch):
+    seen = []
+    monkeypatch.setattr(export, "export_model", lambda model, out, size, n, _: seen.append(n))
+    for words in ([place / "run"], [place / "run", "--iters", 5], ["base"]):
+        call(export.main, "--out", place / "a.onnx", "--checkpoint", *words)
+    assert seen == [2, 5, 16]
+
+
+def test_included_weights_keep_their_defaults_under_any_name(place):
+    assert load_model("small").inference == {}
+    _, output = evaluate(place, place / "copy.safetensors", "--iters", 1)
+    assert "iters 1 (option), refine on (from the weights)" in output
+    base = load_model("base")
+    assert np.array_equal(base.infer(LEFT, RIGHT), base.infer(LEFT, RIGHT, iters=32))
+
+
+def test_a_run_inherits_the_settings_and_resumes_without_its_init(place):
+    shutil.copy(place / "run/checkpoint/best.pt", place / "start.pt")
+    words = f"init={place}/start.pt", "steps=2", "val.datasets=[]"
+    assert "val.iters is 2, from the weights" in train(place, "next", *words, "max_steps=1")
+    (place / "start.pt").unlink()
+    assert "config changed: val" not in train(place, "next", *words)
+    assert checkpoint(place / "next", 2)["inference"] == {"iters": 2, "refine": True}
+
+
+def test_the_table_of_best_weights_without_settings_names_their_iterations(place):
+    """As a run of an earlier version has them."""
+    shutil.copytree(place / "run", place / "earlier")
+    best = place / "earlier/checkpoint/best.pt"
+    content = torch.load(best, weights_only=True)
+    torch.save({key: value for key, value in content.items() if key != "inference"}, best)
+    output = train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
+    assert "eval.py reproduces these scores with --iters 2 --scale 1" in output
+
+
+def test_plain_keeps_the_settings_of_its_init(place):
+    init = place / "run/checkpoint/best.pt"
+    words = "--tiny --steps 1 --batch_size 1".split()
+    script("stereo/plain.py", place, place / "plain", "--init", init, *words)
+    assert load_model(place / "plain").inference == {"iters": 2, "refine": True}
