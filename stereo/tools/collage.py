@@ -190,11 +190,11 @@ def main() -> None:
     outputs.check([pairs_item()])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    with outputs.staging(pairs_item()) as stage:
+    with outputs.converting(pairs_item()) as target:
         for number in tqdm(range(args.pairs), unit="pair"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many pairs
-            write_pair(stage, f"{number:05d}", *collage(rng, photos, size))
+            write_pair(target, f"{number:05d}", *collage(rng, photos, size))
 
 
 if __name__ == "__main__":

@@ -110,9 +110,9 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     item = pairs_item(Path(pairs[0].left).parent if len(pairs) else None)
     outputs.check([item])
     bad = []
-    with outputs.staging(item, bad) as stage:
+    with outputs.converting(item, bad) as target:
         for folder, part in parts.items():
-            bad += _write_pairs(part, stage / folder)
+            bad += _write_pairs(part, target / folder)
     return bad
 
 
@@ -217,10 +217,10 @@ def main() -> None:
         return
     if args.command == "textures":
         outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
-        with outputs.staging(pairs_item()) as stage:
+        with outputs.converting(pairs_item()) as target:
             for number in range(args.pairs):
                 left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
-                write_pair(stage, f"{number:04d}", [left, right], [disparity])
+                write_pair(target, f"{number:04d}", [left, right], [disparity])
         print(f"{args.pairs} pairs in {args.out}")
         return
     if args.command == "recode":

@@ -366,3 +366,37 @@ def test_the_check_judges_what_read_truth_returns(stored, scene, tmp_path, monke
         assert finding.fit > 0.9 and not finding.fault
     else:
         assert finding.fit < 0.1 and "not in pixels" in finding.fault and not finding.setting
+
+
+# ------------------------------------------------------------------------------ converting again
+
+
+def five_pairs(root):
+    for number in range(5):
+        left, right, truth = random_pair(number)
+        tools.write_pair(root, str(number), [left, right], [truth])
+    return list_pairs(root)
+
+
+def test_an_interrupted_first_convert_keeps_its_pairs(tmp_path, monkeypatch, capsys):
+    def read_until_the_fourth(pair):
+        if pair.name == "3":
+            raise KeyboardInterrupt
+        return read_views(pair)
+
+    pairs = five_pairs(tmp_path / "in")
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(tools, "read_views", read_until_the_fourth)
+        tools.convert(pairs, tmp_path / "out")
+    assert len(list_pairs(tmp_path / "out")) == 3 and "is incomplete" in capsys.readouterr().out
+    assert tools.convert(pairs, tmp_path / "out") == []
+    assert len(list((tmp_path / "out/left/rgb").iterdir())) == 5
+
+
+def test_a_damaged_held_out_pair_moves_no_other_into_its_place(tmp_path):
+    pairs = five_pairs(tmp_path / "in")
+    tools.convert(pairs, tmp_path / "out", val=2)
+    (tmp_path / "in/left/rgb/4.png").write_bytes(b"damaged")
+    assert len(tools.convert(pairs, tmp_path / "out", val=2, overwrite=True)) == 1
+    names = lambda part: (tmp_path / "out" / part / "names.txt").read_text().split()[1::2]
+    assert (names("train"), names("val")) == (["0", "1", "2"], ["3"])
