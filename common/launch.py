@@ -11,6 +11,7 @@ import torch
 
 from . import __version__, system
 from .errors import ROOT
+from .source import is_library
 
 _GIT_WAIT = 20  # seconds
 
@@ -29,7 +30,7 @@ def describe(hosts: list[str]) -> list[str]:
 @cache
 def _commit(folder: Path) -> str:
     """The commit of the repository around a folder, and whether tracked files differ from it."""
-    if "-packages" in str(folder):  # a repository around the environment is not this code's
+    if is_library(folder):  # a repository around the environment is not this code's
         return "no git commit"
     words = ["git", "--no-optional-locks", "status", "--porcelain=v2", "--branch", "-uno"]
     try:

@@ -70,6 +70,13 @@ def digests(code: Code) -> dict[str, str]:
     return {name: hashlib.sha256(code[name]).hexdigest()[:16] for name in sorted(code)}
 
 
+def is_library(path: Path) -> bool:
+    """Whether a file or folder belongs to Python or to an installed package."""
+    standard = Path(sysconfig.get_path("stdlib")).resolve()
+    is_installed = "site-packages" in path.parts or "dist-packages" in path.parts
+    return is_installed or path.is_relative_to(standard)
+
+
 def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:
     modules = set()
     for value in list(script.values()):
@@ -85,18 +92,14 @@ def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:
 
 def _place_of(file: Path, home: Path) -> Path | None:
     """The package of a file, or else the file itself; None if it belongs to a library."""
-    if file.is_relative_to(ROOT) and "-packages" not in str(file.relative_to(ROOT)):
-        top = ROOT / file.relative_to(ROOT).parts[0]
-    elif file.is_relative_to(home) and not _is_library(file):
-        top = home / file.relative_to(home).parts[0]
-    else:
+    is_ours = file.is_relative_to(ROOT)
+    if is_library(file) and not (is_ours and is_library(ROOT)):
         return None
+    base = ROOT if is_ours else home
+    if not file.is_relative_to(base):
+        return None
+    top = base / file.relative_to(base).parts[0]
     return top if _is_package(top) else file
-
-
-def _is_library(file: Path) -> bool:
-    standard = Path(sysconfig.get_path("stdlib")).resolve()
-    return "-packages" in str(file) or file.is_relative_to(standard)
 
 
 def _is_package(folder: Path) -> bool:
