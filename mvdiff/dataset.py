@@ -1,4 +1,4 @@
-"""Objects seen from six views, to train on: from files, from the cache of encoded ones, noise."""
+"""Objects seen from six views, to train on: from files, a user's data set, the cache or noise."""
 
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
@@ -9,7 +9,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
         runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -24,7 +24,10 @@ from common.epochs import EpochDataset
 from common.files.packed import address_of
 from common.log import Logger
 from common.sets import verdict
+from common.sets.further import with_all_keys
+from common.sets.user_set import is_class
 from common.sets.verdict import Finding
+from common.state import begins_trained
 
 from . import agreement
 from .augment import background_color, compose
@@ -34,6 +37,7 @@ from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
 from .readers import Renderings, list_objects, list_pictures, mesh_of, read_input
+from .user_objects import BATCH_KEYS, UserObjects
 
 PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
 
@@ -45,7 +49,8 @@ class MultiViewDataset(EpochDataset):
     pred_type: "joint" gives normals and colours of each object, "mix" one of the two at random.
     condition_view: the input picture; augment: draw it among the views. background: see
     `background_color`. crop: see `Renderings`. clip_size: side of the image encoder's input. cache:
-    take the networks' output from there, and do not look at `root`. root: None: noise.
+    take the networks' output from there, and do not look at `root`. root: a folder, FILE.py:NAME
+    (see user_objects.py), or None for noise.
     """
 
     root: str | None
@@ -67,6 +72,9 @@ class MultiViewDataset(EpochDataset):
         self.views = view_names(self.num_views)
         if self.root is None:
             self.source = Noise(self.resolution)
+        elif self.cache is None and is_class(self.root):
+            form = (self.views, self.resolution, self.crop, PRED_TYPES.get(self.pred_type, DOMAINS))
+            self.source = UserObjects(self.root, self.names, *form)
         elif self.cache is None:
             self.source = Renderings(self.root, self.names, self.views, self.resolution, self.crop)
         if self.condition_view not in self.views:
@@ -91,6 +99,8 @@ class MultiViewDataset(EpochDataset):
     def path_of(self, position: int, attempt: int = 0) -> str:
         """The folder or file that `read` takes this sample from; with a cache, only its name."""
         name, _ = self._choose(position, attempt)
+        if not self.cache and isinstance(self.source, UserObjects):
+            return self.source.where(name)
         if self.cache or not isinstance(self.source, Renderings):
             return name
         file = self.source.files(name)[0]
@@ -102,6 +112,7 @@ class MultiViewDataset(EpochDataset):
         Returns "camera" float32 (D, V, 10), "is_normal" bool (D,), and of the pictures (see
         `compose`) "rgba" uint8 (D, V, R, R, 4), "condition" uint8 (R, R, 4), "clip" uint8 (3, S,
         S), "background" float32 (3,) and "rotation" float32 (V, 3, 3); or what the cache holds.
+        The further keys of a user's item are there too.
         """
         pred_type = self.pred_type
         if pred_type == "mix":
@@ -146,6 +157,7 @@ class MultiViewDataset(EpochDataset):
             "clip": clip.square(canvas, self.clip_size),
             "background": background,
             "rotation": normal_rotations(condition_view, self.views),
+            **getattr(pictures, "further", {}),
         }
 
     def check(self, count: int = 8, override: str = "data.check false trains anyway") -> str:
@@ -213,6 +225,7 @@ class MultiViewDataset(EpochDataset):
         """A sample in the form of the users' document: nine tensors, the condition picture, colours
         and normals, as they are (uint8) and prepared for each network (float32). Where `pred_type`
         gives one domain, the other one's are absent. `noise.noisy_batch` takes batches of them.
+        The further keys of a user's item are there too.
         """
         position = self.checked(position)
         self.check_epoch()
@@ -232,6 +245,8 @@ class MultiViewDataset(EpochDataset):
             entries[f"{name}_target"] = to_uint8(target / 2 + 0.5)
             entries[f"{name}_target_vae"] = target
             entries[f"camera_embed_{name}"] = sample["camera"][0, i]
+        if is_class(self.root):
+            entries |= {key: it[0] for key, it in sample.items() if key not in BATCH_KEYS}
         return entries
 
 
@@ -315,7 +330,29 @@ def split_objects(cfg, cache: Cache | None = None) -> tuple[Subset, Sequence[str
             fault = f"{len(names)} objects leave none to train on: {remedy}, or give val.root"
             raise ValueError(f"{cfg.data.root}: {fault}. Poses of one mesh stay on one side")
     stop = min(stop, cfg.data.max_objects or stop)
-    return Subset(names, range(stop)), val_names
+    return _FirstNames(names, range(stop)), val_names
+
+
+class _FirstNames(Subset):
+    """The beginning of a long list, which is much faster to go through than by index."""
+
+    def __iter__(self) -> Iterator[str]:
+        return islice(self.dataset, len(self))
+
+
+def names_of(
+    cfg, dataset: MultiViewDataset, held_out: MultiViewDataset | None
+) -> dict[str, Sequence[str]]:
+    """For `Run.compare`: the objects of each set of a run, by the option that names it."""
+    sets = {"data.root": getattr(dataset, "names", ())}
+    if cfg.data.replay and cfg.data.replay_from != "generated" and not cfg.debug:
+        sets["data.replay_from"] = list_objects(cfg.data.replay_from)
+    if held_out:
+        sets["val.root" if cfg.val.root else "val.objects"] = held_out.names
+        has_reference = cfg.validate_every and begins_trained(cfg)
+        if has_reference and cfg.val.keep not in ("auto", "off", "generated"):
+            sets["val.keep"] = list_objects(cfg.val.keep)
+    return sets
 
 
 def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
@@ -339,12 +376,25 @@ def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., di
     if cfg.data.cache:
         raise ValueError("data.replay needs images, data.cache has none: set only one of them")
 
+    mixed = [dataset]
+
     def other(folder: Path, generated: bool) -> MultiViewDataset:
-        return open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder)))
+        mixed.append(open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder))))
+        return mixed[-1]
 
     size = cfg.data.resolution
     scenes = f"--scenes 100 --size {size}x{size}"
-    return replay.with_named_replay(dataset, cfg, log, "mvdiff", scenes, other)
+    read = replay.with_named_replay(dataset, cfg, log, "mvdiff", scenes, other)
+    return with_further_keys(read, mixed, log)
+
+
+def with_further_keys(
+    read: Callable[..., dict], mixed: list[MultiViewDataset], log: Logger
+) -> Callable[..., dict]:
+    """`read` of these data sets, with a user's further keys in every sample, if only as zeros."""
+    sources = [getattr(dataset, "source", None) for dataset in mixed]
+    sets = [it.items if isinstance(it, UserObjects) else it for it in sources]
+    return with_all_keys(read, sets, lambda sample: {}, log.text)
 
 
 def reference_source(cfg, frozen: Frozen) -> tuple[str, str, replay.Open]:

@@ -33,10 +33,12 @@ from common.files.results import check_results
 from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
+from common.sets.user_set import is_class
+from common.settings import choose, describe
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 
-from . import baselines
+from . import baselines, settings
 from .augment import compose
 from .dataset import PRED_TYPES, MultiViewDataset
 from .draw import draw_object
@@ -71,6 +73,7 @@ def evaluate(
     "objects"; and "pictures", uint8 (H, W, 3), of the first `drawn`. bar: title of a progress bar.
     """
     load = lambda name: dataset.load(name, np.random.default_rng(0))
+    root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
     mine = range(len(dataset))[:limit][dist.rank() :: dist.world_size()]
     rows = []
     for start in tqdm(range(0, len(mine), batch_size), desc=bar, disable=not bar):
@@ -78,7 +81,7 @@ def evaluate(
         samples = []
         for i in mine[start : start + batch_size]:
             try:
-                loaded = storage.read_patiently(dataset.root, load, dataset.names[i])
+                loaded = storage.read_patiently(root, load, dataset.names[i])
                 samples.append(loaded | {"index": i, "seed": seed + i})
             except (OSError, ValueError) as error:
                 say(f"WARNING: object left out: {error}")
@@ -246,7 +249,8 @@ def add_network_options(add: Callable) -> None:
     add("--variant", help="has no effect: files named .fp16 are found without it")
     add("--resolution", type=count, help="side of the images; default: as trained")
     add("--steps", type=count, help="of the sampler; default: that of the weights, or 50")
-    add("--eta", type=float, default=1.0, help="0: deterministic sampler")
+    words = "0: deterministic sampler; default: that of the weights, or 1"
+    add("--eta", type=float, default=1.0, help=words)
     add("--seed", type=int, default=42)
     add("--batch", type=count, default=4, help="objects that are sampled together")
     add("--device", help=DEVICES)
@@ -265,19 +269,37 @@ def open_networks(args, device: torch.device) -> tuple[Networks, int, torch.dtyp
     return networks, size, dtype
 
 
+def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
+    """Fill in the options that were not given. Prints them, and warns of untrained ones."""
+    given = vars(args)
+    lines = [describe(defaults, stored, given)]
+    chosen = choose(defaults, stored, given)
+    given.update(chosen)
+    for guidance in np.atleast_1d(chosen["guidance"]):
+        asked = chosen | {"guidance": guidance}
+        lines += [f"WARNING: {line}" for line in settings.untrained(stored, asked)]
+    if dist.is_main():
+        print(*dict.fromkeys(lines), sep="\n", flush=True)
+
+
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__)
     add = parser.add_argument
     count = config.number(int, 1)
     add_network_options(add)
-    add("--data", required=True, help="folder of rendered objects")
+    parser.set_defaults(eta=None)
+    add("--data", required=True, help="folder of rendered objects, or FILE.py:NAME of a data set")
     add("--object_list", help="JSON list of the objects to use")
+    add("--invalid_list", help="JSON list of objects to leave out")
+    add("--crop", choices=["center", "random"], help="crop views that are not square")
     words = "score only the last N objects, which training left out"
     add("--num_validation_samples", type=count, help=words)
     add("--limit", type=count, help="score only the first LIMIT objects")
     add("--no_check", action="store_true", help="score even if the views do not fit together")
-    add("--condition_view", default="front", help="view that is the input image")
-    add("--domain", default="joint", choices=PRED_TYPES)
+    words = "view that is the input image; default: that of the weights, or front"
+    add("--condition_view", help=words)
+    words = "what to sample and score; default: what the weights were trained on, or joint"
+    add("--domain", choices=PRED_TYPES, help=words)
     add("--guidance", type=float, nargs="+", help="default: 1, and that of the weights or 3")
     add("--baselines", action="store_true", help="also score the input image and the autoencoder")
     words = "also score LPIPS; needs the package lpips, and downloads VGG-16 (528 MB)"
@@ -306,19 +328,21 @@ def main() -> None:
     args = parse_arguments()
     files = [path for path in (args.out, args.json) if path]
     weights = [folder_of(name) for name in (args.checkpoint, args.unet) if name]
-    check_results(files, args.data, args.object_list, *weights)
+    check_results(files, args.data, args.object_list, args.invalid_list, *weights)
 
     device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     (unet, frozen), size, dtype = open_networks(args, device)
     lpips = open_lpips(device, benchmark) if args.lpips else None
-    names = list_objects(args.data, args.object_list)
+    guidances = args.guidance or sorted({1.0, unet.guidance})
+    choose_settings(args, settings.DEFAULTS, unet.inference)
+    names = list_objects(args.data, args.object_list, args.invalid_list)
     if benchmark:
         benchmark.check_count(len(names))
     if args.num_validation_samples:
         names = names[-args.num_validation_samples :]
     form = {"num_views": unet.num_views, "resolution": size, "background": "white"}
-    form |= {"pred_type": args.domain, "condition_view": args.condition_view}
+    form |= {"pred_type": args.domain, "condition_view": args.condition_view, "crop": args.crop}
     clip_size = frozen.image_encoder.image_size
     dataset = MultiViewDataset(args.data, names, **form, clip_size=clip_size)
     if not args.no_check:
@@ -329,9 +353,9 @@ def main() -> None:
     if args.baselines:
         runs["input in every view"] = baselines.repeat_input
         runs["ground truth, autoencoded"] = partial(baselines.autoencode, frozen)
-    steps = args.steps or unet.steps
+    steps = args.steps
     samplers = {}
-    for guidance in args.guidance or sorted({1.0, unet.guidance}):
+    for guidance in guidances:
         samplers[f"guidance {guidance:g}"] = sampler(unet, frozen, steps, guidance, args.eta, dtype)
     runs |= samplers
 

@@ -6,7 +6,8 @@ python mvdiff/infer.py owl.png --out views --mesh
 
 An image needs an alpha channel that cuts the object out. For each image, this writes
 OUT/<name>/rgb_000_<view>.png and normals_000_<view>.png, in the axes of the image's camera, with
-alpha where the sampled normals differ from their background, and OUT/<name>/grid.png.
+alpha where the sampled normals differ from their background, and OUT/<name>/grid.png. Weights that
+were trained on colours or on normals alone give only those.
 --mesh adds mesh.ply and turntable.png; tools/mesh.py writes other formats.
 """
 
@@ -33,9 +34,10 @@ from common.inference import about_unfinished, digest_of, interruptible, progres
 from common.zoo import hub
 from common.zoo.messages import advise
 
+from . import settings
 from .augment import background_color
 from .dataset import PRED_TYPES
-from .eval import add_network_options, open_networks
+from .eval import add_network_options, choose_settings, open_networks
 from .mesh._files import require_packages
 from .model import UNet, sampler
 from .nets.camera import VIEWS, camera_angles, camera_vectors, published_angles, view_names
@@ -70,12 +72,15 @@ def main() -> None:
     # Read, predict and write
     failed, without_mesh = [], []
     weights = unet_file(args.unet or folders_of(args.checkpoint)["unet"])
+    ignored = _NOT_IN_ORIGIN
+    if args.condition_view == "front":  # as in the digests of versions without this option
+        ignored += ("condition_view",)
     earlier = about_unfinished((outputs, item_of(outputs.folder, name, False)) for name in files)
     with interruptible(f"the same command starts again{earlier}"):
         batches = _read(args, networks, files, outputs, failed)
         predicted = _predict(args, networks, device, dtype, batches)
         for name, seed, condition, images in progress(predicted, "infer", len(files), "image"):
-            origin = f"{seed} {digest_of(args, [weights, files[name]], _NOT_IN_ORIGIN)}"
+            origin = f"{seed} {digest_of(args, [weights, files[name]], ignored)}"
             item = item_of(outputs.folder, name, args.mesh, origin)
             _write(args, outputs, item, condition, images, without_mesh)
 
@@ -109,6 +114,7 @@ def parse_arguments() -> argparse.Namespace:
     images = {"dest": "pictures", "action": "extend", "type": Path, "metavar": "IMAGE"}
     add("--image", nargs="+", help="the same", **images)
     add_network_options(add)
+    parser.set_defaults(eta=None)
     add("--out", required=True, type=Path, help="output folder")
     words = "pixels to scale the object to; -1: leave it; 0 or unset: as large as in training"
     add("--crop_size", type=int, help=words)
@@ -119,8 +125,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--published", *former, action="store_true", help=words)
     words = "keep the object's last row and column even with --published, which cuts them off"
     add("--crop_inclusive", action="store_true", help=words)
-    words = "what to draw; color or normal for a model that was trained on this only"
-    add("--domain", default="joint", choices=PRED_TYPES, help=words)
+    words = "what to draw; default: what the weights were trained on, or joint"
+    add("--domain", choices=PRED_TYPES, help=words)
+    words = "the view that the images are taken for; default: that of the weights, or front"
+    add("--condition_view", choices=VIEWS, help=words)
     add("--guidance", type=float, help="default: that of the weights, or 3")
     words = "also reconstruct a mesh from the views; needs requirements-meshes.txt"
     add("--mesh", action="store_true", help=words)
@@ -139,11 +147,19 @@ def _check_outputs(args: argparse.Namespace, folder: Path, files: dict[str, Path
 
 def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
     """Fill in the defaults that the weights give."""
-    usual = None if args.published else unet.object_size
-    args.crop_size = args.crop_size or usual or round(0.75 * args.size)
-    args.guidance = unet.guidance if args.guidance is None else args.guidance
-    args.steps = args.steps or unet.steps
+    stored = dict(unet.inference)
+    if args.published or not unet.object_size:
+        stored.pop("crop_size", None)
+    args.crop_size = args.crop_size or None
+    choose_settings(args, settings.DEFAULTS | {"crop_size": round(0.75 * args.size)}, stored)
     args.views = view_names(unet.num_views)
+    if args.condition_view not in args.views:
+        known = f"is none of the model's views: {', '.join(args.views)}"
+        raise ValueError(f"--condition_view {args.condition_view} {known}")
+    if args.condition_view != "front" and (args.mesh or args.published):
+        cause = f"the input is the view {args.condition_view}"
+        remedy = "give --condition_view front"
+        raise ValueError(f"{cause}, but --mesh and --published need the front: {remedy}")
     if args.mesh and args.views != VIEWS:
         cause = f"this model has {len(args.views)} of the six cameras that a mesh needs"
         raise ValueError(f"{args.unet or args.checkpoint}: {cause}: use another, or omit --mesh")
@@ -158,10 +174,13 @@ def _read(
 ) -> Iterator[dict]:
     """Batches of the images. failed: gets a line for each that cannot be read."""
     views = args.views
-    angles = published_angles(len(views)) if args.published else camera_angles("front", views)
+    angles = camera_angles(args.condition_view, views)
+    if args.published:
+        angles = published_angles(len(views))
     camera = camera_vectors(angles, PRED_TYPES[args.domain])
     form = (args.size, networks.frozen.image_encoder.image_size, args.background, args.crop_size)
-    preparation = (args.assume_foreground, args.published, args.crop_inclusive)
+    size_range = settings.size_range(networks.inference)
+    preparation = (args.assume_foreground, args.published, args.crop_inclusive, size_range)
     names = list(files)
     for start in range(0, len(names), args.batch):
         samples = []

@@ -12,6 +12,7 @@ Axes: B objects, D domains (normals, colours; or one of them), V views, then wha
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -28,6 +29,20 @@ from .nets.vae import AutoencoderKL
 Sampler = Callable[[dict], Tensor]
 
 
+class _Setting:
+    """An attribute of `UNet` that stands for an entry of its dict `inference`."""
+
+    def __init__(self, key: str, default: float | None):
+        self.key = key
+        self.default = default
+
+    def __get__(self, unet: nn.Module | None, _: type | None = None) -> Any:
+        return getattr(unet, "inference", {}).get(self.key, self.default)
+
+    def __set__(self, unet: nn.Module, value: float | None) -> None:
+        unet.inference = getattr(unet, "inference", {}) | {self.key: value}
+
+
 class UNet(nn.Module):
     """The network that is trained. Arguments and parameters are named as in published weights.
 
@@ -38,15 +53,16 @@ class UNet(nn.Module):
     cd_attention_mid, cd_attention_last: attention over the domains before and after the rest of
     each block. sample_size: side of the latents that it was trained with.
 
-    prediction_type: what it finds, see nets/diffusion.py; None: the scheduler's. guidance,
-    steps: good values to sample with. object_size: the part of the input picture that an object's
-    longer side takes in training; None: 3/4, as the published sampler has it.
+    prediction_type: what it finds, see nets/diffusion.py; None: the scheduler's. inference: how its
+    weights are to be sampled, see settings.py. Three of its entries are attributes too: guidance,
+    steps and object_size, the part of the input picture that an object's longer side takes in
+    training; None: 3/4, as the published sampler has it.
     """
 
     prediction_type: str | None = None
-    guidance: float = 3.0
-    steps: int = 50
-    object_size: float | None = None
+    guidance = _Setting("guidance", 3.0)
+    steps = _Setting("steps", 50)
+    object_size = _Setting("crop_size", None)
 
     def __init__(
         self,
@@ -81,6 +97,7 @@ class UNet(nn.Module):
         depths = per_level(transformer_layers_per_block, count)
         if attention is None:
             attention = [True] * (count - 1) + [False]
+        self.inference: dict[str, Any] = {}
         self.num_views = num_views
         self.joins_domains = cd_attention_mid or cd_attention_last
         self.sample_size = sample_size

@@ -19,6 +19,10 @@ from .nets.diffusion import Diffusion
 
 # What is dropped together, by its published names
 DROP_TYPES = {"drop_as_a_whole": "object", "drop_joint": "pair", "drop_independent": "row"}
+# Of a sample of `MultiViewDataset`
+_ENTRIES = {"image_cond", "image_cond_vae", "image_cond_CLIP"}
+_ENTRIES |= {"image_target", "image_target_vae", "camera_embed_image"}
+_ENTRIES |= {"normal_target", "normal_target_vae", "camera_embed_normal"}
 
 
 @cache
@@ -29,7 +33,8 @@ def published_noise() -> config.Config:
 @torch.no_grad()
 def noisy_batch(batch: dict[str, Tensor], frozen: Frozen, cfg=None) -> dict[str, Tensor]:
     """Encode a DataLoader's batch of `MultiViewDataset` and add noise, from torch's global seed.
-    Returns what `add_noise` does, and "camera". cfg: section `noise` of a config, or the default.
+    Returns what `add_noise` does, "camera", and the further keys of a user's data set. cfg:
+    section `noise` of a config, or the default.
     """
     cfg = cfg or published_noise()
     domains = [name for name in ("normal", "image") if f"{name}_target_vae" in batch]
@@ -41,7 +46,8 @@ def noisy_batch(batch: dict[str, Tensor], frozen: Frozen, cfg=None) -> dict[str,
     seeds = torch.randint(2**62, (len(targets),)).tolist()
     generators = [torch.Generator(targets.device).manual_seed(seed) for seed in seeds]
     draws = draw_step(generators, encoded["mean"], frozen.diffusion.steps, cfg)
-    return add_noise(encoded, draws, frozen.diffusion, cfg) | {"camera": camera}
+    further = {key: value for key, value in batch.items() if key not in _ENTRIES}
+    return further | add_noise(encoded, draws, frozen.diffusion, cfg) | {"camera": camera}
 
 
 def object_generators(seed: int, positions: Tensor, device: torch.device) -> list[torch.Generator]:

@@ -79,7 +79,7 @@ PUBLISHED: Recipe = {
     "augment": True,  # a white, grey or black background
     "drop_rate": 0.05,  # each: the input's CLIP embedding, its latent, or both are dropped
     "snr_gamma": 5.0,  # of the min-SNR weights
-    "guidance": 3.0,  # for infer.py: its default with these weights
+    "guidance": 3.0,  # for infer.py: its default, unless the initial weights have their own
     "object_size": 0.54,  # for infer.py: an object's longer side / a rendering's, on average
     "steps": 30_000,
     "batch_size": 32,  # objects per GPU
@@ -503,6 +503,9 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
     weights["conv_in.weight"] = F.pad(weights["conv_in.weight"], (0, 0, 0, 0, 0, new_channels))
 
     recipe = recipe | {"model": arguments, "prediction_type": config.get("prediction_type")}
+    recipe["guidance"] = config.get("guidance", recipe["guidance"])
+    if config.get("steps", 1) > 1:  # not of a one-step model: all time steps are trained here
+        recipe["sampling_steps"] = config["steps"]
     model = build_model(recipe)
     new_parts = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
     load_weights(model, weights, recipe["init"], optional=new_parts)
@@ -542,6 +545,8 @@ def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: 
     """Write all but the UNet's weights, in the layout that --checkpoint and --init take."""
     sampling = {key: recipe[key] for key in ("guidance", "object_size")}
     sampling["prediction_type"] = frozen.diffusion.prediction_type
+    if "sampling_steps" in recipe:
+        sampling["steps"] = recipe["sampling_steps"]
     for part, config in (configs | {"unet": recipe["model"] | sampling}).items():
         (out / part).mkdir(parents=True, exist_ok=True)
         (out / part / config_name(part)).write_text(json.dumps(config, indent=2), encoding="utf-8")

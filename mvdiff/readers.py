@@ -31,6 +31,7 @@ from common.files.index import listed
 from common.files.photographs import list_photographs
 from common.files.storage import read_json
 from common.images import read_image
+from common.sets.user_set import UserSet, is_class
 
 from .masks import read_cut_out
 from .nets import clip
@@ -40,6 +41,7 @@ FILES = {"color": "rgb", "normal": "normals"}
 ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")
 RECORD = "pack.json"  # of what `prepare` wrote
 OBJECT_SIZE = 0.54  # of a rendering's side, what the longer one of its object takes on average
+SIZE_RANGE = (0.4, 0.75)  # and at least and at most
 
 
 # ------------------------------------------------------------------------------ objects
@@ -60,6 +62,8 @@ def list_objects(
     root: str | Path, object_list: str | None = None, invalid_list: str | None = None
 ) -> Sequence[str]:
     """Objects of a folder or a JSON list, without those of another; poses of a mesh together."""
+    if is_class(root):
+        return _list_items(root, object_list, invalid_list)
     root = open_renderings(root)
     chosen, invalid = (read_names(path) if path else [] for path in (object_list, invalid_list))
     key = hashlib.sha256(repr((chosen, invalid)).encode()).hexdigest()[:16]
@@ -76,6 +80,21 @@ def list_objects(
         return names, folders
 
     return listed(root, f"objects_{key}", find)
+
+
+def _list_items(
+    root: str | Path, object_list: str | None, invalid_list: str | None
+) -> Sequence[str]:
+    """`list_objects` of a user's data set, whose names are "0", "1", ..."""
+    names = UserSet(root).names
+    if object_list:
+        names = list(dict.fromkeys(read_names(object_list)))
+    if invalid_list:
+        left_out = set(read_names(invalid_list))
+        names = [name for name in names if name not in left_out]
+    if not names:
+        raise ValueError(f"{object_list or root}: no objects found")
+    return names
 
 
 def mesh_of(name: str) -> str:
@@ -191,10 +210,7 @@ class Renderings:
         if self.is_prepared:
             return ""
         size = min(open_picture(self.path(name, "rgb", "front")).size)
-        if size >= self.resolution:
-            return ""
-        remedy = "render larger ones, or lower data.resolution"
-        return f"WARNING: renderings of {size} pixels are enlarged to {self.resolution}: {remedy}"
+        return enlarged(size, self.resolution)
 
     def path(self, name: str, kind: str, view: str) -> Path:
         ending = self.endings.get(kind, self.suffix)
@@ -242,13 +258,27 @@ class Renderings:
         image = open_picture(path).convert(mode)
         if mode == "L" and is_lossy(path):  # a mask, whose ringing must not count as the object
             image = image.point(lambda value: 255 * (value > 127))
-        size = self.resolution
-        if self.crop:
-            image = fit_square(image, size, None if self.crop == "center" else place)
-        elif image.width != image.height:
+        if not self.crop and image.width != image.height:
             remedy = "render square views, or set crop to center"
             raise ValueError(f"{path}: {image.width} x {image.height} is not square: {remedy}")
-        return np.array(image.resize((size, size), Image.Resampling.BICUBIC))
+        return resize_view(image, self.resolution, self.crop, place)
+
+
+def resize_view(
+    image: Image.Image, size: int, crop: str | None, place: tuple[float, float]
+) -> np.ndarray:
+    """The pixels of a view or of its mask, `size` wide and high. crop, place: see `Renderings`."""
+    if crop:
+        image = fit_square(image, size, None if crop == "center" else place)
+    return np.array(image.resize((size, size), Image.Resampling.BICUBIC))
+
+
+def enlarged(size: int, resolution: int) -> str:
+    """A warning if views of this size are smaller than the resolution; else ""."""
+    if size >= resolution:
+        return ""
+    remedy = "render larger ones, or lower data.resolution"
+    return f"WARNING: renderings of {size} pixels are enlarged to {resolution}: {remedy}"
 
 
 # ------------------------------------------------------------------------------ pictures
@@ -296,12 +326,16 @@ def fit_square(image: Image.Image, size: int, at: tuple[float, float] | None = N
 
 
 def frame_object(
-    image: Image.Image, size: int, crop_size: float = -1, published: bool = False
+    image: Image.Image,
+    size: int,
+    crop_size: float = -1,
+    published: bool = False,
+    size_range: tuple[float, float] = SIZE_RANGE,
 ) -> np.ndarray:
     """A picture of an object, centred in a square: (4, size, size) float32 in [0, 1], with alpha.
 
     crop_size: scale the object so that its longer side takes so many pixels, or below 1 this part
-    of the square, unless the picture is framed like a rendering; -1: keep the framing.
+    of the square, unless it is centred and takes a part in `size_range`; -1: keep the framing.
     published: lose the last row and column of the object, as the published sampler does.
     """
     image = image.convert("RGBA") if published else clear_veil(image)
@@ -312,7 +346,7 @@ def frame_object(
     if 0 < crop_size < 1:
         corners = np.reshape(box, (2, 2)) / side
         is_central = image.width == image.height and np.abs(corners.mean(0) - 0.5).max() < 0.05
-        is_framed = is_central and 0.4 < np.ptp(corners, 0).max() < 0.75  # as in renderings
+        is_framed = is_central and size_range[0] < np.ptp(corners, 0).max() < size_range[1]
         crop_size = -1 if is_framed else round(crop_size * size)
     if crop_size != -1:
         if not 0 < crop_size <= size:
@@ -341,11 +375,12 @@ def read_input(
     assume_foreground: bool = True,
     published: bool = False,
     crop_inclusive: bool = False,
+    size_range: tuple[float, float] = SIZE_RANGE,
 ) -> dict[str, np.ndarray]:
     """An input picture, a file or (H, W, 4) uint8 RGBA, as "condition" and "clip" of `compose`.
 
-    assume_foreground: without alpha all of it is the object. size, crop_size, published: see
-    `frame_object`. crop_inclusive: keep the object's last row and column even if `published`.
+    assume_foreground: without alpha all of it is the object. crop_inclusive: keep the object's last
+    row and column even if `published`. For the others see `frame_object`.
     ValueError or OSError names the file.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
@@ -354,7 +389,7 @@ def read_input(
         remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
         raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
     with storage.blame(name):
-        rgba = frame_object(image, size, crop_size, published and not crop_inclusive)
+        rgba = frame_object(image, size, crop_size, published and not crop_inclusive, size_range)
     alpha = rgba[3:]
     rgb = rgba[:3] * alpha + background * (1 - alpha)
     if published:

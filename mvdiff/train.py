@@ -33,9 +33,17 @@ from common.validation import Validation, warn_if_shared
 from common.weights import fit_weights, read_tensors
 from common.zoo.find import find_weights
 
+from . import settings
 from .augment import compose
 from .baselines import repeat_input
-from .dataset import open_data, read_pictures, reference_source, with_replay
+from .dataset import (
+    names_of,
+    open_data,
+    read_pictures,
+    reference_source,
+    with_further_keys,
+    with_replay,
+)
 from .eval import sample_others, sampler, validate
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
@@ -45,6 +53,7 @@ from .weights import (
     build_unet_config,
     folder_of,
     load_frozen,
+    read_trained,
     start_pipeline,
     stored_config,
     tell_start,
@@ -105,15 +114,22 @@ def main() -> None:
     unet = build_unet(unet_config, cfg, roots, log, run.saved).to(device)
     tell_start(unet, cfg, roots, run.saved, log)
     state = build_state(unet, cfg, log)
-    state.config = stored_config(unet_config, cfg, frozen)
-    frozen.to(device).cast(state.dtype)
+    state.inference = _choose_settings(run, roots, dataset, held_out)
+    state.config = stored_config(unet_config, cfg, frozen) | settings.for_config(state.inference)
+    if state.inference:
+        unet_config = state.config
     step = run.restore(state)
+    run.compare(nn.ModuleDict({"unet": unet, "frozen": frozen}), names_of(cfg, dataset, held_out))
+    frozen.to(device).cast(state.dtype)
     if cfg.compile:
         unet.compile()
     net = dist.parallel(unet, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else named(dataset)
+    if cfg.data.replay:
+        read = with_replay(dataset, cfg, log)
+    else:
+        read = with_further_keys(named(dataset), [dataset], log)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
@@ -153,7 +169,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     if dist.is_main():
-        _write_unet(log.folder, unet_config, state.ema or unet)
+        _write_unet(log.folder, unet_config, state.ema or unet, state.inference)
 
 
 def parse(words: list[str]) -> config.Config:
@@ -183,6 +199,28 @@ def _schedule_length(run: Run, objects: int) -> int:
     return steps
 
 
+def _choose_settings(run: Run, roots: dict[str, str], dataset, held_out) -> dict:
+    """How the run's weights are to be sampled. Empty if an earlier version has begun the run."""
+    cfg, saved = run.cfg, run.saved
+    is_validated = bool(held_out and cfg.validate_every)
+    inherited = saved.about.get("inference", {}) if saved else {}
+    is_resumed = saved is not None and saved.resumes and not run.is_new
+    if is_resumed and not inherited:
+        return {}
+
+    sizes = []
+    if not is_resumed and not cfg.debug:
+        sizes = settings.measure_objects(held_out if cfg.data.cache and held_out else dataset)
+    if saved:
+        inherited = settings.from_config(saved.config) | inherited
+    elif not cfg.from_scratch and not (is_validated and sizes):  # otherwise nothing is inherited
+        *_, inherited = read_trained(roots["unet"])
+    chosen = settings.settings_of_run(cfg, inherited, is_validated, sizes)
+    if is_validated:
+        settings.validate_as_trained(cfg, chosen, run.log)
+    return chosen
+
+
 def _keep_pipeline(pipeline: Path, run: Run) -> None:
     """Give a run that was set aside its pipeline/; its UNet leaves the workspace. One that no run
     has written is copied, as this run may start from it.
@@ -196,12 +234,12 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
         run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
 
 
-def _write_unet(workspace: Path, unet_config: dict, unet: UNet) -> None:
+def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict) -> None:
     """Complete pipeline/ with the weights that the workspace stands for: the best, or the last."""
     path = find_weights(workspace)
     if path.name == "best.pt":
         fit_weights(unet, read_tensors(path)[0], origin=str(path))
-    write_part(workspace / "pipeline", "unet", unet_config, unet)
+    write_part(workspace / "pipeline", "unet", unet_config, unet, inference)
 
 
 def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):
@@ -216,6 +254,7 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         Measure("psnr_unseen", "PSNR of the other views", "dB", higher_is_better=True),
     ]
     rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
+    stored = settings.from_config(state.config) | state.inference
     return Validation(
         cfg,
         state,
@@ -228,6 +267,7 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         columns=["input, samples; ground truth below"],
         given=0,
         height=max(320, rows * cfg.data.resolution),
+        note=settings.eval_note(cfg, stored, len(held_out)),
     )
 
 

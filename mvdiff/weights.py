@@ -12,6 +12,7 @@ import fnmatch
 import json
 import re
 import shutil
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from common.files.mapped import read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
 from common.log import Logger
 from common.saved import Saved
+from common.settings import choose
 from common.weights import fit_weights, matches, read_weights
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
@@ -33,9 +35,12 @@ from common.zoo.hub import Network, source_of
 from common.zoo.lora import add_lora, merge
 from common.zoo.pretrained import fitting, start_lines
 
+from . import settings
+from .dataset import PRED_TYPES
 from .draw import to_uint8
 from .model import Frozen, UNet, sampler
-from .nets.camera import DOMAINS, camera_angles, camera_vectors, view_names
+from .nets.camera import DOMAINS  # noqa: F401 - importable from here as before
+from .nets.camera import camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
 from .nets.host import eval_mode, image_array
@@ -112,7 +117,7 @@ def read_config(root: str | Path, part: str) -> dict:
     """A part's config.json, which may also be named itself; or that in a file of weights."""
     if Path(root).suffix == ".json":
         return read_json(root)
-    if Path(root).suffix == ".safetensors":
+    if Path(root).suffix == ".safetensors" and not Path(root).is_dir():
         about = read_metadata(root)
         if "config" in about:
             return json.loads(about["config"])
@@ -136,10 +141,17 @@ def unet_file(name: str | Path) -> Path:
 
 def read_unet(name: str | Path) -> tuple[dict[str, Tensor], dict]:
     """Weights, averaged if possible, and config.json of a UNet, named as for `part_folder`."""
-    if path := _trained_file(name):
-        weights, about = read_weights(path)
-        return rename(weights), about.get("config") or read_config(name, "unet")
-    return read_part(name, "unet"), read_config(name, "unet")
+    weights, unet_config, _ = read_trained(name)
+    return weights, unet_config
+
+
+def read_trained(name: str | Path) -> tuple[dict[str, Tensor], dict, dict]:
+    """What `read_unet` returns, and how the weights are to be sampled: see settings.py."""
+    path = _trained_file(name)
+    weights, about = read_weights(path or part_file(name, "unet"))
+    unet_config = (path and about.get("config")) or read_config(name, "unet")
+    inference = settings.from_config(unet_config) | about.get("inference", {})
+    return rename(weights), unet_config, inference
 
 
 def unet_arguments(config: dict) -> dict:
@@ -167,18 +179,15 @@ def load_frozen(roots: dict[str, str | Path], prediction_type: str | None = None
 
 def load_unet(name: str | Path) -> UNet:
     """The UNet of a weights folder or of a run, to sample with."""
-    weights, unet_config = read_unet(name)
+    weights, unet_config, inference = read_trained(name)
     arguments = unet_arguments(unet_config)
     unet = UNet(**arguments)
     if unet.joins_domains and not any("_joint_" in key for key in weights):
         print(f"WARNING: {name} lacks the cross-domain layers of its config and runs without them")
         unet = UNet(**arguments | {"cd_attention_mid": False, "cd_attention_last": False})
     fit_weights(unet, weights, origin=name)
-    for key in TRAINED:
-        if key in unet_config:
-            setattr(unet, key, unet_config[key])
-    if name in OTHER_PARTS:  # the included ones do not store it
-        unet.object_size = OBJECT_SIZE
+    unet.prediction_type = unet_config.get("prediction_type")
+    unet.inference = inference
     return unet.eval()
 
 
@@ -188,6 +197,11 @@ class Networks(NamedTuple):
     unet: UNet
     frozen: Frozen
 
+    @property
+    def inference(self) -> dict:
+        """How the weights are to be sampled: see settings.py."""
+        return self.unet.inference
+
     @torch.no_grad()
     def infer(
         self,
@@ -195,11 +209,24 @@ class Networks(NamedTuple):
         steps: int | None = None,
         guidance: float | None = None,
         seed: int = 42,
+        domain: str | None = None,
+        eta: float | None = None,
     ) -> dict:
         """Views of an object, "normal" and "color" (V, R, R, 3) uint8: arrays for a file or an RGBA
         array (H, W, 4) in 0..255, tensors for a tensor (4, H, W), uint8 or float in 0..1.
+
+        domain: "joint", or only "normal" or "color". Arguments that are None come from the weights.
         """
         unet, frozen = self
+        stored = getattr(unet, "inference", {}) | {"steps": unet.steps, "guidance": unet.guidance}
+        given = {"steps": steps or None, "guidance": guidance, "domain": domain, "eta": eta}
+        asked = choose(settings.DEFAULTS, stored, given)
+        if asked["domain"] not in PRED_TYPES:
+            raise ValueError(f"domain {domain!r} is none of {', '.join(PRED_TYPES)}")
+        for line in settings.untrained(stored, asked):
+            warnings.warn(line, stacklevel=3)
+        domains = PRED_TYPES[asked["domain"]]
+
         is_tensor = isinstance(picture, Tensor)
         if isinstance(picture, np.ndarray):
             picture = np.atleast_3d(picture)  # a grey image
@@ -207,15 +234,16 @@ class Networks(NamedTuple):
             picture = image_array(picture, alpha=True)
         size = unet.sample_size * frozen.vae.stride
         crop = unet.object_size or round(0.75 * size)
-        sample = read_input(picture, size, frozen.image_encoder.image_size, crop_size=crop)
-        angles = camera_angles("front", view_names(unet.num_views))
-        sample |= {"camera": camera_vectors(angles, DOMAINS), "seed": seed}
+        framing = {"crop_size": crop, "size_range": settings.size_range(stored)}
+        sample = read_input(picture, size, frozen.image_encoder.image_size, **framing)
+        angles = camera_angles(asked["condition_view"], view_names(unet.num_views))
+        sample |= {"camera": camera_vectors(angles, domains), "seed": seed}
         batch = data.to_device(data.stack([sample]), next(unet.parameters()).device)
-        strength = unet.guidance if guidance is None else guidance
+        generate = sampler(unet, frozen, asked["steps"], asked["guidance"], asked["eta"])
         with eval_mode(unet), eval_mode(frozen):
-            images = sampler(unet, frozen, steps or unet.steps, strength)(batch)[0]
+            images = generate(batch)[0]
         pixels = to_uint8(images).permute(0, 1, 3, 4, 2)
-        return dict(zip(DOMAINS, pixels if is_tensor else pixels.cpu().numpy(), strict=True))
+        return dict(zip(domains, pixels if is_tensor else pixels.cpu().numpy(), strict=True))
 
 
 def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -> Networks:
@@ -414,15 +442,22 @@ def pipeline_item(out: Path) -> Item:
     return Item("weights", files, patterns, unrecorded)
 
 
-def write_part(folder: Path, part: str, config: dict, network: nn.Module) -> None:
-    """Write FOLDER/part/ with config.json and weights, LoRA factors merged."""
+def write_part(
+    folder: Path, part: str, config: dict, network: nn.Module, inference: dict | None = None
+) -> None:
+    """Write FOLDER/part/ with config.json and weights, LoRA factors merged. inference: how a UNet
+    is to be sampled.
+    """
     weights = network.state_dict()
     if any(".lora_" in key for key in weights):
         weights = merge(weights)
     name = "model" if part == "image_encoder" else "diffusion_pytorch_model"
     path = folder / part / f"{name}.safetensors"
     write_json(folder / part / "config.json", config)
-    save_safetensors(weights, path, metadata={"format": "pt"})
+    metadata = {"format": "pt"}
+    if inference:
+        metadata["inference"] = json.dumps(inference)
+    save_safetensors(weights, path, metadata)
 
 
 def write_json(path: Path, value: dict) -> None:

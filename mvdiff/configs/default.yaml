@@ -2,7 +2,8 @@
 # their recipes change. Every option is here; `python mvdiff/train.py --help` prints this file.
 
 data:
-  root: data/mvdiff                  # renderings, <name[:3]>/<name>/rgb_000_<view>.png ..., prepared or packed ones
+  root: data/mvdiff                  # renderings, <name[:3]>/<name>/rgb_000_<view>.png ..., prepared or packed ones;
+                                     # or FILE.py:NAME, a data set class of your own
   object_list: null                  # JSON list of objects; null: all in the folder
   invalid_list: null                 # JSON list of objects to leave out
   max_objects: null                  # train on the first N; null: all
@@ -17,22 +18,22 @@ data:
   clip_resize: pil                   # image for CLIP: pil as in sampling | tensor_noaa as in the published training
   cache: null                        # folder written by `python mvdiff/tools/data.py cache`, to train from
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated objects | a folder like `root`
+  replay_from: generated             # generated objects | a folder or FILE.py:NAME, like `root`
 debug: false                         # train on 300 objects of noise instead of files, to try a set-up
 
 val:
   objects: 32                        # number of last objects that are not trained on, but sampled and scored; 0: none
-  root: null                         # use those of this folder instead, and train on all
+  root: null                         # use the first of this folder or FILE.py:NAME instead, and train on all
   train_objects: 32                  # number of training objects to score as well
   pictures: null                     # also sample from every image of this folder
-  steps: 50                          # of the sampler
-  guidance: [1.0, 3.0]
+  steps: 50                          # of the sampler. Stored with the weights as their default, like eta and the first guidance
+  guidance: [1.0, 3.0]               # the first one chooses the best weights; the others are only logged
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
   batch_size: 4                      # objects at a time
   drawn: 4                           # objects of each set that are drawn
   first: false                       # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder of the same form;
+  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or FILE.py:NAME;
                                      # auto: generated, if init is small
   keep_within: 0.05                  # the best weights may be worse there by this share
 

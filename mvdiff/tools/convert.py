@@ -1,34 +1,47 @@
 """Write a weights folder in the layout of diffusion pipelines, from any checkpoint of a run.
 
 python mvdiff/tools/convert.py -i workspace/mvdiff -o released
+python mvdiff/tools/convert.py -i workspace/mvdiff -o unet.safetensors      the UNet alone; or .pt
 python mvdiff/tools/convert.py -i workspace/mvdiff -o mine.safetensors --lora_only    LoRA factors
 python mvdiff/tools/convert.py -i released --lora mine.safetensors -o merged
 """
 
+import inspect
+import json
 import sys
 from contextlib import suppress
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from typing import Any
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
     sys.path[0] = str(Path(__file__).resolve().parents[2])
     __package__ = f"{Path(__file__).resolve().parents[1].name}.tools"
     __spec__ = spec_from_file_location(f"{__package__}.convert", __file__)
 
+import torch
+
 from common import dist
-from common.files.outputs import Outputs
+from common.files.mapped import save_safetensors
+from common.files.outputs import Outputs, check_file, replacing
 from common.weights import fit_weights
 from common.zoo import convert
 from common.zoo.find import find_checkpoint
 
 from ..model import UNet
-from ..weights import folder_of, folders_of, load_frozen, read_unet, unet_arguments
-from ..weights import part_folder, pipeline_item, start_pipeline, write_part
+from ..nets.camera import VIEWS
+from ..nets.vae import AutoencoderKL
+from ..weights import folder_of, folders_of, load_frozen, read_config, read_trained, unet_arguments
+from ..weights import part_folder, pipeline_item, start_pipeline, unet_file, write_json, write_part
+
+_FILE_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 
 
 def main() -> None:
-    args = convert.parse(__doc__, folder_of, "a weights folder", is_folder=True)
-    if find_checkpoint(args.output):  # which --checkpoint would load instead
+    words = "a weights folder; or a .safetensors or .pt file for the UNet alone"
+    args = convert.parse(__doc__, folder_of, words, is_folder=True)
+    is_file = args.output.suffix in _FILE_SUFFIXES and not args.output.is_dir()
+    if not is_file and find_checkpoint(args.output):  # which --checkpoint would load instead
         raise ValueError(f"{args.output} holds a run's checkpoints: choose another folder")
     roots = folders_of(args.input)
     inputs = [args.lora, args.input if Path(args.input).is_file() else None]
@@ -37,17 +50,94 @@ def main() -> None:
             inputs += part_folder(root, part).glob("*")
     outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
     item = pipeline_item(args.output)
-    outputs.check([item])
-    weights, unet_config = read_unet(args.input)
+    if is_file:
+        check_file(args.output, [*inputs, unet_file(args.input)])
+    else:
+        outputs.check([item])
+
+    weights, unet_config, inference = read_trained(args.input)
     frozen = load_frozen(roots, unet_config.get("prediction_type"))
     if args.lora:
         weights = convert.add_factors(weights, args.lora)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
+    unet_config = _complete_config(unet_config)
+    if is_file:
+        unet_config["prediction_type"] = frozen.diffusion.prediction_type
+        _write_file(args.output, unet, {"config": unet_config, "inference": inference})
+        print(f"{args.output}: the UNet alone, {len(weights)} tensors: name it with --unet")
+        return
     with outputs.staging(item) as stage:
         start_pipeline(stage, roots, frozen, unet_config)
-        write_part(stage, "unet", unet_config, unet)
+        write_part(stage, "unet", unet_config, unet, inference)
+        write_json(stage / "vae" / "config.json", _complete_vae(read_config(roots["vae"], "vae")))
     print(f"{args.output}: a weights folder, its UNet has {len(weights)} tensors")
+    needs = _official_needs(unet, inference, unet.sample_size * frozen.vae.stride)
+    if needs:
+        print(f"The official pipeline reads no settings from it: use {', '.join(needs)}")
+
+
+def _complete_config(unet_config: dict[str, Any]) -> dict[str, Any]:
+    """A config that names every argument, as the official UNet has other defaults than ours."""
+    parameters = inspect.signature(UNet).parameters
+    arguments = {name: parameter.default for name, parameter in parameters.items()}
+    arguments |= unet_arguments(unet_config)
+    del arguments["checkpointing"]
+    levels = len(arguments["block_out_channels"])
+    attention = arguments.pop("attention") or [True] * (levels - 1) + [False]
+    down = ["CrossAttnDownBlockMV2D" if attends else "DownBlock2D" for attends in attention]
+    names = {
+        "_class_name": "UNetMV2DConditionModel",
+        "down_block_types": down,
+        "mid_block_type": "UNetMidBlockMV2DCrossAttn",
+        "up_block_types": [name.replace("Down", "Up") for name in reversed(down)],
+        "class_embed_type": "projection",
+    }
+    others = {key: value for key, value in unet_config.items() if key not in parameters}
+    return others | arguments | names
+
+
+def _complete_vae(vae_config: dict[str, Any]) -> dict[str, Any]:
+    """With the types of its blocks, from whose number diffusers takes that of the levels."""
+    parameters = inspect.signature(AutoencoderKL).parameters
+    defaults = {name: parameter.default for name, parameter in parameters.items()}
+    levels = len((defaults | vae_config)["block_out_channels"])
+    defaults["down_block_types"] = ["DownEncoderBlock2D"] * levels
+    defaults["up_block_types"] = ["UpDecoderBlock2D"] * levels
+    return defaults | vae_config
+
+
+def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[str]:
+    """What to give the official pipeline, where it differs from that for the published weights."""
+    needs = []
+    if inference.get("steps", UNet.steps) != UNet.steps:
+        needs.append(f"num_inference_steps={inference['steps']}")
+    if inference.get("guidance", UNet.guidance) != UNet.guidance:
+        needs.append(f"guidance_scale={inference['guidance']:g}")
+    if inference.get("eta", 1) != 1:
+        needs.append(f"eta={inference['eta']:g}")
+    if size != 256:
+        needs.append(f"images of {size} x {size}")
+    if inference.get("crop_size", 0.75) != 0.75:
+        needs.append(f"crop_size={round(inference['crop_size'] * size)}")
+    view = inference.get("condition_view", "front")
+    if unet.num_views != len(VIEWS) or view != "front":
+        needs.append(f"num_views={unet.num_views} with the cameras as seen from {view}")
+    if unet.camera_numbers == 6:
+        needs.append("a camera_embedding without the two numbers of the domain")
+    if inference.get("domain", "joint") != "joint":
+        needs.append(f"only the {inference['domain']} views")
+    return needs
+
+
+def _write_file(path: Path, unet: UNet, about: dict[str, Any]) -> None:
+    """The weights with what is known about them, in the format that the suffix names."""
+    if path.suffix == ".safetensors":
+        metadata = {key: json.dumps(value) for key, value in about.items()}
+        save_safetensors(unet.state_dict(), path, metadata)
+        return
+    with replacing(path) as new:
+        torch.save({"model": unet.state_dict()} | about, new)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,8 @@ python mvdiff/tools/data.py cache CACHE --config FILE ...  store the encoders' o
 python mvdiff/tools/data.py pack ROOT OUT                  pack into a few large files
 python mvdiff/tools/data.py index ROOT                     rebuild the index of objects
 
-`cache` accepts the options of train.py, and runs under torchrun too.
+`cache` accepts the options of train.py, and runs under torchrun too. It and `check` also take a
+data set of your own, FILE.py:NAME, in place of a folder.
 """
 
 import argparse
@@ -37,6 +38,7 @@ from common.files.photographs import MAP_NAME
 from common.images import read_image, write_image
 from common.sets import check_files, survey
 from common.sets.folders import COLOUR, part_of
+from common.sets.user_set import is_class
 
 from ..augment import compose
 from ..cache import hash_content, open_cache, possible_colors
@@ -46,7 +48,10 @@ from ..masks import FOLDERS, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
 from ..readers import RECORD, clear_veil, has_alpha, list_objects, list_pictures
 from ..train import parse
+from ..user_objects import UserObjects
 from ..weights import load_frozen, weights_folders
+
+_RENDERINGS = ("[!.]*/rgb_*", "[!.]*/[!.]*/rgb_*")  # hidden folders are no data
 
 
 def check(
@@ -181,7 +186,7 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
         return found if (out / RECORD).exists() and set(found) <= set(files) else []
 
     # In a folder with RECORD, training reads all .npy files and no renderings
-    if not (out / RECORD).exists() and any(chain(*map(out.glob, ("*/rgb_*", "*/*/rgb_*")))):
+    if not (out / RECORD).exists() and any(chain(*map(out.glob, _RENDERINGS))):
         raise ValueError(f"--out {out} is a folder with renderings: choose another")
     outputs = Outputs(out, "prepare", Path(source.root).glob("*"), overwrite)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
@@ -208,6 +213,11 @@ def write_cache(root: str, options: list[str]) -> list[str]:
         line = dataset.check()
         if dist.is_main():
             print(line)
+    source = dataset.source
+    is_users = isinstance(source, UserObjects)
+    if is_users and source.items.further and dist.is_main():
+        keys = ", ".join(source.items.further)
+        print(f"WARNING: a cache holds no further keys, so training from it lacks {keys}")
     cache = open_cache(root, cfg, frozen)
     dist.first(lambda: cache.start(dataset.names))
     frozen.to(device).cast(dist.autocast_dtype(cfg.amp, device))
@@ -218,7 +228,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
         name = dataset.names[item]
         watch.at(counts["written"], "cache")
         with noting(bad):
-            files = hash_content(dataset.source.files(name))
+            files = source.digest(name) if is_users else hash_content(source.files(name))
             for background in possible_colors(cfg.data.background):
                 path = cache.path(name, background)
                 if path.exists() and files in np.load(path)["files"]:
@@ -251,7 +261,7 @@ def main() -> None:
     survey.add_options(checking, "data.invalid_list", is_all=True)
     add_overwrite(checking)
     add = checking.add_argument
-    add("root")
+    add("root", help="folder of renderings, or FILE.py:NAME of a data set")
     add("--out", default="check.png", help="output image")
     add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
     converting = command("convert", help="convert turntable images")
@@ -272,6 +282,11 @@ def main() -> None:
     storage.add_command(command)
     command("index", help="rebuild the index of objects, in ROOT/.index").add_argument("root")
     args = parser.parse_args(config.commands(sys.argv[1:], pack="prepare"))
+
+    root = args.source if args.command == "convert" else args.root
+    if is_class(root) and args.command not in ("check", "cache"):
+        remedy = "give it to train.py as it is, in data.root"
+        raise ValueError(f"{root} is a data set class, and `{args.command}` is for files: {remedy}")
 
     bad = []
     if args.command == "pack":

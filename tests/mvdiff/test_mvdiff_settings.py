@@ -1,0 +1,199 @@
+"""mvdiff's weights carry how they are to be sampled, and warn of what was never trained."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from runs import ROOT, generated, metrics, script
+from test_mvdiff_train import small
+
+from common.weights import read_weights
+from mvdiff import infer, plain, weights
+from mvdiff.model import UNet
+
+IMAGE = ROOT / "demo" / "object.png"
+COLOURS = {"data__pred_type": "color", "model__cd_attention_mid": "false"}
+
+
+@pytest.fixture(scope="module")
+def renders(tmp_path_factory):
+    return generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
+
+
+@pytest.fixture(scope="module")
+def coloured(tmp_path_factory):
+    """A run on colours alone and without condition dropout, whose objects fill 24 of 32 pixels."""
+    folder = tmp_path_factory.mktemp("coloured")
+    for number in range(3):
+        pixels = np.zeros((32, 32, 4), np.uint8)
+        pixels[4:28, 10:22] = (80 * number, 90, 200, 255)
+        (folder / "data" / f"box{number}").mkdir(parents=True)
+        for view in ("front", "right", "back", "left"):
+            Image.fromarray(pixels).save(folder / "data" / f"box{number}" / f"rgb_000_{view}.png")
+    options = {"val__objects": 1, "val__steps": 3, "val__guidance": "[1.0,3.0]", "val__eta": 0.5}
+    options |= {"noise__drop_conditions": "false", "validate_every": 2, "data__check": "false"}
+    script(*small(folder / "data", folder / "run", **COLOURS, **options))
+    return folder / "run"
+
+
+def without(words: list[str], *keys: str) -> list[str]:
+    return [word for word in words if word.partition("=")[0].removeprefix("--") not in keys]
+
+
+def sampling(name) -> tuple:
+    unet = weights.load_model(name).unet
+    return unet.steps, unet.guidance
+
+
+def object_size(condition: torch.Tensor) -> int:
+    """The longer side in pixels of what is not white in an input image (3, R, R) in [-1, 1]."""
+    rows, columns = np.nonzero((condition.amin(0) < 0.5).numpy())
+    return 1 + max(np.ptp(rows), np.ptp(columns))
+
+
+def test_a_run_stores_what_it_trained_and_validated(coloured, tmp_path):
+    trained = {"one_step": False, "dropout": False, "views": ["front"], "sizes": [0.75, 0.75]}
+    expected = {"steps": 3, "guidance": 1, "eta": 0.5, "domain": "color", "crop_size": 0.75}
+    expected |= {"condition_view": "front", "trained": trained}
+    script("mvdiff/tools/convert.py", "-i", coloured, "-o", tmp_path / "released")
+    for name in (coloured, f"{coloured}:2", coloured / "pipeline", tmp_path / "released"):
+        assert weights.load_model(name).inference == expected, name
+    for name in ("unet.safetensors", "unet.pt"):
+        script("mvdiff/tools/convert.py", "-i", coloured, "-o", tmp_path / name)
+        assert read_weights(tmp_path / name)[1]["inference"] == expected
+        assert weights.load_model(coloured, tmp_path / name).inference == expected
+
+
+def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
+    words = ["--checkpoint", coloured, "--data", coloured.with_name("data"), "--no_check"]
+    words += ["--num_validation_samples", 1, "--out", tmp_path / "scores.json"]
+    output = script("mvdiff/eval.py", *words)
+    assert "steps 3 (from the weights)" in output and "WARNING" not in output
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert list(scores) == ["guidance 1"]
+    expected = metrics(coloured)[2]["val/psnr_unseen"]
+    assert scores["guidance 1"]["mean"]["psnr_unseen"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_infer_writes_only_what_was_trained_unless_asked(coloured, tmp_path):
+    words = ["mvdiff/infer.py", IMAGE, "--checkpoint", coloured, "--out"]
+    output = script(*words, tmp_path / "a")
+    assert "domain color (from the weights)" in output and "WARNING" not in output
+    assert len(list(tmp_path.glob("a/*/rgb_*"))) == 4 and not list(tmp_path.glob("a/*/normals_*"))
+    model = weights.load_model(coloured)
+    views = model.infer(IMAGE)
+    assert list(views) == ["color"]
+    written = np.asarray(Image.open(tmp_path / "a" / "object" / "rgb_000_front.png"))
+    assert np.array_equal(written[..., :3], views["color"][0])
+
+    asked = ["--domain", "joint", "--guidance", 2, "--condition_view", "left"]
+    output = script(*words, tmp_path / "b", *asked)
+    assert "domain joint (option)" in output and len(list(tmp_path.glob("b/*/normals_*"))) == 4
+    assert "WARNING: domain joint: the weights were trained on colours only" in output
+    assert "WARNING: guidance 2: the weights were trained without condition dropout" in output
+    assert "WARNING: condition_view left: the weights were trained with front" in output
+    with pytest.warns(UserWarning, match="trained on colours only"):
+        assert list(model.infer(IMAGE, domain="joint")) == ["normal", "color"]
+
+
+@pytest.mark.parametrize("side, expected", [(8, 24), (17, 24), (25, 25), (32, 24)])
+def test_objects_get_the_size_that_they_had_in_training(
+    coloured, tmp_path, monkeypatch, side, expected
+):
+    pixels = np.zeros((32, 32, 4), np.uint8)
+    top = (32 - side) // 2
+    pixels[top : top + side, 14:18] = (0, 0, 0, 255)
+    Image.fromarray(pixels).save(tmp_path / "bar.png")
+    conditions = []
+
+    def sampler(*_):
+        def generate(batch):
+            conditions.append(batch["condition"][0])
+            return torch.ones(1, 1, 4, 3, 32, 32)
+
+        return generate
+
+    monkeypatch.setattr("mvdiff.model.sampler", sampler)
+    monkeypatch.setattr(weights, "sampler", sampler)
+    script(infer.__file__, tmp_path / "bar.png", "--checkpoint", coloured, "--out", tmp_path / "a")
+    weights.load_model(coloured).infer(pixels)
+    assert list(map(object_size, conditions)) == [expected, expected]
+
+
+def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_path):
+    """And keeps them when it resumes, although its initial weights have changed."""
+    shutil.copytree(coloured / "pipeline", tmp_path / "start")
+    options = {"init": tmp_path / "start", "from_scratch": "false", "steps": 2}
+    words = small(renders, tmp_path / "run", "image", accumulation=1, **options)
+    words = without(words, "val.steps", "val.guidance")
+    script(*words, "--max_steps=1")
+    first = weights.load_model(tmp_path / "run").inference
+    assert [first[key] for key in ("steps", "guidance", "eta", "domain")] == [3, 1, 0.5, "joint"]
+    assert 0.4 < first["crop_size"] < 0.7 and first["trained"]["dropout"]
+    for file in (tmp_path / "start" / "unet").glob("*.safetensors"):
+        file.unlink()
+    script(*words)
+    assert weights.load_model(f"{tmp_path / 'run'}:2").inference == first
+
+
+def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_path):
+    options = {"val__objects": 1, "steps": 1, "validate_every": 1, "noise__one_step": "true"}
+    words = without(small(renders, tmp_path / "a", **options), "val.steps")
+    output = script(*words)
+    assert "val.steps is 1" in output and "--steps" not in output.partition("eval.py repro")[2]
+    assert sampling(tmp_path / "a") == sampling(tmp_path / "a" / "pipeline") == (1, 2)
+
+    output = script(*small(renders, tmp_path / "b", seed=3, **options))
+    assert "WARNING: validation with steps 2: the weights were trained to sample in 1" in output
+    assert "--num_validation_samples 1 --steps 2 --seed 3" in output
+
+
+def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monkeypatch):
+    options = {"val__objects": 1, "val__guidance": "[1.0,2.0]", "validate_every": 2}
+    words = small(renders, tmp_path / "run", **options)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("mvdiff.settings.settings_of_run", lambda *_: {})
+        earlier.setattr("mvdiff.settings.validate_as_trained", lambda *_: None)
+        script(*words, "--max_steps=1")
+    output = script(*words)
+    assert sampling(f"{tmp_path / 'run'}:2") == (50, 2)
+    assert "--num_validation_samples 1 --steps 2 --guidance 1.0" in output
+
+
+@pytest.mark.parametrize("name, steps", [("base", 1), ("small", 50)])
+def test_no_setting_depends_on_the_name_of_the_included_weights(tmp_path, name, steps):
+    shutil.copy(ROOT / "mvdiff" / f"{name}.safetensors", tmp_path / "mine.safetensors")
+    for file in (None, tmp_path / "mine.safetensors"):
+        unet = weights.load_model(name, file).unet
+        assert (unet.steps, unet.guidance, unet.object_size) == (steps, 1, 0.54)
+
+
+def test_the_attributes_of_a_unet_and_its_settings_are_one():
+    model = weights.load_model("small")
+    model.unet.steps = 2
+    assert model.inference["steps"] == 2 and UNet.steps == 50
+    two = model.infer(IMAGE)["color"]
+    model.inference["steps"] = 1
+    assert model.unet.steps == 1
+    assert np.array_equal(model.infer(IMAGE, steps=2)["color"], two)
+    assert not np.array_equal(model.infer(IMAGE)["color"], two)
+
+
+def test_plain_keeps_the_settings_and_its_weights_convert_for_the_official_code(renders, tmp_path):
+    options = {"val__objects": 1, "validate_every": 1, "steps": 1, "model__num_views": 6}
+    script(*small(renders, tmp_path / "run", **options))
+    words = ["--tiny", "--init", tmp_path / "run" / "pipeline", "--steps", 1, "--batch_size", 1]
+    script(plain.__file__, renders, tmp_path / "plain", *words)
+    assert sampling(tmp_path / "plain") == (2, 2)
+
+    output = script("mvdiff/tools/convert.py", "-i", tmp_path / "plain", "-o", tmp_path / "out")
+    assert "use num_inference_steps=2, guidance_scale=2, images of 64 x 64, crop_size=35" in output
+    config = weights.read_config(tmp_path / "out", "unet")
+    assert config["down_block_types"] == ["CrossAttnDownBlockMV2D"] * 2 + ["DownBlock2D"]
+    assert config["up_block_types"] == ["UpBlock2D"] + ["CrossAttnUpBlockMV2D"] * 2
+    assert config["class_embed_type"] == "projection" and "attention" not in config
+    assert len(weights.read_config(tmp_path / "out", "vae")["down_block_types"]) == 4
+    assert sampling(tmp_path / "out") == (2, 2)

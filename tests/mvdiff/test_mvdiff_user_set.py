@@ -1,0 +1,276 @@
+"""mvdiff on a user's own data set, FILE.py:NAME."""
+
+import json
+
+import numpy as np
+import pytest
+from runs import ROOT, generated, metrics, script
+from test_mvdiff_train import small
+from torch.utils.data import DataLoader
+
+from mvdiff import eval as evaluation
+from mvdiff import loss, weights
+from mvdiff.dataset import MultiViewDataset
+from mvdiff.noise import noisy_batch
+
+SOURCE = '''
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+
+VIEWS = ("front", "front_right", "right", "back", "left", "front_left")
+with open(Path(__file__).with_name("imported"), "a") as file:
+    file.write("x")
+
+
+class Objects:
+    def __init__(self):
+        self.folders = sorted(Path(RENDERS).glob("000/*"))
+
+    def __len__(self):
+        return len(self.folders)
+
+    def __getitem__(self, i):
+        item = {}
+        for key, kind in (("color", "rgb"), ("normal", "normals"), ("mask", "mask")):
+            files = [self.folders[i % 5] / f"{kind}_000_{view}.png" for view in VIEWS]
+            item[key] = np.stack([np.asarray(Image.open(file)) for file in files])
+        return self.change(item, i)
+
+    def change(self, item, i):
+        return item
+
+
+def changed(change):
+    return type("Changed", (Objects,), {"change": lambda self, item, i: change(item, i)})
+
+
+def without(key):
+    return changed(lambda item, i: {name: item[name] for name in item if name != key})
+
+
+def replaced(key, function):
+    return changed(lambda item, i: item | {key: function(item[key])})
+
+
+Labelled = changed(lambda item, i: item | {"label": torch.tensor([i + 1.0]), "text": f"no. {i}"})
+Named = changed(lambda item, i: item | {"name": f"chair{i}"})
+Colours = without("normal")
+Vectors = replaced("normal", lambda it: torch.tensor(it[..., :3] / 127.5 - 1))
+Bools = replaced("mask", lambda it: it > 0)
+Four = changed(lambda item, i: {key: item[key][[0, 2, 3, 4]] for key in item})
+Alpha = changed(lambda item, i: {"color": item["color"], "normal": item["normal"][..., :3]})
+NoColours = without("color")
+First = replaced("color", lambda it: it.transpose(0, 3, 1, 2))
+Unit = replaced("color", lambda it: it / 255)
+Smaller = replaced("normal", lambda it: it[:, ::2, ::2])
+Three = changed(lambda item, i: {key: item[key][:3] for key in item})
+Wide = changed(lambda item, i: {key: item[key][:, 4:] for key in item})
+Opaque = changed(lambda item, i: {"color": item["color"][..., :3], "normal": item["normal"]})
+Reserved = changed(lambda item, i: item | {"camera": np.eye(4)})
+Failing = changed(lambda item, i: 1 / 0)
+OneBad = changed(lambda item, i: item if i != 2 else 1 / 0)
+
+
+class Million(Objects):
+    def __len__(self):
+        return 10**6
+
+    def change(self, item, i):
+        with open(Path(__file__).with_name("reads"), "a") as file:
+            file.write("x")
+        return item
+'''
+VALIDATED = {"val__objects": 2, "val__steps": 1, "val__guidance": "[1.0]", "validate_every": 2}
+
+
+@pytest.fixture(scope="module")
+def renders(tmp_path_factory):
+    return generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
+
+
+@pytest.fixture
+def mine(renders, tmp_path):
+    """The user's file, whose classes give the arrays of the renderings."""
+    file = tmp_path / "my_data.py"
+    file.write_text(f"RENDERS = {str(renders)!r}\n{SOURCE}")
+    return file
+
+
+def scores(workspace) -> dict:
+    """The losses and the validation scores of each step."""
+    found = {}
+    for step, row in metrics(workspace).items():
+        found[step] = {key: row[key] for key in row if key.startswith(("loss/", "val/"))}
+    return found
+
+
+@pytest.mark.parametrize(
+    "name, options",
+    [
+        ("Objects", {"resolution": 24, "augment": True, "pred_type": "mix"}),
+        ("Objects", {"resolution": 20, "crop": "random", "background": "random"}),
+        ("Vectors", {}),
+        ("Bools", {}),
+        ("Four", {"num_views": 4}),
+        ("Objects", {"num_views": 4}),
+        ("Colours", {"pred_type": "color"}),
+    ],
+)
+def test_samples_are_those_of_the_files(renders, mine, name, options):
+    options = {"resolution": 32, "clip_size": 16} | options
+    own, files = MultiViewDataset(f"{mine}:{name}", **options), MultiViewDataset(renders, **options)
+    for position in range(6):
+        sample, expected = own.read(position), files.read(position)
+        assert sample.pop("path") == own.path_of(position)
+        assert sample.keys() == expected.keys()
+        assert all(np.array_equal(sample[key], expected[key]) for key in sample)
+
+
+def test_normals_without_a_mask_take_the_alpha_of_the_colours(mine):
+    normals, colors = MultiViewDataset(f"{mine}:Alpha", resolution=24).read(0)["rgba"]
+    assert np.array_equal(normals[..., 3], colors[..., 3])
+    assert colors[..., 3].min() == 0 and colors[..., 3].max() == 255
+
+
+def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(renders, mine, tmp_path):
+    options = VALIDATED | {"data__augment": "true", "steps": 3}
+    script(*small(renders, tmp_path / "files", **options))
+    run = tmp_path / "class"
+    output = script(*small(f"{mine}:Objects", run, max_steps=1, **options))
+    assert "my_data.py:Objects: 3 objects, normals fit the outlines" in output
+    output = script(*small(f"{mine}:Objects", run, workers=2, **options))
+    expected, found = scores(tmp_path / "files"), scores(run)
+    assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
+    assert (found[2], found[3]) == (expected[2], expected[3])
+
+    words = output.partition("eval.py reproduces these scores with ")[2].splitlines()[0].split()
+    assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
+    script("mvdiff/eval.py", "--checkpoint", f"{run}:3", *words, "--out", tmp_path / "scores.json")
+    mean = json.loads((tmp_path / "scores.json").read_text())["guidance 1"]["mean"]
+    assert mean["normal_deg"] == pytest.approx(found[3]["val/normal_deg"], rel=1e-5)
+
+    mine.unlink()
+    (tmp_path / "imported").unlink()
+    script("mvdiff/infer.py", "demo/object.png", "--checkpoint", run, "--out", tmp_path / "views")
+    script("mvdiff/tools/convert.py", "-i", run, "-o", tmp_path / "released")
+    script(*small(renders, tmp_path / "next", init=run, from_scratch="false", steps=1))
+    assert not (tmp_path / "imported").exists()
+
+
+def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, monkeypatch):
+    """Also where objects of a folder are replayed, and with a class for `val.keep`."""
+    trained, sampled = [], []
+    total_loss, sampler = loss.total_loss, evaluation.sampler
+
+    def noting_loss(out, batch, *arguments, **options):
+        trained.extend(zip(batch["path"], batch["label"], batch["has_label"], strict=True))
+        return total_loss(out, batch, *arguments, **options)
+
+    def noting_sampler(*arguments):
+        def generate(batch):
+            sampled.append((batch["label"].flatten().tolist(), batch["text"]))
+            return sampler(*arguments)(batch)
+
+        return generate
+
+    monkeypatch.setattr(loss, "total_loss", noting_loss)
+    monkeypatch.setattr(evaluation, "sampler", noting_sampler)
+    root = f"{mine}:Labelled"
+    options = {"data__replay": 0.5, "data__replay_from": renders, "val__keep": root}
+    options |= {"val__first": "true", "val__train_objects": 1, "vis_every": 1, "batch_size": 4}
+    output = script(*small(root, tmp_path / "run", **VALIDATED | options))
+    assert "'label' of" in output and "has_label" in output
+    assert {bool(has_label) for *_, has_label in trained} == {True, False}
+    for path, label, has_label in trained:
+        assert has_label == path.startswith(root)
+        assert label == (int(path[-2]) + 1 if has_label else 0)
+    assert ([4, 5], ["no. 3", "no. 4"]) in sampled  # held out
+    assert ([1], ["no. 0"]) in sampled  # trained on
+    assert any(labels == [1, 2, 3, 4] for labels, _ in sampled)  # val.keep
+
+
+def test_a_class_is_replayed_and_validates_a_run_on_files(renders, mine, tmp_path):
+    options = VALIDATED | {"data__replay": 0.5, "batch_size": 3, "steps": 1}
+    for name, other in (("files", renders), ("class", f"{mine}:Named")):
+        options |= {"data__replay_from": other, "val__root": other}
+        script(*small(renders, tmp_path / name, **options))
+    assert scores(tmp_path / "class") == scores(tmp_path / "files")
+
+
+def test_further_keys_in_a_loop_of_ones_own(mine):
+    dataset = MultiViewDataset(f"{mine}:Labelled", names=["3", "1"], resolution=32)
+    dataset.set_epoch(0)
+    batch = next(iter(DataLoader(dataset, 2)))
+    assert len(batch) == 9 + 2
+    noisy = noisy_batch(batch, weights.load_frozen(weights.folders_of("small")))
+    assert sorted(noisy["label"].flatten().tolist()) == [2, 4]
+    assert sorted(noisy["text"]) == ["no. 1", "no. 3"]
+
+
+@pytest.mark.parametrize(
+    "name, message",
+    [
+        ("NoColours", "[0]: 'color' is missing (it has normal, mask)"),
+        ("Colours", "[0]: 'normal' is missing, expected (V, H, W, 3), or pred_type color"),
+        ("First", "[0]: 'color' has its channels first"),
+        ("Unit", "[0]: 'color' has values in 0..1"),
+        ("Smaller", "[0]: 'normal' has the shape (6, 16, 16,"),
+        ("Three", "[0]: 'color' has 3 views, expected 4: front, right, back, left"),
+        ("Wide", "[0]: 'color' is 32 x 28, expected square views, or crop center"),
+        ("Opaque", "[0]: 'color' has no transparent pixel"),
+        ("Reserved", "[0]: 'camera' is a name that the batch uses itself"),
+        ("Failing", "ZeroDivisionError"),
+    ],
+)
+def test_a_mistake_ends_in_one_line_before_the_first_step(mine, tmp_path, name, message):
+    words = small(f"{mine}:{name}", tmp_path / "run", data__check="false")
+    line = script(*words, code=2).splitlines()[-1]
+    assert line.startswith(f"error: {mine}:{name}") and message in line
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch):
+    root, bad = f"{mine}:OneBad", tmp_path / "bad.json"
+    words = ["--resolution", 32, "--workers", 1, "--out", tmp_path / "check.png", "--exclude", bad]
+    output = script("mvdiff/tools/data.py", "check", root, *words, code=1)
+    assert "1 of 5 objects cannot be used" in output and json.loads(bad.read_text()) == ["2"]
+    assert (tmp_path / "check.png").exists()
+    options = {"steps": 1, "batch_size": 5, "data__check": "false"}
+    output = script(*small(root, tmp_path / "all", max_bad_fraction=0.5, **options))
+    assert f"bad sample replaced: {root}[2]" in output
+    output = script(*small(root, tmp_path / "good", data__invalid_list=bad, **options))
+    assert "bad sample" not in output
+
+    monkeypatch.delattr("common.files.storage.wait_for")  # there is no folder to wait for
+    words = ["--checkpoint", tmp_path / "good", "--data", root, "--steps", 1, "--guidance", 1]
+    output = script("mvdiff/eval.py", *words)
+    assert f"object left out: {root}[2]" in output and "4 objects, 4 views" in output
+
+
+@pytest.mark.slow
+def test_a_cache_of_a_class_trains_alike_and_says_what_it_lacks(mine, tmp_path):
+    root = f"{mine}:Labelled"
+    make = ["mvdiff/tools/data.py", "cache", tmp_path / "cache", *small(root, "none")[1:]]
+    output = script(*make)
+    assert "5 entries written" in output and "training from it lacks label, text" in output
+    assert "0 entries written, 5 kept" in script(*make)
+    script(*small(root, tmp_path / "live", steps=1))
+    script(*small(root, tmp_path / "cached", steps=1, data__cache=tmp_path / "cache"))
+    live, cached = (metrics(tmp_path / name)[1]["loss/loss"] for name in ("live", "cached"))
+    assert cached == pytest.approx(live, rel=1e-4)
+
+
+@pytest.mark.parametrize("words", ["prepare ROOT --out OUT", "pack ROOT OUT", "convert ROOT OUT"])
+def test_commands_for_files_refuse_a_class(mine, tmp_path, words):
+    words = words.replace("ROOT", f"{mine}:Objects").replace("OUT", str(tmp_path / "out"))
+    output = script(ROOT / "mvdiff/tools/data.py", *words.split(), code=2)
+    assert "is a data set class" in output and not (tmp_path / "out").exists()
+
+
+@pytest.mark.slow
+def test_a_run_on_a_million_items_reads_few(mine, tmp_path):
+    script(*small(f"{mine}:Million", tmp_path / "run", **VALIDATED))
+    assert len((tmp_path / "reads").read_text()) < 80
