@@ -1,14 +1,20 @@
-"""Find the parts of a network that no loss trains."""
+"""Find the parts of a network that no loss trains, and runs whose steps have no gradient."""
 
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from . import dist
 
 STEPS = 5  # a single batch may lack the ground truth for a head
+_COUNTED = 20  # first steps, of which most must have a gradient
+_NO_LOSS = (
+    "the losses are 0 or constant: give them a weight above 0 in `loss`, and see with"
+    " `tools/data.py check` that the data has valid ground truth"
+)
 
 
 class UnusedHeads:
@@ -16,13 +22,22 @@ class UnusedHeads:
     the model, and deeper modules whose name ends with `head`. The host waits for the device only
     until every part has had a gradient, usually in the first step.
 
+    Also warns if most of the first steps have no gradient at all. These are counted on the device,
+    and read once.
+
     optional: patterns of parts that may go without a gradient for some steps.
+    why_dropped: reason and remedy, for a training that drops batches: see `check`.
     """
 
     def __init__(
-        self, model: nn.Module, say: Callable[[str], None], optional: Sequence[str] = ()
+        self,
+        model: nn.Module,
+        say: Callable[[str], None],
+        optional: Sequence[str] = (),
+        why_dropped: str = "",
     ) -> None:
         self.say = say
+        self._empty = _EmptySteps(model, say, why_dropped)
         self.steps = 0
         self.parts: dict[str, nn.Module] = {}
         for name, module in model.named_modules():
@@ -32,8 +47,18 @@ class UnusedHeads:
             if is_part and trains and not is_optional:
                 self.parts[name] = module
 
-    def check(self, finished: bool) -> None:
-        """Look at the gradients of the step just made. All ranks call it."""
+    def check(self, finished: bool, dropped: Tensor | None = None) -> None:
+        """Look at the gradients of the step just made. All ranks call it.
+
+        dropped: the share () of this rank's batches that were left out of the gradient.
+        """
+        self._empty.add(dropped)
+        self._check_parts(finished)
+        if finished or self._empty.count == _COUNTED:
+            self._empty.judge()
+            self._empty.close()
+
+    def _check_parts(self, finished: bool) -> None:
         if not self.parts:
             return
         self.steps += 1
@@ -43,11 +68,58 @@ class UnusedHeads:
         # DistributedDataParallel fails in the next step for a part that is outside the graph
         detached = any(not gradients(part) for part in self.parts.values())
         if self.parts and (finished or detached or self.steps == STEPS):
-            self.say(
-                f"WARNING: no loss has trained {', '.join(self.parts)} so far: add a term to"
-                " `loss`, give it a weight above 0, or use data with ground truth for it"
-            )
+            if not self._empty.judge():  # which would be the reason
+                self.say(
+                    f"WARNING: no loss has trained {', '.join(self.parts)} so far: add a term to"
+                    " `loss`, give it a weight above 0, or use data with ground truth for it"
+                )
             self.parts = {}
+
+
+class _EmptySteps:
+    """Counts the steps without any gradient, and the batches that were dropped."""
+
+    def __init__(self, model: nn.Module, say: Callable[[str], None], why_dropped: str) -> None:
+        self._model = model
+        self._say = say
+        self._why_dropped = why_dropped
+        self._steps: list[Tensor] = []  # of each: the size of its gradient, its dropped share
+        self._is_open = True
+
+    @property
+    def count(self) -> int:
+        return len(self._steps)
+
+    def add(self, dropped: Tensor | None) -> None:
+        if not self._is_open:
+            return
+        zero = torch.zeros((), device=next(self._model.parameters()).device)
+        found = gradients(self._model)
+        size = torch.stack(torch._foreach_norm(found, 1)).sum() if found else zero
+        self._steps.append(torch.stack([size.float(), zero if dropped is None else dropped]))
+
+    def judge(self) -> bool:
+        """Warn if most steps so far had no gradient, and return that. Waits for the device."""
+        if not self._steps:
+            return False
+        ranks = torch.tensor(dist.gather(torch.stack(self._steps).tolist()))
+        sizes, dropped = ranks.unbind(-1)  # (ranks, steps)
+        empty = int((sizes == 0).all(0).sum())
+        share = float(dropped.mean())
+        steps = f"the first {self.count} steps"
+        if share > 0.5:
+            fault = f"{share:.0%} of the batches in {steps} gave no gradient"
+            self._say(f"WARNING: {fault}, as {self._why_dropped}")
+        elif 2 * empty > self.count:
+            self._say(f"WARNING: {empty} of {steps} had no gradient, as {_NO_LOSS}")
+        else:
+            return False
+        self.close()
+        return True
+
+    def close(self) -> None:
+        self._is_open = False
+        self._steps = []
 
 
 def gradients(part: nn.Module) -> list[Tensor]:

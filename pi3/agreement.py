@@ -31,6 +31,7 @@ NOTHING_FITS = "the views do not fit together, whatever the pose convention and 
 POSES_MISFIT = "the poses do not fit the images, whatever their convention"
 STRETCHED = "depth covers the whole range of its type in every map, as if each had been stretched"
 UNSURE = "cannot tell whether poses and depth fit: the views have too little in common"
+_SPARSE = "cannot tell whether poses and depth fit: too few of the matched points have depth"
 
 
 # ------------------------------------------------------------------------------ poses
@@ -118,7 +119,9 @@ def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
                 raise
             first = frames(0)
             return first._replace(image=0 * first.image, depth=0 * first.depth)
-        return fit.small(frame.image, reader.depth(frame.depth), frame.intrinsics, frame.pose, side)
+        depth = reader.depth(frame.depth)
+        view = fit.small(frame.image, depth, frame.intrinsics, frame.pose, side)
+        return fit.filled(view, depth)
 
     return frames
 
@@ -137,7 +140,7 @@ def glance(reader: Reader, item: int) -> Finding:
         return examine(reader, item)
     if given < verdict.BAD and fit.search(frames, count, matches, [*forms(reader), *POSES])[0]:
         return examine(reader, item)
-    return Finding("", given)
+    return Finding("", given, figures=_why_unsure(matches, given))
 
 
 def examine(reader: Reader, item: int) -> Finding:
@@ -155,7 +158,8 @@ def examine(reader: Reader, item: int) -> Finding:
     readings, better, factor = fit.find_faults(frames, len(numbers), matches, poses)
     other, _ = fit.agreeing(better, matches, posed=True)
     some = [reader.depth(reader.read(item, n).depth) for n in numbers[:: len(numbers) // 4 + 1]]
-    if isinstance(reader, RGBDFolder) and reader.is_stretched(item):
+    is_stretched = isinstance(reader, RGBDFolder) and reader.is_stretched(item)
+    if is_stretched:
         readings = [Reading(STRETCHED)]
     elif factor != 1:
         readings.append(other_unit(reader, stored, factor, better, matches))
@@ -167,9 +171,15 @@ def examine(reader: Reader, item: int) -> Finding:
         readings = other_centres(reader, frames, matches, stored.shape)
     faults = [reading for reading in readings if reading.fault]
     fault = ", ".join(reading.fault for reading in faults)
-    proven = verdict.proves(given, other, points) and fault != STRETCHED
+    proven = verdict.proves(given, other, points) and not is_stretched
     drawn = picture(frames(0), matches, [frames, better][: 1 + (better is not frames)])
-    return Finding("", given, fault, setting_of(reader, faults), proven, picture=drawn)
+    unsure = _why_unsure(matches, given)
+    return Finding("", given, fault, setting_of(reader, faults), proven, "", unsure, drawn)
+
+
+def _why_unsure(matches: list[Match], share: float) -> str:
+    """For `Finding.figures`: the reason for an unknown `share`, unless it is a lack of matches."""
+    return _SPARSE if matches and np.isnan(share) else ""
 
 
 def fits_nowhere(frames: Frames, matches: list[Match], share: float) -> bool:
@@ -275,7 +285,8 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
             continue
         shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
         other = "images" if alone == len(reader) else "depth"
-        result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else UNSURE
+        unsure = next((finding.figures for finding in findings if finding.figures), UNSURE)
+        result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else unsure
         lines.append(f"{reader.root}: {result}{verdict.extent(len(findings), len(reader))}")
     return lines
 

@@ -169,6 +169,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
 
         is_last = step == recipe["steps"]
         if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            _warn_of_clipping(log.history, recipe["clip_loss"])
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
@@ -315,9 +316,9 @@ class Samples(Dataset):
         windows: dict[str, tuple[int, float]] = PUBLISHED["windows"],
     ):
         images = [root / "color"] if (root / "color").is_dir() else []
-        for folder in root.glob("*"):
+        for folder in root.glob("[!.]*"):  # hidden folders are not data
             is_own = (folder / "color").is_dir()
-            images += [folder / "color"] if is_own else folder.glob("*/*/P*/image_left")
+            images += [folder / "color"] if is_own else folder.glob("[!.]*/[!.]*/P*/image_left")
         self.files = _ImageLists(sorted(images))
         self.folders = [folder.parent for folder in self.files.folders]
         self.left_out: list[Path] = []  # the first frame that was found unusable
@@ -764,6 +765,15 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
     _print(f"recipe: {recipe}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+
+
+def _warn_of_clipping(history: list[Batch], limit: float) -> None:
+    """Warn if most batches since the last log line gave no gradient."""
+    clipped = int((torch.stack([terms["loss"] for terms in history]) > limit).sum())
+    if 2 * clipped > len(history):
+        fault = f"{clipped} of {len(history)} batches gave no gradient"
+        remedy = "raise it in the recipe, or lower the weights in LOSS"
+        _print(f"WARNING: {fault}, as their loss is above clip_loss ({limit:g}): {remedy}")
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:

@@ -51,6 +51,7 @@ _KINDS = OptionKinds(
     weights=["load_vggt", "vggt_path", "encoder_weights", "conf_init"],
     locate=file_of,
 )
+_CLIPPED = "their loss is above clip_loss ({}): raise clip_loss, or lower the weights in `loss`"
 
 
 def main() -> None:
@@ -104,7 +105,7 @@ def main() -> None:
     run.start(state, last_step)
     validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
     model.train()
-    unused = UnusedHeads(model, log.text, optional=CONDITIONS)
+    unused = UnusedHeads(model, log.text, CONDITIONS, _CLIPPED.format(cfg.clip_loss))
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
@@ -112,7 +113,7 @@ def main() -> None:
         step += 1
         finished = step == last_step
 
-        unused.check(finished)
+        unused.check(finished, out.get("clipped"))
         if due(step, cfg.log_every) or finished:
             log.step(step, state, batches)
         if due(step, cfg.save_every) or finished or state.guard.stopping:
@@ -257,12 +258,15 @@ def beta1_at(step: int, total_steps: int) -> float:
 def train_step(
     net, ready, micro_batches: list[dict], state: TrainState, cfg, step: int, total_steps: int
 ) -> dict[str, Tensor]:
-    """One optimizer step; returns the last output. ready: see `dataset.prepare`. The host waits for
-    the device only for the SVD of the rotations.
+    """One optimizer step; returns the last output, with "clipped": the share of the batches above
+    `clip_loss`. ready: see `dataset.prepare`. The host waits for the device only for the SVD of the
+    rotations.
     """
     device = next(state.model.parameters()).device
     count = len(micro_batches)
+    limit = cfg.clip_loss or math.inf
     loss = 0.0
+    clipped = 0.0
     state.optimizer.zero_grad()
     for i, micro_batch in enumerate(micro_batches):
         batch = ready(data.to_device(micro_batch, device))
@@ -271,9 +275,10 @@ def train_step(
                 out = net(batch["images"], batch.get("conditions"))
             losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
             # A wild batch gives no gradient. What is not finite becomes NaN, which the guard finds.
-            accepted = losses["loss"].detach() <= (cfg.clip_loss or math.inf)
+            accepted = losses["loss"].detach() <= limit
             state.scaler.scale(losses["loss"] * accepted / count).backward()
         loss = loss + losses["loss"].detach() / count
+        clipped = clipped + (losses["loss"].detach() > limit) / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
         state.log.add_batch(step, micro_batch, losses["loss"])
         state.log.add({"train/clipped": 1 - accepted.float()})
@@ -291,7 +296,7 @@ def train_step(
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
-    return out
+    return out | {"clipped": clipped}
 
 
 if __name__ == "__main__":

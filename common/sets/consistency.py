@@ -25,6 +25,7 @@ NEAR = 0.08  # of the width: how far the points of a pair should have moved. Err
 FAR = 0.25  # but without poses only large moves show what is wrong with depth and camera
 LEAST = 25  # points that two images must have in common
 MOST = 200  # and that are used
+_REACH = 0.025  # of the width: how far from a point of a lidar its depth is taken to hold
 CELLS = 40  # across the width; one point of each is kept, so that things count by their area
 WIDE = 0.3  # of the width: points closer together may all lie on one thing that moves
 CHANCE = 0.0003  # of the width: how exact their places are at best
@@ -87,9 +88,7 @@ def small(
     size = round(scale * width), round(scale * height)
     K = np.diag([size[0] / width, size[1] / height, 1]) @ (K + HALF) - HALF
     image = cv2.resize(image, size, interpolation=cv2.INTER_AREA)
-    known = (depth > 0).astype(np.uint8)
-    # In patches of 2 x 2 pixels: 18 % of KITTI's depth; 41 % of a camera's with a grid of holes
-    in_patches = cv2.erode(known, np.ones((2, 2))).sum() > 0.3 * known.sum()
+    in_patches = _is_in_patches(depth)
     depth = cv2.resize(depth.astype(np.float32), size, interpolation=cv2.INTER_NEAREST)
     depth = np.where(np.isfinite(depth), depth, np.float32(0))
     measured = np.count_nonzero(depth)
@@ -100,6 +99,29 @@ def small(
     change = np.hypot(cv2.Sobel(tiny, cv2.CV_32F, 1, 0), cv2.Sobel(tiny, cv2.CV_32F, 0, 1))
     ranks = cv2.equalizeHist(cv2.convertScaleAbs(change.max(2))) / np.float32(255)
     return View(image, depth, K, pose, ranks, is_scattered=bool(is_scattered))
+
+
+def filled(view: View, depth: np.ndarray) -> View:
+    """A view of `small` in which pixels without depth take that of a point nearby, if `depth`
+    (H, W), in its full size, has single points: few of those survive, and hardly any is matched.
+    """
+    if _is_in_patches(depth) or not (depth > 0).any():
+        return view
+    height, width = view.depth.shape
+    v, u = np.nonzero(depth > 0)
+    points = np.zeros_like(view.depth)
+    points[v * height // depth.shape[0], u * width // depth.shape[1]] = depth[v, u]
+    distance, nearest = cv2.distanceTransformWithLabels(
+        (points == 0).astype(np.uint8), cv2.DIST_L2, 5, labelType=cv2.DIST_LABEL_PIXEL
+    )
+    around = points[points > 0][nearest - 1] * (distance <= _REACH * width)
+    return view._replace(depth=np.where(view.depth > 0, view.depth, around), is_scattered=True)
+
+
+def _is_in_patches(depth: np.ndarray) -> bool:
+    known = (depth > 0).astype(np.uint8)
+    # In patches of 2 x 2 pixels: 18 % of KITTI's depth; 41 % of a camera's with a grid of holes
+    return bool(cv2.erode(known, np.ones((2, 2))).sum() > 0.3 * known.sum())
 
 
 # ------------------------------------------------------------------------------ points in common

@@ -15,6 +15,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
+from common.files import storage
 from common.files.depth import fit_depth, in_metres, list_depths, read_depth, read_exr
 from common.files.disk import blame
 from common.files.frames import in_order
@@ -44,8 +45,8 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
     root = source / "keyframes"
     corrected = "corrected_" if (root / "corrected_cameras").is_dir() else ""
     border = 15 if corrected else 0  # black pixels
-    cameras = in_order((root / f"{corrected}cameras").glob("*.json"))
-    every = len(list((root / "cameras").glob("*.json")))
+    cameras = in_order((root / f"{corrected}cameras").glob("[!.]*.json"))
+    every = len(list((root / "cameras").glob("[!.]*.json")))
     count_missing(source, len(cameras), every, "Polycam has no corrected camera for them")
 
     def shot(path: Path) -> Frame:
@@ -79,8 +80,9 @@ def record3d(source: Path) -> Capture:
         raise ValueError(f"{source}: no poses: the face camera records none")
     one = [about["K"][place] for place in (0, 4, 6, 7)]  # fx, fy, cx, cy
     cameras = about.get("perFrameIntrinsicCoeffs") or [one] * len(poses)  # they change with focus
-    depth_files = {int(path.stem): path for path in source.rglob("*.exr") if path.stem.isdigit()}
-    photos = {int(path.stem): path for path in (source / "rgb").glob("*.jpg")}
+    maps = [source / name for name in storage.walk(source)[0] if name.endswith(".exr")]
+    depth_files = {int(path.stem): path for path in maps if path.stem.isdigit()}
+    photos = {int(path.stem): path for path in (source / "rgb").glob("[!.]*.jpg")}
     posed = set(range(min(len(poses), len(cameras))))
     numbers = sorted(photos.keys() & (depth_files or photos).keys() & posed)
     count_missing(source, len(numbers), len(photos), "no depth or pose")
@@ -105,7 +107,8 @@ def record3d(source: Path) -> Capture:
 def arkitscenes(source: Path, depth_scale: float = 1000.0) -> Capture:
     """A video of ARKitScenes. Each image takes the pose and the camera that are nearest in time."""
     rows = read_table(source / "lowres_wide.traj", columns=7)  # time, rotation vector, translation
-    cameras = {time_of(path): path for path in (source / "lowres_wide_intrinsics").glob("*.pincam")}
+    camera_files = (source / "lowres_wide_intrinsics").glob("[!.]*.pincam")
+    cameras = {time_of(path): path for path in camera_files}
     times = np.array(sorted(cameras))
     frames = in_time(source, "lowres_wide", "lowres_depth", rows, 0.01)
 

@@ -56,12 +56,12 @@ class Project(NamedTuple):
 def find_projects(source: Path) -> list[Project]:
     """The reconstructions in a COLMAP folder, and those in its dense/ or dense/N, undistorted."""
     projects = []
-    for folder in (source, source / "dense", *in_order((source / "dense").glob("*"))):
+    for folder in (source, source / "dense", *in_order((source / "dense").glob("[!.]*"))):
         maps = folder / "stereo" / "depth_maps"
         dense = maps if any(maps.rglob("*.bin")) else None
         if projects and dense is None:
             continue  # copies of a model that is found already
-        for place in (folder, folder / "sparse", *in_order((folder / "sparse").glob("*"))):
+        for place in (folder, folder / "sparse", *in_order((folder / "sparse").glob("[!.]*"))):
             if (place / "images.bin").is_file() or (place / "images.txt").is_file():
                 projects.append(Project(place, folder / "images", dense))
     return projects

@@ -118,7 +118,7 @@ def check_agreement(
         if not np.isnan(finding.fit):
             fits[reader.name(item)] = finding.fit
         elif not finding.error:
-            print(f"{reader.name(item)}: {UNSURE}")
+            print(f"{reader.name(item)}: {finding.figures or UNSURE}")
     if fits:
         worst = min(fits, key=fits.get)
         share = f"{np.median(list(fits.values())):.0%}, at least {fits[worst]:.0%}, in {worst},"
