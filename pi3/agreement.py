@@ -22,7 +22,8 @@ from . import epipolar
 from .draw import label
 from .formats.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
 from .formats.public import WAI
-from .readers import Reader
+from .formats.user_class import UserClass
+from .readers import Reader, depth_flags
 
 SIDE = 168  # pixels, the height of the pictures that are drawn
 QUICK_SIDE = 200  # pixels, of the views for a `glance`
@@ -252,7 +253,8 @@ def setting_of(reader: Reader, faults: list[Reading]) -> str:
     options = {key: value for reading in faults for key, value in reading.options.items()}
     if isinstance(reader, WAI) and options.keys() == {"half_pixel"}:
         return f"data.wai.half_pixel={options['half_pixel']}"
-    if not isinstance(reader, RGBDFolder):
+    is_class = isinstance(reader, UserClass) and reader.kind == "folder"
+    if not (is_class or isinstance(reader, RGBDFolder)):
         return ""
     return " ".join(f"data.folder.{key}={value}" for key, value in options.items())
 
@@ -275,16 +277,17 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
     for reader in readers:
         if reader.left_out:
             lines.append(f"WARNING: {reader.left_out}")
-        alone = sum(not reader.has_depth(item) for item in range(len(reader)))
+        flags = depth_flags(reader)
+        alone = sum(not flag for flag in flags)
         if alone:
-            counts = f"{alone} of {len(reader)} sequences"
+            counts = f"{alone} of {len(flags)} sequences{verdict.extent(len(flags), len(reader))}"
             lines.append(f"{reader.root}: {counts} have no depth, and train the cameras alone")
         findings = verdict.sample(len(reader), partial(examine_each, reader, thorough=1)).values()
         lines += verdict.decide(findings, way_out)
         if any(finding.fault for finding in findings):
             continue
         shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
-        other = "images" if alone == len(reader) else "depth"
+        other = "images" if alone == len(flags) else "depth"
         unsure = next((finding.figures for finding in findings if finding.figures), UNSURE)
         result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else unsure
         lines.append(f"{reader.root}: {result}{verdict.extent(len(findings), len(reader))}")

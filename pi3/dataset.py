@@ -14,7 +14,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -28,14 +28,17 @@ from common.files import storage
 from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
+from common.sets import further
 from common.sets.survey import kept_rows
+from common.sets.user_set import is_class
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
 from .formats import sampling
+from .formats.user_class import BATCH_KEYS, LabelledFrame, UserClass, check_same_keys
 from .model import PATCH
 from .nets.geometry import unproject
 from .nets.segformer import SegFormer
-from .readers import Reader, find_reader, open_reader
+from .readers import Reader, find_reader, lengths_of, open_reader
 from .weights import missing_weights
 from .x.conditions import given
 
@@ -62,7 +65,7 @@ def _with_depth(draw: Callable[[int], dict]) -> dict:
 class Mixture(EpochDataset):
     """Samples of data sets, each set by the seed and its key: position, views, width, height."""
 
-    readers: list[Reader]  # or the path of one data set, in any layout
+    readers: list[Reader]  # or one data set: its path, in any layout, or FILE.py:NAME
     weights: list[float] | None = None  # share of each data set in `read`; None: equal
     seed: int = 0
     augment: bool = True  # False: whole images in their own colours
@@ -83,8 +86,7 @@ class Mixture(EpochDataset):
         """The sequence of each sample of an epoch, which has about as many views as frames."""
         samples = []
         for reader in self.readers:
-            for item in range(len(reader)):
-                frames = len(reader.numbers(item))
+            for item, frames in enumerate(lengths_of(reader)):
                 samples += [(reader, item)] * (max(1, frames // self.views) if frames > 1 else 0)
         return samples
 
@@ -98,7 +100,7 @@ class Mixture(EpochDataset):
         sample = _with_depth(lambda _: self.sample(reader, item, self.views, self.size, rng))
         batch = data.stack([sample])
         batch = unpack(batch) | given(batch)
-        batch["sky"] = torch.zeros_like(batch["mask"])
+        batch.setdefault("sky", torch.zeros_like(batch["mask"]))
         return {name: value[0] for name, value in batch.items() if name != "conditions"}
 
     def read(self, key: tuple[int, int, int, int], attempt: int = 0) -> dict:
@@ -122,8 +124,8 @@ class Mixture(EpochDataset):
     def sample(self, reader: Reader, item: int, views: int, size: Size, rng: Generator) -> dict:
         """Views of a sequence in random order: images (N, H, W, 3) uint8 RGB, depth (N, H, W)
         float32 in metres, 0 where unknown, intrinsics (N, 3, 3), poses (N, 4, 4) camera-to-world,
-        has_normals, has_depth, in_metres, sequence and frames. ValueError or OSError if it cannot
-        be used.
+        has_normals, has_depth, in_metres, sequence and frames; and the further keys of a class's
+        frames, (N, ...). ValueError or OSError if it cannot be used.
         """
         usable = reader.numbers(item)
         if len(usable) < 2:
@@ -133,7 +135,8 @@ class Mixture(EpochDataset):
         rng.shuffle(frames)
         masked = reader.mask_prob > 0 and rng.random() < reader.mask_prob
         parts = [self.view(reader, item, number, size, masked, rng) for number in frames]
-        sample = {name: np.stack([part[name] for part in parts]) for name in parts[0]}
+        check_same_keys(reader.sequences[item], parts)
+        sample = {name: _joined([part[name] for part in parts]) for name in parts[0]}
         sample["poses"] = to_float32(sample["poses"])
         sparse = (sample["depth"] > 0).mean() < 0.1  # points, such as COLMAP's, make no surface
         return sample | {
@@ -162,7 +165,22 @@ class Mixture(EpochDataset):
             depth = depth * crop_map(frame.foreground, crop)
         if not depth.any() and reader.has_depth(item):
             raise _NoDepth(f"{reader.sequences[item]}, frame {number}: no depth in the view")
-        return {"images": image, "depth": depth, "intrinsics": crop.intrinsics, "poses": frame.pose}
+        view = {"images": image, "depth": depth, "intrinsics": crop.intrinsics, "poses": frame.pose}
+        if isinstance(frame, LabelledFrame):
+            view |= {name: crop_map(values, crop) for name, values in frame.maps.items()}
+            view |= frame.others
+        return view
+
+
+def _joined(values: list) -> np.ndarray | list:
+    """The values of a key in all views: one array, or a list if they are no arrays of one shape."""
+    try:
+        joined = np.stack(values)
+    except ValueError:
+        return values
+    if joined.dtype.kind not in "buif":
+        return values
+    return joined.view(data.Loose) if isinstance(values[0], data.Loose) else joined
 
 
 def to_float32(poses: np.ndarray) -> np.ndarray:
@@ -206,8 +224,11 @@ def unpack(batch: dict) -> dict[str, Tensor]:
     """What network and losses take of a collated batch: images (B, N, 3, H, W) in [0, 1],
     local_points (B, N, H, W, 3) in metres, mask (B, N, H, W) of the pixels with depth, intrinsics
     (B, N, 3, 3), poses (B, N, 4, 4), has_normals (B,) and, if the batch has it, has_depth (B,).
+    Further keys stay as they are.
     """
-    optional = {"has_depth": batch["has_depth"]} if "has_depth" in batch else {}
+    optional = {name: value for name, value in batch.items() if name not in BATCH_KEYS}
+    if "has_depth" in batch:
+        optional["has_depth"] = batch["has_depth"]
     return optional | {
         "images": batch["images"].permute(0, 1, 4, 2, 3).float() / 255,
         "local_points": unproject(batch["depth"], batch["intrinsics"]),
@@ -253,8 +274,9 @@ def sequences_of(samples: Iterable[Mixture]) -> Iterator[str]:
     """Places of the sequences that samples are drawn from."""
     for mixture in samples:
         for reader in mixture.readers:
+            root = str(reader.root)
             for item in range(len(reader)):
-                yield f"{reader.root}/{reader.name(item)}"
+                yield f"{root}/{reader.name(item)}"
 
 
 def open_split(name: str, section: dict, split: str) -> Reader:
@@ -280,9 +302,9 @@ def prepare(batch: dict, cfg, segformer: SegFormer | None = None) -> dict[str, T
     """A batch of the loader as network and losses take it."""
     batch = unpack(batch) | (given(batch) if cfg.model.network == "pi3x" else {})
     if cfg.model.train_conf:
-        batch["sky"] = torch.zeros_like(batch["mask"])
+        batch.setdefault("sky", torch.zeros_like(batch["mask"]))
         if segformer is not None:
-            batch["sky"] = segformer.sky(batch["images"], cfg.sky.normalize)
+            batch["sky"] = batch["sky"] | segformer.sky(batch["images"], cfg.sky.normalize)
     return batch
 
 
@@ -297,6 +319,61 @@ def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
 
     scenes = "--scenes 32 --val_scenes 0 --size 120x160"
     return replay.with_named_replay(dataset, cfg, log, "pi3", scenes, other)
+
+
+def sources_of(dataset: Mixture, cfg) -> list[object]:
+    """The sets that a training draws from, replay included, as `with_all_keys` takes them."""
+    sources = [_source_of(reader) for reader in dataset.readers]
+    if cfg.data.replay:
+        other = cfg.data.replay_from
+        sources.append(UserClass(other).source if is_class(other) else other)
+    return sources
+
+
+def _source_of(reader: Reader) -> object:
+    return reader.source if isinstance(reader, UserClass) else reader
+
+
+def names_of_sets(dataset: Mixture, held_out: dict[str, Mixture], cfg) -> dict[str, list[str]]:
+    """{option: the names of its sequences} of all data of a run, which its ranks compare."""
+    if dist.world_size() == 1:
+        return {}
+    keys = [f"data.{name}.root" for name in dataset.names or range(len(dataset.readers))]
+    readers = dict(zip(keys, dataset.readers, strict=True))
+    for name, samples in held_out.items():
+        key = "test_root" if cfg.data[name].get("test_root") else "root, held out"
+        readers[f"data.{name}.{key}"] = samples.readers[0]
+    if cfg.data.replay and cfg.data.replay_from != "generated":
+        readers["data.replay_from"] = open_reader("folder", cfg.data.replay_from)
+    if held_out and cfg.val.keep not in ("auto", "off", "generated"):
+        readers["val.keep"] = open_reader("folder", cfg.val.keep)
+    return {key: _names_with_lengths(reader) for key, reader in readers.items()}
+
+
+def _names_with_lengths(reader: Reader) -> list[str]:
+    lengths = enumerate(lengths_of(reader))
+    return [f"{reader.name(item)} ({frames} frames)" for item, frames in lengths]
+
+
+def with_all_keys(
+    read: Callable[..., dict], sources: list[object], warn: Callable[[str], None]
+) -> Callable[..., dict]:
+    """`read`, whose samples have the further keys of all sources: see common/sets/further.py."""
+    sizes_of = lambda sample: dict(zip("NHW", sample["depth"].shape, strict=True))
+    return further.with_all_keys(read, sources, sizes_of, warn, lead=("N",))
+
+
+def held_out_read(samples: Mixture, sources: list[object]) -> Callable[..., dict]:
+    """`read` of a validation set, with the keys of the training that draws from `sources`."""
+    reader = samples.readers[0]
+    read = with_all_keys(samples.read, [*sources, _source_of(reader)], lambda line: None)
+    trained = {key for source in sources for key in getattr(source, "further", ())}
+    for key in sorted(trained.difference(getattr(_source_of(reader), "further", ()))):
+        if dist.is_main():
+            tell_once(f"WARNING: {reader.root} has no '{key}': in validation 'has_{key}' is false")
+    if isinstance(reader, UserClass):
+        return read
+    return partial(storage.read_patiently, reader.root, read)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

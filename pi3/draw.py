@@ -8,6 +8,7 @@ from torch import Tensor
 
 from common.draw import colorize, contact_sheet, with_captions, with_title
 
+from .formats.user_class import BATCH_KEYS
 from .nets.geometry import transform
 
 FONT = cv2.FONT_HERSHEY_SIMPLEX
@@ -131,13 +132,23 @@ def overlap_picture(images: np.ndarray, seen: np.ndarray, names: list[str]) -> n
 
 
 def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:
-    """Images, true and predicted depth of up to six views of a batch's first sample."""
+    """Images, true and predicted depth of up to six views of a batch's first sample, and its
+    further keys that have a number for each pixel.
+    """
     images = batch["images"][0, :6].numpy()
     depth = out["local_points"][0, :6, ..., 2].detach().cpu().numpy()
     maps = both_depths(batch["depth"][0, :6].numpy(), depth)
     count = len(images)
+    shown = {"image": images, "true depth": maps[:count], "depth": maps[count:]}
+    for name, value in batch.items():
+        is_map = isinstance(value, Tensor) and value.shape == batch["depth"].shape
+        if is_map and name not in BATCH_KEYS:
+            labels = value[0, :6].numpy().astype(np.float32)
+            known = labels[np.isfinite(labels)]
+            limits = (known.min(initial=0), known.max(initial=1))
+            shown[name] = [colorize(view, *limits) for view in labels]
     rows = []
-    for name, row in {"image": images, "true depth": maps[:count], "depth": maps[count:]}.items():
+    for name, row in shown.items():
         sheet = contact_sheet([*row], columns=count, height=max(160, images.shape[1]))
         rows.append(with_captions(sheet, [f"{name}\nview {view}" for view in range(count)]))
     return with_title(np.concatenate(rows), batch.get("path", [""])[0])

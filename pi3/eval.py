@@ -1,6 +1,7 @@
 """Score Pi3 on sequences with known poses and depth.
 
 python pi3/eval.py --checkpoint model.safetensors --kind folder --data my_sequences
+python pi3/eval.py --checkpoint RUN --data my_data.py:HeldOut
 torchrun --nproc_per_node 4 pi3/eval.py --checkpoint RUN --benchmark sintel --data data/sintel
 
 pose        10 random views of a sequence: per cent of their pairs whose relative rotation (RRA) or
@@ -10,15 +11,15 @@ trajectory  every --stride-th frame in one pass: ATE and RPE after the best simi
 points      of the same: accuracy, completeness, normal consistency after similarity and ICP
 depth       of the same: errors after one alignment
 metres      of the same, with Pi3X: errors of depth and trajectory without any scale
+table       with a run's weights and its held-out sequences: the figures of its final table
 """
 
 import math
 import sys
 from argparse import ArgumentParser, BooleanOptionalAction, Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from copy import copy
-from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -38,28 +39,32 @@ from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.gpu import DEVICES
 from common.draw import contact_sheet, sheet_item
-from common.files import storage
 from common.files.faults import noting
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.images import write_image
 from common.progress import Measure, Result
+from common.sets.user_set import is_class
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from . import agreement, baselines, metrics, protocol
+from . import agreement, baselines, metrics, protocol, settings
 from .augment import nearest, scale_intrinsics
-from .dataset import REFERENCE, Mixture, to_float32, unpack
+from .dataset import REFERENCE, Mixture, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats.folder import AXES, DIRECTIONS
+from .formats.public import CO3D
 from .model import Pi3, Pi3X, as_arrays
 from .nets.given import Given, known_views
 from .nets.geometry import inference_size, transform
-from .readers import KINDS, Reader, open_reader
-from .refine import is_wanted, refine
+from .readers import KINDS, Reader, depth_flags, open_reader
+from .refine import MOST_VIEWS, refine
 from .weights import file_of, load_model
 from .x.loss import total_loss
+
+# Released versions had this here
+from .refine import is_wanted  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views
@@ -146,13 +151,18 @@ def summary(rows: list[dict]) -> dict[str, float]:
 
 @torch.no_grad()
 def validate(
-    state: TrainState, ready: Callable, sets: dict[str, Mixture], cfg, drawn: int = 0
+    state: TrainState,
+    ready: Callable,
+    sets: dict[str, Mixture],
+    cfg,
+    drawn: int = 0,
+    sources: Sequence[object] = (),
 ) -> Result:
     """Scores of the validation samples of a training, which the ranks share: means over all, and
     {"NAME/score": ...} of each data set if there are several; pictures of the first set's first
-    `drawn` samples. ready: see `dataset.prepare`.
+    `drawn` samples. ready: see `dataset.prepare`. sources: see `dataset.sources_of`.
     """
-    size = cfg.val.resolution or cfg.data.resolution or (518, 336)
+    size = settings.validation_size(cfg)
     device = next(state.model.parameters()).device
     rows, pictures, names, bad = {}, {}, {}, []
     for name, samples in sets.items():
@@ -161,7 +171,7 @@ def validate(
         rounds = math.ceil(count / dist.world_size())
         positions = range(dist.rank(), rounds * dist.world_size(), dist.world_size())
         keys = [[(min(position, count - 1), cfg.val.image_num, *size)] for position in positions]
-        read = partial(storage.read_patiently, samples.readers[0].root, samples.read)
+        read = held_out_read(samples, [*sources])
         loader = data.loader(data.Guarded(read), keys, cfg.workers)
         for position, batch in zip(positions, loader, strict=True):
             watch.at(position, "validate")
@@ -175,10 +185,7 @@ def validate(
             out, truth = as_arrays(out), truth_of(batch)
             depth = out["local_points"][..., 2]
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
-            row |= pose_scores(out, truth)
-            if truth["mask"].any():
-                row |= metrics.depth_errors(depth, truth["depth"], "median")
-            rows[name, position] = row
+            rows[name, position] = row | _sample_scores(out, truth)
             if position < drawn and samples is next(iter(sets.values())):
                 maps = both_depths(truth["depth"][:2], depth[:2])
                 columns = (truth["images"][:2], maps[:2], maps[2:])
@@ -194,6 +201,52 @@ def validate(
             means |= {f"{name}/{key}": value for key, value in summary(own).items()}
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
     return Result(means, samples, pictures, names)
+
+
+def _sample_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
+    scores = pose_scores(out, truth)
+    if truth["mask"].any():
+        scores |= metrics.depth_errors(out["local_points"][..., 2], truth["depth"], "median")
+    return scores
+
+
+def table_measures(has_depth: bool) -> list[Measure]:
+    """The rows of a run's final table. has_depth: of the held-out sequences."""
+    cameras = Measure("auc@30", "AUC@30 of the cameras", "%", higher_is_better=True)
+    if has_depth:
+        return [
+            Measure("point_error", "error of the points", "%", 100),
+            Measure("abs_rel", "error of the depth", "%", 100),
+            cameras,
+        ]
+    return [
+        cameras,
+        Measure("rot_deg", "median error of the rotations", "degrees"),
+        Measure("trans_deg", "median error of the directions of motion", "degrees"),
+    ]
+
+
+def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | None) -> dict:
+    """Print and return the scores of a run's validation samples. table: see `settings.of_run`."""
+    reader = copy(reader)
+    reader.z_far = table["z_far"]
+    if isinstance(reader, CO3D):  # no other set has masks
+        reader.mask_prob = table["mask_prob"]
+    samples = data.Guarded(Mixture([reader], [1.0], augment=False).read)
+    rows = []
+    positions = range(dist.rank(), table["samples"], dist.world_size())
+    for position in tqdm(positions, "table", disable=not dist.is_main(), delay=1):
+        watch.at(position, "table")
+        batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
+        out = predict(model, batch["images"].to(model.device), dtype)
+        rows.append(_sample_scores(as_arrays(out), truth_of(batch)))
+    means = summary([row for part in dist.gather(rows) for row in part])
+    measures = [it for it in table_measures(any(depth_flags(reader))) if it.name in means]
+    if dist.is_main():
+        figures = ", ".join(f"{it.title} {it.text(means[it.name])}" for it in measures)
+        scored = f"{table['samples']} samples of {table['views']} views, the network alone"
+        print(f"as in the run's table, {scored}: {figures}")
+    return means
 
 
 def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list[Measure]:
@@ -265,7 +318,7 @@ def find_scene(
         known = [value if name in args.conditions else None for name, value in parts.items()]
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
     out = predict_scene(model, truth["images"], dtype, given)
-    truth["refined"] = is_wanted(args.refine, args.checkpoint, len(frames))
+    truth["refined"] = settings.refines(model.inference, args, len(frames))
     if truth["refined"]:
         out = refine((reader.read(item, number).image for number in frames), out)
     return out, truth
@@ -332,7 +385,7 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
     maps = truth["maps"]
     views = zip(out["local_points"][..., 2], maps, strict=True)
     depth = [cv2.resize(z, true.shape[::-1], interpolation=cv2.INTER_CUBIC) for z, true in views]
-    pairs = np.stack(depth), np.stack(maps)
+    pairs = [np.concatenate([view.ravel() for view in part]) for part in (depth, maps)]
     limits = args.max_depth, args.clip
     most = getattr(args, "align_pixels", metrics.FITTED)
     scores = metrics.depth_errors(*pairs, args.align, *limits, args.align_lr, most)
@@ -381,12 +434,20 @@ def open_checked(args: Namespace) -> Reader:
     return reader
 
 
-def choose_frames(reader: Reader, args: Namespace) -> dict[int, tuple[list[int], list[int]]]:
-    """{item: (views drawn for the poses, frames for all else)} of the sequences to score."""
+def choose_frames(
+    reader: Reader, args: Namespace, problems: list[str] | None = None, limit: int | None = None
+) -> dict[int, tuple[list[int], list[int]]]:
+    """{item: (views drawn for the poses, frames for all else)} of the first `limit` sequences to
+    score. problems: a list that gets a line for each that cannot be opened.
+    """
     rng = np.random.RandomState(protocol.SEED)
     chosen = {}
     for item in range(len(reader)):
-        frames = reader.numbers(item)
+        if len(chosen) == limit:
+            break
+        frames = []
+        with nullcontext() if problems is None else noting(problems):
+            frames = reader.numbers(item)
         if len(frames) >= args.min_frames:
             drawn = rng.permutation(frames)[: args.views].tolist()
             chosen[item] = drawn, frames[:: args.stride][: args.max_frames]
@@ -404,17 +465,22 @@ def main() -> None:
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
         print("--amp has no effect: 16-bit precision needs a CUDA GPU")
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    if is_class(args.data):
+        if args.benchmark:
+            raise ValueError(f"{args.data}: --benchmark needs the published files, not a class")
+        args.kind = "folder"
     options = folder_options(args)
     if options and args.kind != "folder":
         raise ValueError(f"--{next(iter(options))} has no effect on data in the format {args.kind}")
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
+    unopened = []
     if benchmark:
         reader = protocol.open_benchmark(benchmark)
         official = protocol.choose_frames(benchmark, reader)
         chosen = {item: (frames, frames) for item, frames in official.items()}
     else:
         reader = open_checked(args)
-        chosen = choose_frames(reader, args)
+        chosen = choose_frames(reader, args, unopened, args.limit)
     items = {reader.name(item): item for item in list(chosen)[: args.limit]}
     if args.pictures:
         outputs = Outputs(args.pictures, "eval.py", [args.data], args.overwrite, "--pictures")
@@ -425,6 +491,10 @@ def main() -> None:
         outputs.check(drawings.values())
     model = load_model(args.checkpoint, device)
     tell_weights(file_of(args.checkpoint))
+    settings.tell(model.inference, args, "refine")
+    is_partial = benchmark or args.limit or args.conditions
+    asked = False if is_partial and not args.table else args.table
+    table = settings.find_table(model.inference, reader, asked)
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
 
@@ -441,7 +511,8 @@ def main() -> None:
         scored = sum(all(name in row for name in needed) for row in rows.values())
         benchmark.check_scored(scored, len(items))
         compared = benchmark.result({"this run": summary(list(rows.values()))}, scored)
-    report(rows, problems, args.out, compared=compared)
+    repeated = _score_table(model, reader, table, dtype) if table and rows else None
+    report(rows, unopened + problems, args.out, compared=compared, repeated=repeated)
 
 
 def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]:
@@ -463,9 +534,10 @@ def report(
     total=summary,
     kind="sequence",
     compared: dict | None = None,
+    repeated: dict | None = None,
 ) -> None:
     """Print and write the scores of all and of each; exit code 1 where some are left out.
-    compared: a `Benchmark.result`.
+    compared: a `Benchmark.result`. repeated: the scores of --table.
     """
     refined = {name: row.pop("refined", False) for name, row in rows.items()}
     if dist.is_main():
@@ -484,6 +556,7 @@ def report(
             each = {name: total([rows[name]]) | {"refined": refined[name]} for name in sorted(rows)}
             table = [{kind: name} | row for name, row in each.items()]
             content = {"all": result, f"{kind}s": each, "refined": any(refined.values())}
+            content |= {"table": repeated} if repeated else {}
             write_scores(out, content, table, compared)
             print(out)
         if compared:
@@ -517,7 +590,7 @@ def parse_arguments() -> Namespace:
     count = config.number(int, 1)
     at_least_two = config.number(int, 2)
     add("--checkpoint", "--ckpt", help=NAMES)
-    add("--data", required=True, help="data set folder")
+    add("--data", required=True, help="data set folder, or your own class as FILE.py:NAME")
     add("--kind", default="folder", choices=KINDS, help="format of the data set")
     add("--split", default="test", choices=["train", "test"], help="of data sets that have one")
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
@@ -527,7 +600,10 @@ def parse_arguments() -> Namespace:
     add("--no_check", action="store_true", help="score even if poses and depth do not fit")
     add("--permutation", action="store_true", help="also measure what the order of views changes")
     add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")
-    add("--refine", action=BooleanOptionalAction, help="bundle adjustment; default: with `base`")
+    words = f"bundle adjustment; default: for up to {MOST_VIEWS} views, if the weights say so"
+    add("--refine", action=BooleanOptionalAction, help=words)
+    words = "also score samples as the run's validation did; default: on its held-out sequences"
+    add("--table", action=BooleanOptionalAction, help=words)
     known = ["depths", "rays", "poses"]
     add("--conditions", nargs="+", choices=known, help="true values that Pi3X gets with the images")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")

@@ -33,6 +33,7 @@ from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
 
+from . import settings
 from .colmap import project_item, views_of, write_project
 from .export import OnnxPi3
 from .inputs import count_inputs, files_by_name, find_inputs, is_video
@@ -40,12 +41,13 @@ from .inputs import read_conditions, read_inputs, to_one_size, whole_shape
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
 from .parts import KEPT_BYTES, memory_of, predict_parts, usable
-from .refine import MOST_VIEWS, is_wanted, refine
+from .refine import MOST_VIEWS, refine
 from .results import PICTURES, scene_item, write_scene
 from .weights import NETWORKS, QUALITY, file_of, load_model
 
 # Released versions had these here
 from .parts import surest  # noqa: F401
+from .refine import is_wanted  # noqa: F401
 from .results import overview  # noqa: F401
 
 _COLMAP_POINTS = 100_000  # at most, as a start for Gaussian splatting; points.ply has the others
@@ -77,13 +79,14 @@ def main() -> None:
         results, project = _check_outputs(args, inputs, count)
 
         model, pixel_limit = _open_model(args, device)
+        settings.tell(model.inference, args, "refine", "edge")
         tell_unused(_unused_options(args, model) | unused_amp(args, device))
         _check_memory(count, pixel_limit)
 
         scene = _read(args, inputs, count, pixel_limit, _fixed_size(model))
         _refuse_new_damage(args, inputs, scene)
         out = _predict(args, model, device, inputs, scene)
-        _write(args, results, project, inputs, scene, out, isinstance(model, Pi3X))
+        _write(args, results, project, inputs, scene, out, model)
 
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], "matched" in out)
     if scene.failed:
@@ -109,9 +112,12 @@ def parse_arguments() -> Namespace:
     add("--conf", type=float, default=0.1, help="keep points with at least this confidence, 0 to 1")
     words = "also write OUT/colmap: the full-size images, cameras and points as a COLMAP project"
     add("--colmap", action="store_true", help=words)
-    words = f"bundle adjustment by SIFT matches; default: with `base` and up to {MOST_VIEWS} images"
+    words = (
+        f"bundle adjustment by SIFT matches; default: for up to {MOST_VIEWS} images, if the weights"
+        " say so, as do `base` and those fine-tuned from it"
+    )
     add("--refine", action=BooleanOptionalAction, help=words)
-    words = "remove points at edges of this kind; default: depth_normal, with `base` none"
+    words = "remove points at edges of this kind; default: as the weights say, or depth_normal"
     add("--edge", choices=["depth", "depth_normal", "none"], help=words)
     add("--pixel_limit", type=config.number(int, 196), help="default: as in training, <= 255,000")
     words = f"images that are processed together; default: {_CHUNK}, or as many as fit into memory"
@@ -258,11 +264,13 @@ def _predict(
         together = f"{min(count, chunk)} images together"
         remedy = "lower --chunk or --pixel_limit"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
-    if is_wanted(args.refine, args.checkpoint, count):
+    if settings.refines(model.inference, args, count):
         print("refining them by bundle adjustment with SIFT matches", flush=True)
         originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
         out = refine(originals, out, [view.camera for view in scene.views], whole=scene.whole)
         _tell_matches(out, scene.names)
+    elif settings.chosen(model.inference, args)["refine"]:
+        print(f"more than {MOST_VIEWS} images are refined only with --refine, as it takes long")
     return out
 
 
@@ -303,17 +311,15 @@ def _write(
     inputs: list[Path],
     scene: _Scene,
     out: dict[str, np.ndarray],
-    is_metric: bool,
+    model: Pi3 | OnnxPi3,
 ) -> None:
-    # The patches of `base` do not join smoothly: all their borders would count as edges.
-    edge = args.edge or ("none" if args.checkpoint == "base" else "depth_normal")
-    keep = usable(out, args.conf, edge)
+    keep = usable(out, args.conf, settings.chosen(model.inference, args)["edge"])
     for name, mask in scene.opaque.items():
         keep[scene.names.index(name)] &= mask
     about = {"names": np.array(scene.names), "keep": keep}
     if scene.times:
         about["times"] = np.array(scene.times)
-    unit = " m" if is_metric else ""  # else up to scale
+    unit = " m" if isinstance(model, Pi3X) else ""  # else up to scale
     with results.staging(_scene_item(args, inputs)) as stage:
         arrays, cloud = write_scene(stage, out, about, scene.images, args.max_points, unit)
     print(f"{keep.mean():.0%} of the points kept")

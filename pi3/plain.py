@@ -182,6 +182,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 "optimizer": optimizer.state_dict(),
                 "scaler": scaler.state_dict(),
             }
+            if "inference" in recipe:
+                checkpoint["inference"] = recipe["inference"]
             save_checkpoint(checkpoint, path)
 
     log.close()
@@ -579,7 +581,8 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
         if recipe["freeze_encoder"]:
             raise ValueError("the frozen encoder would be random: name weights with --init")
         return build_model(recipe), recipe
-    weights, config = read_weights(find_file(recipe["init"]))
+    path = find_file(recipe["init"])
+    weights, config = read_weights(path)
     if "metric_token" in weights:
         raise ValueError(f"{recipe['init']} is a Pi3X: train.py fine-tunes it")
 
@@ -592,6 +595,9 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
     # A whole Pi3. Its confidence head is dropped: stage 3 trains that last, on the finished network
     if config:
         recipe = recipe | {"model": known_arguments(Pi3, config) | {"train_conf": False}}
+        stored = read_file(path).get("inference", {})  # how infer.py is to run them
+        if inference := {key: stored[key] for key in ("refine", "edge") if key in stored}:
+            recipe = recipe | {"inference": inference}
     model = build_model(recipe)
     load_weights(model, weights, recipe["init"], optional=["conf_*"])
     if "conf_head.proj.weight" in weights:

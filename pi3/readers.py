@@ -8,10 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from common.sets import tartanair
+from common.sets.user_set import is_class
 
 from .formats import dtu, eth3d, nrgbd, public, re10k, seven_scenes, sintel, tum, video_depth
 from .formats.folder import RGBDFolder
 from .formats.sampling import Reader, tartanair_frames
+from .formats.user_class import UserClass
 
 # Released versions had these here
 from common.sets.folders import read_frame  # noqa: F401
@@ -24,7 +26,9 @@ KINDS += ("sintel", "seven_scenes", "nrgbd", "dtu", "eth3d", "re10k", "folder")
 
 
 def find_reader(root: str | Path) -> Reader:
-    """The reader of the training sequences in a folder, whatever its layout."""
+    """The reader of the training sequences in a folder, whatever its layout, or of FILE.py:NAME."""
+    if is_class(root):
+        return UserClass(root)
     for kind in KINDS[:-1]:
         with suppress(FileNotFoundError):
             return open_reader(kind, root)
@@ -32,7 +36,11 @@ def find_reader(root: str | Path) -> Reader:
 
 
 def open_reader(kind: str, root: str | Path, split: str = "train", **options) -> Reader:
-    """The reader of a layout: one of KINDS, or tum, bonn or kitti, which only benchmarks use."""
+    """The reader of a layout: one of KINDS, or tum, bonn or kitti, which only benchmarks use.
+    FILE.py:NAME is read alike for all of them, and has no splits.
+    """
+    if is_class(root):
+        return UserClass(root, kind, **options)
     if kind == "tartanair":
         return TartanAir(root, **options)
     if kind == "folder":
@@ -44,6 +52,20 @@ def open_reader(kind: str, root: str | Path, split: str = "train", **options) ->
     layouts |= {"re10k": re10k.RealEstate10K, "tum": tum.TUM}
     layouts |= {"bonn": video_depth.Bonn, "kitti": video_depth.KITTI}
     return layouts[kind](root, split, **options)
+
+
+def depth_flags(reader: Reader) -> list[bool]:
+    """Whether each sequence has depth; of a class, only the few that were read when it opened."""
+    if isinstance(reader, UserClass):
+        return reader.probed_depth
+    return [reader.has_depth(item) for item in range(len(reader))]
+
+
+def lengths_of(reader: Reader) -> list[int]:
+    """The number of usable frames in each sequence; of a large class, an estimate."""
+    if isinstance(reader, UserClass):
+        return reader.likely_lengths()
+    return [len(reader.numbers(item)) for item in range(len(reader))]
 
 
 class TartanAir(Reader, tartanair.TartanAir):

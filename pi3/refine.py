@@ -77,7 +77,7 @@ class Sights(NamedTuple):
 
 
 def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
-    """Whether to refine; asked: None where the user leaves it open."""
+    """For programs of released versions; the scripts ask the weights, by `settings.refines`."""
     return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked
 
 

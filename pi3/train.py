@@ -25,7 +25,6 @@ from torch import Tensor, nn
 from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.log import Logger, due
-from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
 from common.state import NoValidation, TrainState, new_state
@@ -33,12 +32,14 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import agreement, earlier
-from .dataset import open_data, plan, prepare, reference_source, sequences_of, with_replay
+from . import agreement, earlier, settings
+from .dataset import names_of_sets, open_data, plan, prepare, reference_source, sequences_of
+from .dataset import sources_of, with_all_keys, with_replay
 from .draw import draw_batch, points_of
-from .eval import changing_first, validate
+from .eval import changing_first, table_measures, validate
 from .model import Pi3
 from .nets import blocks, dinov2
+from .readers import depth_flags
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
 from .weights import file_of, stored_arguments, stored_config
 from .x.conditions import with_conditions
@@ -84,6 +85,7 @@ def main() -> None:
     if cfg.lora:
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     model = model.to(device)
+    run.compare(model, names_of_sets(dataset, held_out, cfg))
     sharded = shard(model, cfg)
     segformer = None
     if cfg.model.train_conf and cfg.sky.ckpt:
@@ -91,13 +93,14 @@ def main() -> None:
     ready = lambda batch: prepare(batch, cfg, segformer)
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
+    state.inference = settings.of_run(cfg, run.saved, held_out)
     step = run.restore(state)
     if cfg.compile:
         compile_blocks(model)
     net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log)
+    read = with_all_keys(with_replay(dataset, cfg, log), sources_of(dataset, cfg), log.text)
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
     keys = plan(cfg, step, last_step)
@@ -153,32 +156,23 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
     if not held_out:
         return NoValidation(cfg, state.log)
     warn_if_shared(state.log, sequences_of([dataset]), sequences_of(held_out.values()))
-    measures = [
-        Measure("point_error", "error of the points", "%", 100),
-        Measure("abs_rel", "error of the depth", "%", 100),
-        Measure("auc@30", "AUC@30 of the cameras", "%", higher_is_better=True),
-    ]
     readers = [reader for samples in held_out.values() for reader in samples.readers]
-    has_depth = any(reader.has_depth(item) for reader in readers for item in range(len(reader)))
-    if not has_depth:
-        measures = [
-            measures[-1],
-            Measure("rot_deg", "median error of the rotations", "degrees"),
-            Measure("trans_deg", "median error of the directions of motion", "degrees"),
-        ]
-    measures = changing_first(measures, state.model, has_depth)
+    has_depth = any(any(depth_flags(reader)) for reader in readers)
+    measures = changing_first(table_measures(has_depth), state.model, has_depth)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
         return NoValidation(cfg, state.log)
+    sources = sources_of(dataset, cfg)
     return Validation(
         cfg,
         state,
         checkpoints,
         measures,
         own=held_out,
-        score=lambda sets, drawn: validate(state, ready, sets, cfg, drawn),
+        score=lambda sets, drawn: validate(state, ready, sets, cfg, drawn, sources),
         reference=reference_source(),
         columns=["views", "ground truth", "depth"],
+        note=settings.table_note(state.inference, cfg),
     )
 
 

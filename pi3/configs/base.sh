@@ -14,4 +14,13 @@ $train
 $train --init workspace/pi3_lora --workspace workspace/pi3_lora_2 \
     --data.resolution "[224,168]" --epochs 6 --lr 3e-4 --encoder_lr 3e-4
 
-python -c "from common.weights import write_small; write_small('workspace/pi3_lora_2', 'workspace/pi3_base.safetensors', 'encoder.')"
+# Its cameras need refinement, and its patches do not join smoothly: all their borders would count as edges
+python - <<'END'
+import torch
+from common.weights import read_weights, write_small
+
+weights, about = read_weights("workspace/pi3_lora_2")
+inference = {"refine": True, "edge": "none"}
+torch.save({"model": weights, "config": about["config"], "inference": inference}, "workspace/pi3_base.pt")
+write_small("workspace/pi3_base.pt", "workspace/pi3_base.safetensors", "encoder.")
+END

@@ -77,7 +77,7 @@ data:
   re10k:                             # {train,test}/SEQUENCE.txt and SEQUENCE/images; poses without depth
     root: null
   folder:                            # your own: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
-    root: null
+    root: null                       # or your data set class, FILE.py:NAME, as for every root and test_root: formats/user_class.py
     exclude: null
     test_root: null                  # sequences to validate on; null: those of root
     depth_scale: 1000.0              # depth units per metre in 16-bit files
@@ -99,7 +99,7 @@ data:
   aug_crop: 16                       # each view is resized to up to 16 pixels more than needed; 0: off
   check: true                        # before training, test in some sequences that poses and depth fit together
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated sequences | a folder like that of `folder`
+  replay_from: generated             # generated sequences | a folder like that of `folder` | FILE.py:NAME
 
 val:
   samples:                           # validation samples of each data set; the same every time
@@ -120,7 +120,7 @@ val:
   drawn: 4                           # samples of the first set that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | sequences as of data.folder;
+  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or class as of data.folder;
                                      # auto: generated, if init is small
   keep_within: 0.05                  # the best weights may be worse there by this share
 
@@ -198,7 +198,7 @@ weight_decay: 0.05                   # not on biases and other vectors
 betas: [0.9, 0.999]
 cycle_momentum: true                 # the first beta goes from 0.85 to 0.95 instead, as in the published runs
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
-clip_loss: 10.0                      # a batch with a larger loss gives no gradient
+clip_loss: 10.0                      # a batch with a larger loss gives no gradient: raise it with the weights in `loss`
 amp: bf16                            # bf16 | fp16 | off
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network

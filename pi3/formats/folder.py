@@ -42,6 +42,15 @@ def from_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
     return np.linalg.inv(pose) if direction == "world_to_camera" else pose
 
 
+def check_form(depth_scale: float, poses: str, axes: str) -> None:
+    """ValueError for a unit of depth or a convention of poses that does not exist."""
+    if poses not in DIRECTIONS:
+        raise ValueError(f"poses is {poses!r}, it must be {' or '.join(DIRECTIONS)}")
+    if axes not in AXES:
+        raise ValueError(f"axes is {axes!r}, it must be one of {', '.join(AXES)}")
+    check_scale(depth_scale)
+
+
 def is_sequence(folder: Path) -> bool:
     """Whether a folder has color/, or poses beside images in a folder of another usual name."""
     if storage.is_dir(folder / "color"):
@@ -75,11 +84,7 @@ class RGBDFolder(sampling.Reader):
         has_normals: bool = True,
         camera: str | None = None,
     ):
-        if poses not in DIRECTIONS:
-            raise ValueError(f"poses is {poses!r}, it must be {' or '.join(DIRECTIONS)}")
-        if axes not in AXES:
-            raise ValueError(f"axes is {axes!r}, it must be one of {', '.join(AXES)}")
-        check_scale(depth_scale)
+        check_form(depth_scale, poses, axes)
         super().__init__(root, "folder")
         self.depth_scale = depth_scale
         self.pose_scale = pose_scale

@@ -40,6 +40,7 @@ from common.images import write_image
 from common.sets import check_files, survey, verdict
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
+from common.sets.user_set import is_class
 
 from ..agreement import UNSURE, examine_each
 from ..dataset import Mixture, unpack
@@ -56,6 +57,8 @@ SIZE = (168, 126)  # of the views that are read and drawn
 
 def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     """{"layout split": reader} of a data set. form: of plain folders, see `folder_options`."""
+    if is_class(root):
+        return {"class": open_reader("folder", root, **form)}
     for kind in KINDS:
         readers = {}
         for split in ("train", "test") if kind in ("scannet", "co3d") else ("train",):
@@ -122,7 +125,8 @@ def check_agreement(
     if fits:
         worst = min(fits, key=fits.get)
         share = f"{np.median(list(fits.values())):.0%}, at least {fits[worst]:.0%}, in {worst},"
-        labels = "poses and depth" if any(map(reader.has_depth, findings)) else "poses"
+        compared = (item for item, finding in findings.items() if not finding.error)
+        labels = "poses and depth" if any(map(reader.has_depth, compared)) else "poses"
         print(f"{labels}: {share} of the points land where another view shows them")
     problems = survey.report(findings, {}, scope, reader.name)
     if len({it.setting for it in findings.values() if not np.isnan(it.fit)}) > 1:
@@ -228,7 +232,10 @@ def convert(
         covered, faults = [], []
         try:
             read_frame, frames = _open_capture(folder, options)
-            with outputs.staging(items[name], faults) as stage:
+            has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
+            with outputs.converting(items[name], faults) as stage:
+                if not has_unit:  # first, as an interruption keeps what is written
+                    _note_no_unit(stage / place)
                 for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
                     with noting(faults):
                         covered.append(write_frame(stage / place, frame, read_frame(what), side))
@@ -236,7 +243,6 @@ def convert(
                     reason = f"; the others: {faults[0]}" if faults else ""
                     usable = f"{len(covered)} frames with a pose, an image and depth"
                     raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
-                has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
                 has_depth = any(share for share, _, _ in covered)
                 is_split = bool(val) and len(found) == 1 and len(covered) >= 8
                 val_folder = stage / "val" if is_split else None
@@ -283,9 +289,13 @@ def _finish_sequence(target: Path, has_depth: bool, has_unit: bool, val: Path | 
             for file in files[-(len(files) // 4) :]:
                 file.rename(val / target.name / part / file.name)
         print(f"{unstaged(val)}: the last quarter of the frames, which may resemble the others")
-    if not has_unit:
-        for folder in (target, val / target.name) if val else (target,):
-            (folder / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
+        if not has_unit:
+            _note_no_unit(val / target.name)
+
+
+def _note_no_unit(sequence: Path) -> None:
+    sequence.mkdir(parents=True, exist_ok=True)
+    (sequence / "scene.json").write_text('{"metric": false}\n', encoding="utf-8")
 
 
 def _describe(covered: list[tuple[float, float, float]], has_unit: bool, fit: float) -> str:
@@ -354,7 +364,7 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     command = commands.add_parser("check", help="list unusable frames and draw samples")
     add = command.add_argument
-    add("root", type=Path, help="data set folder, in any supported format")
+    add("root", type=Path, help="data set folder, in any supported format, or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     add("--samples", type=count, default=3, help="samples drawn from each split")
     add("--views", type=config.number(int, 2), default=4, help="views in a sample")
@@ -378,6 +388,9 @@ def main() -> None:
     commands.add_parser("index", help="rebuild ROOT/.index of the sequences").add_argument("root")
     args = parser.parse_args(config.commands(sys.argv[1:]))
 
+    given = args.source if args.command == "convert" else args.root
+    if args.command != "check" and is_class(given):
+        raise ValueError(f"{given}: {args.command} is for files; training reads a class as it is")
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
         return
@@ -398,7 +411,8 @@ def main() -> None:
         return
     if args.invalid_list:
         print("--invalid_list has no effect any more: frames without a pose are found and left out")
-    index.forget(args.root)  # frames may have been added or repaired in their places
+    if not is_class(args.root):
+        index.forget(args.root)  # frames may have been added or repaired in their places
     readers = find_readers(args.root, form)
     with check_files.writing(args):
         problems = _check_all(readers.values(), args)

@@ -99,6 +99,19 @@ def test_a_head_is_named_only_if_no_early_step_trains_it():
     assert lines[0].startswith("WARNING: no loss has trained never so far")
 
 
+@pytest.mark.parametrize("every, warned", [(4, True), (2, False)])
+def test_a_run_in_which_most_steps_have_no_gradient_says_so_once(every, warned):
+    model = nn.Sequential(nn.Linear(1, 1))
+    lines = []
+    unused = UnusedHeads(model, lines.append)
+    for step in range(50):
+        model.zero_grad()
+        ((step % every == 0) * model(torch.ones(1))).backward()
+        unused.check(finished=step == 49)
+        assert len(lines) == (warned and step >= 19)
+    assert not warned or lines[0].startswith("WARNING: 15 of the first 20 steps had no gradient")
+
+
 WITHOUT_LOSS = {
     "lbm": ({"loss.regression": 0}, "transformer.offset_head"),
     "stereo": ({"loss": "{stereo: {last: {function: disparity_l1_loss}}}"}, "classifier"),

@@ -1,0 +1,222 @@
+"""Your own data set class, FILE.py:NAME. An item is a sequence of frames: a list, or any object
+with a length that reads a frame when it is indexed. A frame is a dict:
+
+image        (H, W, 3) RGB in 0..255; frames may differ in size
+depth        (H, W) metres, or whole numbers in the unit of `depth_scale`; 0, negative, NaN: unknown
+intrinsics   (3, 3) or fx fy cx cy, in pixels whose centres are at whole numbers
+pose         (4, 4) or (3, 4), camera to world, OpenCV's axes
+
+Optional are `mask` (H, W), false where the depth is not to be used; `sky` (H, W), where the
+confidence learns 0; and three flags, the same in all frames of a sequence, which are true by
+default: `has_depth` (false: no depth is needed, and the cameras alone are trained), `has_normals`
+and `in_metres`. All other keys go into the batch, those of the image's size cropped like it.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median_low
+from typing import Any
+
+import numpy as np
+
+from common.sets.item import Item, Mistake
+from common.sets.rgbd import Frame
+from common.sets.user_set import UserSet
+
+from . import sampling
+from .folder import check_form, to_opencv
+
+# The keys that samples and batches have of their own
+BATCH_KEYS = frozenset(
+    {"images", "depth", "intrinsics", "poses", "has_normals", "has_depth", "in_metres"}
+    | {"sequence", "frames", "path", "set", "position", "bad", "local_points", "mask"}
+    | {"uses", "given_depth", "units", "pose_noise", "conditions", "with_depth", "with_pose"}
+)
+_FLAGS = ("has_depth", "has_normals", "in_metres")
+_UNSET = {"mask_bg": "rand", "frame_window": 80}  # options for files whose default is not null
+
+
+class LabelledFrame(Frame):
+    """A frame with further keys."""
+
+    maps: dict[str, np.ndarray]  # (H, W, ...)
+    others: dict[str, Any]
+
+
+class UserClass(sampling.Reader):
+    """The sequences of FILE.py:NAME. kind: its section of the config, for messages. The other
+    arguments are those of `RGBDFolder`; any that only files have is refused if it is set.
+    """
+
+    choose = staticmethod(sampling.video_frames)
+
+    def __init__(
+        self,
+        root: str | Path,
+        kind: str = "folder",
+        depth_scale: float = 1000.0,
+        pose_scale: float = 1.0,
+        poses: str = "camera_to_world",
+        axes: str = "opencv",
+        half_pixel: bool = False,
+        z_far: float | None = None,
+        has_normals: bool | None = True,
+        **for_files: object,
+    ) -> None:
+        for name, value in for_files.items():
+            if value is not None and value != _UNSET.get(name):
+                raise ValueError(f"{root}: `{name}` is for files, not for a class: leave it out")
+        check_form(depth_scale, poses, axes)
+        self.depth_scale = depth_scale
+        self.pose_scale = pose_scale
+        self.poses = poses
+        self.axes = axes
+        self.half_pixel = half_pixel
+        self.z_far = z_far
+        self.has_normals = has_normals is not False
+        self.kind = kind
+        self.root = Path(root)
+        self.left_out = ""
+        self.source = UserSet(root)
+        self.indices: Sequence[int] = range(len(self.source))  # the user's, of each sequence
+        self._flags: tuple[int, dict[str, bool]] = (-1, {})  # of the last frame, and its item
+        self._lengths: dict[int, int] = {}  # of the probed sequences, by the user's index
+        self.probed_depth = self.source.probe(self._probe)  # whether each of those has depth
+
+    def _probe(self, item: int) -> bool:
+        count = self.source.frame_count(item)
+        if count < 2:
+            raise ValueError(f"{self.source.where(item)} has {count} frames, expected at least 2")
+        ends = [self.frame(item, number) for number in (0, count - 1)]
+        check_same_keys(self.source.where(item), [end.maps | end.others for end in ends])
+        self._lengths[item] = count
+        return self.has_depth(item)
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    @property
+    def sequences(self) -> "_Places":  # pyright: ignore[reportIncompatibleVariableOverride]
+        return _Places(self.source, self.indices)
+
+    def keep(self, items: list[int]) -> None:
+        self.indices = [self.indices[item] for item in items]
+        self._flags = (-1, {})
+
+    def name(self, item: int) -> str:
+        return str(self.indices[item])
+
+    def usable(self, item: int) -> list[int]:
+        return list(range(self.source.frame_count(self.indices[item])))
+
+    def likely_lengths(self) -> list[int]:
+        """The frames of each sequence, without reading any more: as the probed ones suggest."""
+        usual = median_low(self._lengths.values())
+        return [self._lengths.get(index, usual) for index in self.indices]
+
+    def has_depth(self, item: int) -> bool:
+        return self._flag(item, "has_depth")
+
+    def with_normals(self, item: int) -> bool:
+        return bool(self.has_normals) and self._flag(item, "has_normals")
+
+    def in_metres(self, item: int) -> bool:
+        return self._flag(item, "in_metres") if self.metres is None else self.metres
+
+    def _flag(self, item: int, name: str) -> bool:
+        last, flags = self._flags
+        if last != item:
+            (first,) = self.source.frames(self.indices[item], [0])
+            flags = _flags_of(first)
+        return flags[name]
+
+    def frame(self, item: int, number: int) -> LabelledFrame:
+        (values,) = self.source.frames(self.indices[item], [number])
+        flags = _flags_of(values)
+        image = values.image("image")
+        depth = _depth_of(values, flags["has_depth"])
+        intrinsics = _intrinsics_of(values)
+        if self.half_pixel:
+            intrinsics[:2, 2] -= 0.5
+        pose = to_opencv(_pose_of(values), self.poses, self.axes)
+        pose[:3, 3] /= self.pose_scale
+        frame = LabelledFrame(image, depth, intrinsics, pose)
+        frame.maps, frame.others = values.further(BATCH_KEYS, follow=[("H", "W")])
+        if "sky" in values:
+            frame.maps["sky"] = values.array("sky", ("H", "W"), bool)
+        self._flags = (item, flags)
+        return frame
+
+
+class _Places:
+    """What messages call each sequence, made when it is asked for."""
+
+    def __init__(self, source: UserSet, indices: Sequence[int]) -> None:
+        self._source = source
+        self._indices = indices
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, item: int) -> str:
+        return self._source.where(self._indices[item])
+
+
+def check_same_keys(where: object, frames: Sequence[dict[str, Any]]) -> None:
+    """Mistake if some frames of a sequence have a key that others lack."""
+    for frame in frames:
+        for key in sorted(frame.keys() ^ frames[0].keys()):
+            expected = "it in all frames of a sequence; fill it with a value that the loss ignores"
+            raise Mistake(f"{where}: '{key}' is only in some frames, expected {expected}")
+
+
+def _flags_of(values: Item) -> dict[str, bool]:
+    flags = {name: values.value(name, True) for name in _FLAGS}
+    for name, flag in flags.items():
+        if not np.isscalar(flag) or flag not in (0, 1):
+            raise values.mistake(name, f"is a {type(flag).__name__}", "True or False")
+    return {name: bool(flag) for name, flag in flags.items()}
+
+
+def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
+    """Depth in its own type, as that says what the unit is."""
+    stored = values.value("depth")
+    size = (values.sizes["H"], values.sizes["W"])
+    depth = np.zeros(size, np.float32)
+    if has_depth:
+        dtype = np.float32 if isinstance(stored, list) else np.asarray(stored).dtype
+        depth = values.array("depth", ("H", "W"), dtype)
+    if "mask" in values:
+        depth[~values.array("mask", ("H", "W"), bool)] = 0
+    return depth
+
+
+def _intrinsics_of(values: Item) -> np.ndarray:
+    if _length_of(values, "intrinsics") == 4:
+        fx, fy, cx, cy = values.array("intrinsics", (4,), float)
+        K = np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]])
+    else:
+        K = values.array("intrinsics", (3, 3), float)
+    if not np.allclose(K[2], (0, 0, 1)):
+        raise values.mistake("intrinsics", f"has the last row {K[2].tolist()}", "0 0 1")
+    width, height = values.sizes["W"], values.sizes["H"]
+    if not (1 < K[0, 2] < width and 1 < K[1, 2] < height):
+        found = f"has the principal point ({K[0, 2]:.4g}, {K[1, 2]:.4g})"
+        raise values.mistake("intrinsics", found, f"pixels of the image of {width}x{height}")
+    return K
+
+
+def _pose_of(values: Item) -> np.ndarray:
+    pose = np.eye(4)
+    rows = 3 if _length_of(values, "pose") == 3 else 4
+    pose[:rows] = values.array("pose", (rows, 4), float)
+    if not np.isfinite(pose).all():  # as where tracking failed: only this frame is unusable
+        raise ValueError(f"{values.where}: 'pose' is not finite")
+    if not np.allclose(pose[3], (0, 0, 0, 1), atol=1e-4):
+        raise values.mistake("pose", f"has the last row {pose[3].tolist()}", "0 0 0 1")
+    return pose
+
+
+def _length_of(values: Item, key: str) -> int:
+    value = values.value(key)
+    return len(value) if isinstance(value, np.ndarray | list | tuple) else 0

@@ -1,0 +1,135 @@
+"""Trained weights of pi3 behave in use as their run reported."""
+
+import json
+import re
+import shutil
+
+import numpy as np
+import pytest
+import torch
+from runs import ROOT, checkpoint, script
+from test_pi3_class import fit
+from test_pi3_own import walk, write_sequence
+from test_pi3_train import WIDTHS
+
+from common.files.mapped import read_metadata
+from common.weights import read_weights
+from pi3 import agreement, plain
+from pi3.model import Pi3, Pi3X
+from pi3.readers import RGBDFolder
+from pi3.tools import convert
+from pi3.weights import load_model
+
+STORED = {"refine": True, "edge": "none"}
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    """Sequences, weights that ask for refinement, and a run that began with them."""
+    folder = tmp_path_factory.mktemp("settings")
+    write_sequence(folder / "data" / "one", walk(8)[:4])
+    write_sequence(folder / "data" / "val" / "two", walk(8)[4:])
+    torch.manual_seed(0)
+    content = {"model": Pi3(**WIDTHS).state_dict(), "config": WIDTHS, "inference": STORED}
+    torch.save(content, folder / "init.pt")
+    shutil.copy(folder / "init.pt", folder / "gone.pt")
+    words = [folder / "data", folder / "run", f"init={folder}/gone.pt", "data.folder.z_far=5"]
+    fit(*words, "max_steps=1")
+    (folder / "gone.pt").unlink()
+    (folder / "said.txt").write_text(fit(*words))
+    return folder
+
+
+def test_base_has_its_settings_in_its_file():
+    assert json.loads(read_metadata(ROOT / "pi3/base.safetensors")["inference"]) == STORED
+    assert load_model("small").inference == {} == Pi3(**WIDTHS).inference
+
+
+def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
+    assert checkpoint(home / "run", 3)["inference"].items() >= STORED.items()
+    words = ["pi3/infer.py", home / "data/one/color", "--checkpoint", home / "run", "--out"]
+    output = script(*words, tmp_path / "a")
+    assert "settings: refine on (from the weights), edge none (from the weights)" in output
+    assert "refining them" in output and "100% of the points kept" in output
+    output = script(*words, tmp_path / "b", "--no-refine")
+    assert "refine off (option)" in output and "refining them" not in output
+
+
+def test_eval_prints_the_figures_of_the_table(home, tmp_path):
+    said = (home / "said.txt").read_text()
+    assert "--table" in said and "--no-refine" in said
+    words = ["pi3/eval.py", "--checkpoint", home / "run", "--no_check", "--metrics", "pose"]
+    output = script(*words, "--data", home / "data/val", "--out", tmp_path / "scores.json")
+    progress = json.loads((home / "run/progress.json").read_text())
+    best = progress["scores"][str(progress["best"])]["own"]
+    scores = json.loads((tmp_path / "scores.json").read_text())
+    assert scores["refined"]
+    for name in ("point_error", "abs_rel", "auc@30"):
+        assert scores["table"][name] == pytest.approx(best[name])
+    figure = re.search(r"as in the run's table.*error of the points (\S+) %", output)[1]
+    assert float(figure) == pytest.approx(100 * best["point_error"], rel=0.01)
+    words += ["--data", home / "data/one", "--no-refine"]
+    assert "run's table" not in script(*words) and "run's table" in script(*words, "--table")
+
+
+@pytest.mark.parametrize("name", ["a.pt", "a.safetensors"])
+def test_converted_weights_have_the_format_of_their_suffix_and_their_settings(home, tmp_path, name):
+    script("pi3/tools/convert.py", "-i", home / "init.pt", "-o", tmp_path / name)
+    model = load_model(tmp_path / name)
+    assert model.inference == STORED
+    torch.testing.assert_close(model.state_dict(), read_weights(home / "init.pt")[0])
+    recipe = plain.TINY | {"init": str(tmp_path / name)}
+    assert plain.initial_model(recipe)[1]["inference"] == STORED
+
+
+def test_convert_has_a_line_for_every_argument_that_the_official_code_lacks():
+    pi3 = dict.fromkeys(["conf_head.proj.weight"])
+    x = dict.fromkeys([*pi3, "metric_token", "depth_encoder.norm.weight"])
+    lines = lambda weights, **config: "\n".join(convert._differences(weights, config, {}))
+    assert lines(pi3) == lines(x, conv_widths=[256, 128, 64], network="pi3x") == ""
+    assert lines(pi3, metric_dim=1, checkpointing=False, rope_angles="activation") == ""
+    assert "without a confidence head" in lines({})
+    assert "global point head" in lines(pi3 | {"global_point_head.proj.weight": None})
+    assert "layers for conditions" in lines(pi3 | {"metric_token": None})
+    assert 'pos_type="rope50"' in lines(pi3, rope_base=50.0)
+    assert "in float32" in lines(pi3, rope_angles="float32")
+    assert "PIXEL_LIMIT=50176" in lines(pi3, resolution=[224, 224])
+    arguments = convert._defaults(Pi3) | convert._defaults(Pi3X)
+    for key in arguments.keys() - {*convert._TRAINING, *convert._NAMED}:
+        assert lines(x, **{key: "other"}).endswith(f"differs in {key}")
+
+
+def test_batches_above_clip_loss_are_named_early(home, tmp_path):
+    more = ["clip_loss=0.001", "iters_per_epoch=7", "val.samples.folder=0"]
+    output = fit(home / "data", tmp_path, *more)
+    assert "100% of the batches in the first 5 steps gave no gradient" in output
+    assert "above clip_loss (0.001)" in output and "no loss has trained" not in output
+    assert output.count("gave no gradient") == 1
+
+
+def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(plain.TINY, "clip_loss", 0.001)
+    monkeypatch.setitem(plain.TINY, "workers", 0)
+    words = [home / "data", tmp_path, "--tiny", "--steps", 1, "--init", home / "init.pt"]
+    monkeypatch.setattr("sys.argv", ["plain.py", *map(str, words)])
+    plain.main()
+    assert "1 of 1 batches gave no gradient, as their loss is above" in capsys.readouterr().out
+    assert load_model(tmp_path).inference == STORED
+
+
+def test_plain_leaves_out_hidden_folders(home, tmp_path):
+    for name in ("one", ".copy", ".written/a.new/two"):
+        shutil.copytree(home / "data/one", tmp_path / name)
+    (tmp_path / ".written/a.new/Easy/P000/image_left").mkdir(parents=True)
+    assert plain.Samples(tmp_path, (28, 42)).folders == [tmp_path / "one"]
+
+
+def test_the_check_judges_the_depth_of_a_lidar(tmp_path):
+    def line(name, known, **form):
+        frames = [(image, depth * known, pose) for image, depth, pose in walk(8)]
+        return agreement.check([RGBDFolder(write_sequence(tmp_path / name, frames, **form))])[0]
+
+    rng = np.random.default_rng(0)
+    known = rng.random((120, 160)) < 0.007
+    assert int(re.search(r"poses and depth fit, (\d+)%", line("right", known))[1]) > 80
+    assert "too few of the matched points have depth" in line("few", rng.random((120, 160)) < 2e-4)
