@@ -89,9 +89,14 @@ def convert(
     items = {folder: _object_item(folder, out, clockwise) for folder in folders}
     outputs.check(items.values())
     bad = []
-    for folder, item in tqdm(items.items(), "convert", unit="object"):
-        with noting(bad), outputs.staging(item) as stage:
-            convert_object(folder, stage / item.name, resolution, clockwise)
+    for done, (folder, item) in enumerate(tqdm(items.items(), "convert", unit="object")):
+        try:
+            with noting(bad), outputs.staging(item) as stage:
+                convert_object(folder, stage / item.name, resolution, clockwise)
+        except KeyboardInterrupt:
+            remedy = "run the same command again to complete it"
+            tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
+            raise
     return bad
 
 
@@ -192,12 +197,12 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
     outputs.check([item])
     bad = []
-    with outputs.staging(item, bad) as stage:
-        write_whole(stage / RECORD, [json.dumps(source.record()).encode()])
+    with outputs.converting(item, bad) as folder:
+        write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
         for name in tqdm(dataset.names, "prepare", unit="object"):
             with noting(bad):
                 pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
-                write_arrays(stage / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
+                write_arrays(folder / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
     return bad
 
 
