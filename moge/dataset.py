@@ -282,13 +282,18 @@ def completed(
     return with_all_keys(read, _user_sets(dataset), sizes_of, warn)
 
 
+def open_replay(dataset: MoGeDataset, cfg, path: Path) -> MoGeDataset:
+    """The images that `data.replay` mixes into a data set."""
+    label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
+    entry = {"name": "replay", "path": str(path), "label_type": label}
+    return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+
+
 def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
     """`dataset.read`, which with `data.replay` also gives images of `data.replay_from`."""
 
     def other(folder: Path, generated: bool) -> MoGeDataset:
-        label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
-        entry = {"name": "replay", "path": str(folder), "label_type": label}
-        replayed = MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
+        replayed = open_replay(dataset, cfg, folder)
         dataset.replayed = replayed.sources
         return replayed
 

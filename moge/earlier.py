@@ -2,6 +2,8 @@
 
 import fnmatch
 
+from torch import nn
+
 from common import config
 from common.log import Logger
 from common.saved import Saved
@@ -28,3 +30,15 @@ def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
             del entry[_ZOOM]
             kept = f"{_ZOOM} stays {cfg.data[_ZOOM]}, as when this run began"
             log.text(f"{name}: {kept}; to change that, add data.datasets.{i}.{_ZOOM}=[0.5,1.0]")
+
+
+def not_in_optimizer(
+    model: nn.Module, parts: list[nn.Module], saved: Saved | None
+) -> list[nn.Module]:
+    """Those of a model's parts that a resumed optimizer has no parameters of. Up to 0.9 it held the
+    LoRA factors of blocks that never run, so these must stay trainable.
+    """
+    groups = saved.training.get("optimizer", {}).get("param_groups", []) if saved else []
+    held = [name for group in groups for name in group.get("param_names", [])]
+    names = {module: name for name, module in model.named_modules()}
+    return [part for part in parts if not fnmatch.filter(held, f"{names[part]}.*")]

@@ -6,6 +6,7 @@ torchrun --nproc_per_node 4 moge/eval.py --checkpoint model.pt --benchmark moge2
 """
 
 import argparse
+import json
 import math
 import sys
 import time
@@ -53,7 +54,7 @@ from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .readers import unit_of
-from .weights import file_of, load_model
+from .weights import file_of, load_model, tell_tokens
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PUBLISHED = Path(__file__).parent / "configs" / "eval.json"
@@ -287,6 +288,34 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
     return Result(scores, samples, pictures, {row: name for name, row in places.items()})
 
 
+def validation_note(sets: list[dict], cfg, device: torch.device) -> str:
+    """A line with the options under which eval.py gives the scores of `validate`; "" for none."""
+    options = {entry["name"]: _options_of(entry, cfg.val.images, device) for entry in sets}
+    if not any(options.values()):
+        return ""
+    if len(set(options.values())) == 1:
+        return f"eval.py gives the scores of the held-out images with {options[sets[0]['name']]}"
+    each = [f"{name} with {words or 'its defaults'}" for name, words in options.items()]
+    return f"eval.py gives the scores of {', and of '.join(each)}"
+
+
+def _options_of(entry: dict, limit: int | None, device: torch.device) -> str:
+    """What eval.py needs beside --data to score a set as the validation does."""
+    changed = {key: entry[key] for key in KEYS if entry[key] != KEYS[key]}
+    del changed["path"], changed["name"]
+    if is_class(entry["path"]):
+        changed.pop("split", None)
+    if changed.keys() <= {"split", "width", "height", "depth_unit"}:
+        words = [f"--{key} {value}" for key, value in changed.items()]
+    else:
+        words = [f"a --config file whose set has {json.dumps(changed)}"]
+    if limit and limit < len(entry["images"]):
+        words.append(f"--limit {limit}")
+    if device.type == "cuda":  # the default of `MoGe.infer`
+        words.append("--fp16")
+    return " ".join(words)
+
+
 def changing_first(measures: list[Measure], state: TrainState) -> list[Measure]:
     """The measures that the trained parts can change, then the others; [] if none can change. The
     first one chooses the best weights.
@@ -417,7 +446,8 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     add("--version", choices=["v1", "v2"], help="fail if the weights are of another version")
     level = config.number(float, 0, 9)
     add("--resolution_level", type=level, default=9, help="of the network: 0, fast, to 9, fine")
-    add("--num_tokens", type=config.number(int, 4), help="image patches; or --resolution_level")
+    words = "image patches, instead of --resolution_level; default: the most that was trained"
+    add("--num_tokens", type=config.number(int, 4), help=words)
     add("--device", help=DEVICES)
     words = f"precision of the network on a GPU; default: {amp}"
     add("--amp", choices=["off", "on", "bf16", "fp16"], default=amp, help=words)
@@ -520,6 +550,8 @@ def main() -> None:
     for outputs, item in chain(*files.values()):
         outputs.check([item])
     model = open_model(args, device)
+    if not benchmark:
+        tell_tokens(model, args.num_tokens, args.resolution_level)
     methods[method] = predictor(model, **model_options(args, device))
 
     def write(about: dict, sample: dict, predictions: dict) -> None:

@@ -26,7 +26,7 @@ from common.zoo.messages import NAMES, tell_weights
 
 from .model import PATCH, MoGe, MoGeV1, MoGeV2
 from .nets.dinov2 import DINOv2
-from .weights import file_of, load_model
+from .weights import file_of, load_model, tell_tokens
 
 INNER = {"v1": "canvas", "v2": "grid"}  # what the size is called at which a version sees images
 _ATTRIBUTES = ("version", "num_tokens_range", "mask_threshold")  # stored as metadata
@@ -139,6 +139,7 @@ def main() -> None:
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
+    tell_tokens(model, args.num_tokens)
     if args.num_tokens and not args.size:
         print(f"--num_tokens {args.num_tokens} becomes the file's default; --size would fix it")
     export_model(model, args.out, args.size, args.num_tokens, str(args.checkpoint))

@@ -65,7 +65,7 @@ from .results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
 from .results import write_geometry, write_panorama
 from .results import overview  # noqa: F401 - released versions had it here
 from .video import write_video
-from .weights import NETWORKS, QUALITY, file_of
+from .weights import NETWORKS, QUALITY, file_of, tell_tokens
 
 SHOWN = 8  # images in TensorBoard's 3-D view
 LARGEST = 1920 * 1080  # pixels of the results, where --resize does not tell: 55 bytes each
@@ -270,6 +270,8 @@ def _open_model(args: argparse.Namespace, device: torch.device, inputs: list[_Wo
     model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device)
     if args.version not in (None, model.version):
         raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
+    if not (isinstance(model, OnnxMoGe) and model.file.about["size"]):
+        tell_tokens(model, args.num_tokens, args.resolution_level)
     if all(work.is_video for work in inputs) and getattr(model, "normal_head", None):
         model.normal_head = None  # a video's results have no normals
     return model

@@ -370,6 +370,30 @@ def metric_scale_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     return {"loss": error.square() * known}
 
 
+@in_float32
+def preserving_losses(out: dict, first: dict, names: list[str]) -> dict[str, Tensor]:
+    """{"preserve_NAME": (B,)}: the squared change of the "mask", the "normal" or the "metric_scale"
+    against `first`, the output of the initial weights. Both are as the network returns them. This
+    is no published loss.
+    """
+    valid = first.get("mask", torch.ones_like(first["points"][..., 0])) > 0.5
+    losses = {}
+    if "mask" in names:
+        losses["preserve_mask"] = (out["mask"] - first["mask"]).square().mean((1, 2))
+    if "normal" in names:
+        change = (out["normal"] - first["normal"]).square().sum(-1)
+        losses["preserve_normal"] = weighted_mean(change, valid)
+    if "metric_scale" in names:
+        losses["preserve_metric_scale"] = (_log_size(out, valid) - _log_size(first, valid)).square()
+    return losses
+
+
+def _log_size(out: dict, valid: Tensor) -> Tensor:
+    """Logarithm (B,) of a scene's size in metres, measured across the view: z has a free shift."""
+    from_axis = (out["points"][..., :2].square().sum(-1) + 1e-12).log() / 2
+    return weighted_mean(from_axis, valid) + out["metric_scale"].log()
+
+
 def output(out: dict, name: str) -> Tensor:
     """What a loss needs of the network; ValueError where that has no such head."""
     if name not in out:

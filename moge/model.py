@@ -56,6 +56,11 @@ class MoGe(nn.Module):
     def device(self) -> torch.device:
         return next(self.parameters()).device
 
+    def tokens_at(self, resolution_level: float = 9) -> int:
+        """The number of tokens at a level from 0 to 9, within the range that the weights store."""
+        low, high = self.num_tokens_range
+        return int(low + resolution_level / 9 * (high - low))
+
     @torch.no_grad()
     def infer(
         self,
@@ -85,8 +90,7 @@ class MoGe(nn.Module):
             image = image[None]
         inputs = {key: self._as_batch(key, value, single) for key, value in inputs.items()}
         if num_tokens is None:
-            low, high = self.num_tokens_range
-            num_tokens = int(low + resolution_level / 9 * (high - low))
+            num_tokens = self.tokens_at(resolution_level)
         if dtype is None and use_fp16 and image.is_cuda:
             dtype = torch.float16
         with eval_mode(self), torch.autocast(image.device.type, dtype, enabled=dtype is not None):

@@ -16,6 +16,7 @@ reproduce the paper. The differences that change the trained model:
   a view without depth is not drawn again
 - with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
   which needs the sky marked as infinite
+- fine-tuning preserves the mask, normals and scale of --init where the data cannot judge them
 - a GPU computes in 16 bits, not in float32; the average of the weights has a warm-up
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
@@ -24,12 +25,13 @@ data, replacing unreadable samples, validation, numbered checkpoints and LoRA.
 """
 
 import argparse
+import copy
 import json
 import math
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -52,6 +54,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from .loss import affine_invariant_global_loss, affine_invariant_local_loss, edge_loss, planes
 from .loss import mask_bce_loss, mask_l2_loss, metric_scale_loss, normal_loss, normal_map_loss
+from .loss import preserving_losses
 from .model import MoGe, kind_and_arguments
 from .nets.geometry import depth_to_points, points_to_normal
 from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
@@ -80,6 +83,7 @@ PUBLISHED: Recipe = {
     "label_type": "synthetic",  # how exact the depth is, see PATCH_LEVELS
     "only_known": ("sfm", "lidar"),  # label types whose pixels without depth do not train the mask
     "depth_unit": None,  # metres per unit of depth, for MoGe-2's scale; None: not metric
+    "preserve": None,  # outputs that stay as in --init; None: those that the data cannot judge
     "align_resolution": 32,  # samples per side, from which the global loss finds scale and shift
     "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
     "steps": 160_000,
@@ -148,9 +152,11 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         samples = Samples(args.data, augment=recipe["augment"])
         _print(f"data: {samples}")
         model, recipe = _new_or_resumed_model(recipe, saved, path)
+        recipe = recipe | {"preserve": _preserved_outputs(model, samples, recipe)}
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
+    teacher = _teacher(model, recipe, saved)
     _print_summary(model, recipe, world_size)
 
     optimizer = build_optimizer(model, recipe)
@@ -170,6 +176,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
             batches = [next(stream) for _ in range(recipe["accumulation"])]
+        if teacher:
+            batches = [_with_targets(teacher, batch, recipe, step - 1) for batch in batches]
         torch.manual_seed(hash((recipe["seed"], step, rank)))  # the same draws after a resume
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, log.history)
@@ -185,7 +193,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             checkpoint = {
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
                 "trained": {name: parameter.detach() for name, parameter in trained.items()},
-                "config": recipe["model"],
+                "config": _stored_config(model, recipe),
+                "teacher": teacher.state_dict() if teacher else {},
                 "recipe": recipe,
                 "step": step,
                 "optimizer": optimizer.state_dict(),
@@ -242,13 +251,10 @@ def compute_loss(
 
     history: a list that receives the terms of the loss, for TensorBoard.
     """
-    image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
-    num_tokens, most = recipe["num_tokens"]
-    if step > recipe["low_resolution_steps"]:
-        shared = np.random.default_rng([recipe["seed"], step, 0, 1])  # the same on all ranks
-        num_tokens = int(shared.integers(num_tokens, most + 1))
-    with torch.autocast(image.device.type, amp_dtype(image.device), enabled=image.is_cuda):
-        out = net(image, num_tokens)
+    out = _predict(net, batch, recipe, step)
+    preserved = recipe.get("preserve") or []
+    first = {name: batch[f"first_{name}"] for name in out if f"first_{name}" in batch}
+    preserving = preserving_losses(out, first, preserved) if first else {}
 
     sky = batch["depth"].isinf()
     depth = batch["depth"] * (recipe["depth_unit"] or 1)
@@ -270,9 +276,22 @@ def compute_loss(
         if recipe["label_type"] == "synthetic":
             terms["normal"] = normal_loss(out, truth)["loss"]
         terms["mask_l2"] = mask_l2_loss(out, truth)["loss"]
+    if "mask" in preserved:  # without sky, the mask would learn that everything is valid
+        terms |= {name: 0 * terms[name] for name in ("mask", "mask_l2") if name in terms}
+    terms |= preserving
     if history is not None:
         history.append({name: term.detach() for name, term in terms.items()})
     return torch.stack(list(terms.values())).sum(0).mean()
+
+
+def _predict(net: nn.Module, batch: Batch, recipe: Recipe, step: int) -> Batch:
+    image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) uint8 -> (B, 3, H, W)
+    num_tokens, most = recipe["num_tokens"]
+    if step > recipe["low_resolution_steps"]:
+        shared = np.random.default_rng([recipe["seed"], step, 0, 1])  # the same on all ranks
+        num_tokens = int(shared.integers(num_tokens, most + 1))
+    with torch.autocast(image.device.type, amp_dtype(image.device), enabled=image.is_cuda):
+        return net(image, num_tokens)
 
 
 def version_2_terms(out: Batch, truth: Batch, recipe: Recipe) -> Batch:
@@ -534,7 +553,42 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
         recipe = recipe | {"model": recipe["model"] | {"encoder": encoder, "encoder_options": None}}
     model = build_model(recipe)
     load_weights(model.get_submodule("backbone"), weights, recipe["init"], optional=["mask_token"])
-    return model, recipe
+    return model, recipe | {"preserve": []}  # the head has nothing to preserve
+
+
+def _preserved_outputs(model: MoGe, samples: Samples, recipe: Recipe) -> list[str]:
+    """The recipe's, or else those that fine-tuning would damage, for lack of ground truth."""
+    if recipe.get("preserve") is not None or not recipe["init"]:
+        return recipe.get("preserve") or []
+    depths = []
+    for index in range(0, len(samples), len(samples) // 32 + 1):
+        with suppress(OSError, ValueError):  # `get_batch` names a damaged file
+            depths.append(samples.load(index, np.random.default_rng(0), (128, 128))["depth"])
+    outputs = []
+    if not any(np.isinf(depth).any() for depth in depths):
+        outputs.append("mask")
+    is_sparse = all(np.isfinite(depth).mean() < 0.2 for depth in depths)
+    if getattr(model, "normal_head", None) and (is_sparse or recipe["label_type"] == "lidar"):
+        outputs.append("normal")
+    if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
+        outputs.append("metric_scale")
+    return outputs
+
+
+def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
+    """A frozen copy of the initial weights, to hold normals and scale. The mask needs none."""
+    if not set(recipe["preserve"]) - {"mask"}:
+        return None
+    teacher = copy.deepcopy(model).eval().requires_grad_(False)
+    if saved:
+        teacher.load_state_dict(saved["teacher"])
+    return teacher
+
+
+def _with_targets(teacher: MoGe, batch: Batch, recipe: Recipe, step: int) -> Batch:
+    """A batch with each output of the teacher, as "first_NAME"."""
+    first = _predict(teacher, batch, recipe, step)
+    return batch | {f"first_{name}": value for name, value in first.items()}
 
 
 # ------------------------------------------------------------------------ set-up
@@ -632,6 +686,13 @@ def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
     os.replace(f"{path}.tmp", path)
 
 
+def _stored_config(model: MoGe, recipe: Recipe) -> dict[str, Any]:
+    """The network's arguments. Inference takes its number of tokens from them."""
+    if tuple(recipe["num_tokens"]) == model.num_tokens_range:
+        return recipe["model"]
+    return recipe["model"] | {"num_tokens_range": recipe["num_tokens"]}
+
+
 def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:
     """Restore AdamW's moments from a checkpoint."""
     state = saved["optimizer"]
@@ -706,8 +767,11 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
     _print(f"recipe: {recipe}")
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
+    if recipe["preserve"]:
+        _print(f"preserved, for lack of ground truth: {', '.join(recipe['preserve'])}")
     if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
-        _print("WARNING: without --depth_unit the metric scale is not supervised, and will drift")
+        fate = "stays as it is" if "metric_scale" in recipe["preserve"] else "will drift"
+        _print(f"WARNING: without --depth_unit the metric scale is not supervised, and {fate}")
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:
@@ -722,7 +786,7 @@ def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int 
 # ------------------------------------------------------------------------ earlier versions
 
 _EARLIER_STEPS = 1_000_000  # the default length once, which runs that began with it keep
-_ADDED: Recipe = {"only_known": ()}  # for runs that began before this entry existed
+_ADDED: Recipe = {"only_known": (), "preserve": []}  # for runs that began before these existed
 # For checkpoints of earlier versions, which store no recipe
 EARLIER: Recipe = {
     "init": None,

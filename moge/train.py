@@ -39,10 +39,12 @@ from .baselines import constant_plane
 from .dataset import completed, further_keys, open_data, with_replay
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, reference_source, validate
+from .eval import validation_note
 from .inputs import further_inputs, warn_of_unlisted
-from .loss import check_table, sample_losses, total_loss
+from .loss import check_table, preserving_losses, sample_losses, total_loss
 from .loss_table import losses_for
 from .model import MoGe
+from .preserve import choose_preserved, losses_in_use, open_teacher, preserved_heads
 from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -80,6 +82,7 @@ def main() -> None:
     held_out = []
     if cfg.val.datasets:
         held_out = open_held_out(cfg, check)
+    choose_preserved(model, dataset, cfg, run.saved, log.text)
     last_step = run.decide(cfg.steps, sum(len(source.names) for source in dataset.sources))
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
 
@@ -87,8 +90,10 @@ def main() -> None:
     if run.saved is None:
         initial_weights(model, cfg, log.text)
     if cfg.lora:
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers))
+        unread = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
+        log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread))
     state = build_state(model.to(device), cfg, log)
+    resumed = run.saved.folder if run.saved else None
     step = run.restore(state)
     read = with_replay(dataset, cfg, log)
     run.compare(model, _names_of_sets(dataset, held_out, cfg))
@@ -101,10 +106,11 @@ def main() -> None:
     keys = dataset.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
+    state.teacher = open_teacher(cfg, state, checkpoints, step, resumed)
     validation = open_validation(dataset, held_out, cfg, state, checkpoints)
     shown = _samples_to_show(dataset, cfg, log)
     model.train()
-    unused = UnusedHeads(model, log.text)
+    unused = UnusedHeads(model, log.text, preserved_heads(cfg))
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, cfg, step)
@@ -140,6 +146,12 @@ def parse(words: list[str]) -> config.Config:
     official.fit_saving(cfg, words)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
+
+
+def _unread_blocks(model: MoGe) -> list[nn.Module]:
+    """The encoder's blocks after the last one that is read. They never run."""
+    layers = (model if model.version == "v1" else model.encoder).intermediate_layers
+    return [] if isinstance(layers, int) else list(model.backbone.blocks[max(layers) + 1 :])
 
 
 def _names_of_sets(dataset, held_out: list[dict], cfg) -> dict:
@@ -216,6 +228,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         baseline=("constant plane", lambda sets: validate(constant_plane, sets, cfg, device)),
         columns=["image", "ground truth", "depth", "error"],
         error_limit=ERROR_LIMIT,
+        note=validation_note(held_out, cfg, device),
     )
 
 
@@ -242,6 +255,8 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     """One optimizer step. Nothing here waits for the device, but the alignments of the losses."""
     device = next(state.model.parameters()).device
     count = len(micro_batches)
+    table = losses_in_use(cfg)
+    teacher = getattr(state, "teacher", None)  # see preserve.py
     loss = 0.0
     state.optimizer.zero_grad()
     for i, batch in enumerate(micro_batches):
@@ -250,14 +265,19 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
         tokens, most = state.model.num_tokens_range
         if step > cfg.low_resolution_training_steps:  # any number, the same on all ranks
             tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
+        inputs = further_inputs(state.model, batch)
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                out = net(image, tokens, **further_inputs(state.model, batch))
-            losses = total_loss(out, batch, cfg.loss)
+                first = teacher(image, tokens, **inputs) if teacher else None
+                out = net(image, tokens, **inputs)
+            losses = total_loss(out, batch, table)
+            if first:
+                terms = preserving_losses(out, first, cfg.preserve)
+                losses |= terms | {"loss": losses["loss"] + sum(terms.values()).mean()}
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count
         state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        each = sample_losses(losses, batch, cfg.loss)
+        each = sample_losses(losses, batch, table)
         state.log.add_batch(step, micro_batches[i], losses["loss"], each)
 
     state.scaler.unscale_(state.optimizer)

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from common import config
+from common import config, dist, settings
 from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, unused_weights
 from common.zoo import hub
@@ -104,6 +104,19 @@ def load_model(name: str | Path, device="cpu", version: str | None = None) -> Mo
     model = build(arguments_of(about, name), version)
     fit_weights(model, weights, origin=name)
     return model.to(device).eval()
+
+
+def tell_tokens(model: MoGe, num_tokens: int | None, resolution_level: float = 9) -> None:
+    """Print the number of tokens that a script's options mean, and warn if it was not trained."""
+    if not dist.is_main():
+        return
+    if num_tokens is None and resolution_level != 9:
+        num_tokens = model.tokens_at(resolution_level)
+    stored = {"num_tokens": model.tokens_at()}
+    print(settings.describe(stored, stored, {"num_tokens": num_tokens}))
+    low, high = model.num_tokens_range
+    if num_tokens and not low <= num_tokens <= high:
+        print(f"WARNING: --num_tokens {num_tokens}: the weights were trained on {low} to {high}")
 
 
 def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:

@@ -5,6 +5,7 @@ python moge/tools/convert.py -i workspace/moge -o mine.safetensors --lora_only  
 python moge/tools/convert.py -i model.pt --lora mine.safetensors -o merged.pt
 """
 
+import json
 import sys
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -17,11 +18,37 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 
 from common import dist
+from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import convert
 
+from ..nets.decoder import for_each_level
 from ..nets.timm_vit import PREFIX
 from ..weights import arguments_of, file_of, refuse_moge3
+
+# The arguments of the official networks
+_V1 = "encoder intermediate_layers dim_proj dim_upsample dim_times_res_block_hidden num_res_blocks"
+_V1 += " remap_output res_block_norm num_tokens_range trained_area_range last_res_blocks"
+_V1 += " last_conv_channels last_conv_size mask_threshold"
+_STACKS = ("neck", "points_head", "mask_head", "normal_head")
+_OFFICIAL = {*_V1.split(), *_STACKS, "scale_head"}
+# Of a stack: the official code has one value for all levels, and takes a list of norms for none
+_SINGLE = ("dim_times_res_block_hidden", "res_block_in_norm", "res_block_hidden_norm")
+
+
+def _in_official_form(arguments: dict) -> dict:
+    """The same network, with lists and single values where the official code expects them."""
+    arguments = dict(arguments)
+    for name in filter(arguments.get, _STACKS):
+        stack = arguments[name] = dict(arguments[name])
+        levels = len(stack["dim_res_blocks"])
+        stack["resamplers"] = for_each_level(stack["resamplers"], levels - 1)
+        if isinstance(stack.get("num_res_blocks"), tuple):
+            stack["num_res_blocks"] = list(stack["num_res_blocks"])
+        for key in _SINGLE:
+            if isinstance(stack.get(key), list | tuple) and len(set(stack[key])) == 1:
+                stack[key] = stack[key][0]
+    return arguments
 
 
 def _unofficial_parts(arguments: dict) -> list[str]:
@@ -29,26 +56,39 @@ def _unofficial_parts(arguments: dict) -> list[str]:
     encoder = arguments.get("encoder", "")
     section = encoder if isinstance(encoder, dict) else arguments | {"backbone": encoder}
     own = []
-    if section.get("encoder_options"):
+    if set(section.get("encoder_options") or {}) - {"trained_blocks"}:  # which only freezes
         own.append("encoder_options")
     if section["backbone"].startswith(PREFIX):
         own.append("an encoder of timm")
     if "neck" in arguments and len(arguments["neck"]["dim_res_blocks"]) != 5:
         own.append("a neck that does not have five levels")
-    return own
+    if arguments.get("res_block_norm") in ("instance_norm", "none"):
+        own.append(f"res_block_norm {arguments['res_block_norm']}")
+    for name in filter(arguments.get, _STACKS):
+        lists = [key for key in _SINGLE if isinstance(arguments[name].get(key), list | tuple)]
+        own += [f"a {name}.{key} that differs between levels" for key in lists]
+    added = arguments.keys() - _OFFICIAL - {"encoder_options"}
+    return own + [f"the argument {name}" for name in sorted(added) if arguments[name]]
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, "a file for the public code")
+    args = convert.parse(__doc__, file_of, "a .pt file for the public code, or a .safetensors file")
     weights, about = convert.read(args)
     refuse_moge3(weights, about, args.input)
-    arguments = arguments_of(about, args.input)
-    with replacing(args.output) as new:
-        torch.save({"model_config": arguments, "model": weights}, new)
+    arguments = _in_official_form(arguments_of(about, args.input))
+    is_safetensors = args.output.suffix == ".safetensors"
+    if is_safetensors:
+        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
+        save_safetensors(tensors, args.output, {"config": json.dumps(arguments)})
+    else:
+        with replacing(args.output) as new:
+            torch.save({"model_config": arguments, "model": weights}, new)
     print(f"{args.output}: {len(weights)} tensors, without optimizer")
     own = _unofficial_parts(arguments)
     if own:
         print(f"WARNING: the official code cannot load these weights: they use {' and '.join(own)}")
+    elif is_safetensors:
+        print("the official code reads no .safetensors file: for that, name the output model.pt")
 
 
 if __name__ == "__main__":

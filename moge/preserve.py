@@ -1,0 +1,143 @@
+"""Fine-tuning without damage to the outputs that the data cannot judge.
+
+Depth without sky would teach the mask that everything is valid, so the mask loss is turned off.
+Normals and the metric scale drift with the layers below them if no loss holds them, so they are
+trained towards the predictions of a frozen copy of the initial weights, the teacher.
+"""
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from common.checkpoint import Checkpoints
+from common.config import Config
+from common.saved import Saved
+from common.state import TrainState
+from common.validation import write_weights
+from common.weights import fit_weights, matches, read_tensors
+
+from .dataset import MoGeDataset, Source, open_replay
+from .model import MoGe
+from .readers import unit_of
+
+_LOSSES_OF = {
+    "mask": ("mask_l2_loss", "mask_bce_loss"),
+    "normal": ("normal_map_loss",),
+    "metric_scale": ("metric_scale_loss",),
+}
+_HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
+_TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
+_LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
+_LOOKED_AT = 32  # instances of each data set
+_DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+
+
+def choose_preserved(
+    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    """Fill in `cfg.preserve`, unless it is given: as the resumed run began, or else with the
+    outputs of the initial weights that no data set of the mixture can judge.
+    """
+    outputs = [name for name in _HEAD_OF if _has_output(model, name)]
+    if cfg.preserve is not None:
+        cfg.preserve = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+        if not isinstance(cfg.preserve, list) or any(it not in outputs for it in cfg.preserve):
+            remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
+            raise ValueError(f"preserve is {cfg.preserve}: {remedy}")
+    elif saved and saved.resumes:
+        cfg.preserve = saved.record.options.get("preserve")
+    elif saved or cfg.init:
+        loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
+        cfg.preserve = _unjudged(loaded, dataset, cfg) or None
+        for name in cfg.preserve or ():
+            say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
+
+
+def _has_output(model: MoGe, name: str) -> bool:
+    if model.version == "v1":
+        return name == "mask"
+    return getattr(model, _HEAD_OF[name], None) is not None
+
+
+def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
+    """Whether the initial weights must have all layers that an output depends on."""
+    parts = (*_TRUNK, _HEAD_OF[output])
+    names = [name for name in model.state_dict() if name.partition(".")[0] in parts]
+    return not any(matches(name, allow) for name in names)
+
+
+def _unjudged(outputs: list[str], dataset: MoGeDataset, cfg: Config) -> list[str]:
+    sources = list(dataset.sources)
+    judged = set()
+    if cfg.data.replay and cfg.data.replay_from == "generated":  # with sky, and without a unit
+        judged = {"mask", "normal"} & _trained_by(cfg.loss.get("synthetic", {}))
+    elif cfg.data.replay:
+        sources += open_replay(dataset, cfg, Path(cfg.data.replay_from)).sources
+    for source in sources:
+        wanted = _trained_by(cfg.loss[source.label_type]).intersection(outputs)
+        for shown in _shown_by(source) if wanted - judged else ():
+            judged |= shown & wanted
+            if wanted <= judged:
+                break
+    return [name for name in outputs if name not in judged]
+
+
+def _trained_by(row: dict[str, Any]) -> set[str]:
+    """The outputs that the losses of a label type train."""
+    functions = {term["function"] for term in row.values() if term["weight"]}
+    return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
+
+
+def _shown_by(source: Source) -> Iterator[set[str]]:
+    """For instances from all over a data set: the outputs that each has ground truth for."""
+    for name in source.names[:: len(source.names) // _LOOKED_AT + 1]:
+        with suppress(OSError, ValueError):  # the training replaces and counts it
+            instance = source.instances.read(name.decode())
+            known = np.isfinite(instance["depth"])
+            has_neighbours = known[1:, 1:] & known[1:, :-1] & known[:-1, 1:]
+            shows = {
+                "mask": np.isinf(instance["depth"]).any(),
+                "normal": has_neighbours.mean() > _DENSE,
+                "metric_scale": unit_of(instance, source.options["depth_unit"]),
+            }
+            yield {output for output, is_shown in shows.items() if is_shown}
+
+
+def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
+    """`cfg.loss`, with the weight 0 for the terms of the preserved outputs."""
+    unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
+    table = {label: dict(row or {}) for label, row in cfg.loss.items()}
+    for row in table.values():
+        for name, term in row.items():
+            if term.get("function") in unused:
+                row[name] = term | {"weight": 0.0}
+    return table
+
+
+def preserved_heads(cfg: Config) -> list[str]:
+    """Patterns for `UnusedHeads`: these heads are meant to stay as they are."""
+    return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or ()]
+
+
+def open_teacher(
+    cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
+) -> MoGe | None:
+    """A frozen copy of the run's initial weights, if it preserves more than the mask. They are kept
+    in start.pt. resumed: the folder of the checkpoint that the run continues from.
+    """
+    if not set(cfg.preserve or ()) - {"mask"}:
+        return None
+    teacher: Any = copy.deepcopy(state.model).eval().requires_grad_(False)
+    path = (resumed or checkpoints.folder) / "start.pt"
+    if step and not path.exists():
+        state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
+        return teacher
+    if step:
+        fit_weights(teacher, read_tensors(path)[0], origin=str(path))
+    if not step or path.parent.resolve() != checkpoints.folder.resolve():
+        write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
+    return teacher

@@ -1,0 +1,228 @@
+"""Fine-tuned weights behave as their run reported, and keep what the data cannot judge."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from runs import checkpoint, difference, metrics, same_end, script
+from test_moge_train import V1, V2, images, unwatched  # noqa: F401 - fixtures
+
+from common.files.png import write_depth
+from common.weights import read_weights
+from moge import loss, plain, preserve, readers, train, weights
+from moge.dataset import open_data
+from moge.loss_table import losses_for
+
+OWN = """--config moge/configs/own.yaml data.image_sizes=[[56,42]] data.check=false workers=0
+    accumulation=1 batch_size=1 log_every=1 val.drawn=0 checkpointing=false"""
+ALL = ["mask", "normal", "metric_scale"]
+
+
+@pytest.fixture(scope="module")
+def lidar(images, tmp_path_factory):  # noqa: F811
+    """The generated images with depth in a tenth of the pixels, and none from the sky."""
+    root = shutil.copytree(images, tmp_path_factory.mktemp("lidar") / "set")
+    rng = np.random.default_rng(0)
+    for path in sorted(root.rglob("depth.png")):
+        depth = readers.read_depth(path)
+        is_hit = np.isfinite(depth) & (rng.random(depth.shape) < 0.1)
+        write_depth(path, np.where(is_hit, depth, np.nan))
+    return root
+
+
+@pytest.fixture
+def init(tmp_path):
+    """A MoGe-2 with all heads, whose mask calls everything valid."""
+    torch.manual_seed(0)
+    state = weights.build(V2).state_dict()
+    state["mask_head.output_blocks.1.bias"] += 3
+    torch.save({"model_config": V2, "model": state}, tmp_path / "model.pt")
+    return tmp_path / "model.pt"
+
+
+def fine_tune(init: str | Path, data: Path, workspace: Path, *words: str) -> str:
+    places = [f"init={init}", f"data.datasets.0.path={data}", f"workspace={workspace}"]
+    return script("moge/train.py", *OWN.split(), *places, *words)
+
+
+@pytest.mark.parametrize(
+    "data, words, expected",
+    [
+        ("lidar", "", ALL),
+        ("lidar", "data.datasets.0.depth_unit=1", ["mask", "normal"]),
+        ("lidar", "data.replay=0.5", ["metric_scale"]),
+        ("lidar", "data.replay=0.5 data.replay_from={images}", ["metric_scale"]),
+        ("lidar", "data.replay=0.5 data.replay_from={lidar}", ALL),
+        ("lidar", "init_allow=scale_head", ["mask", "normal"]),
+        ("lidar", "init_allow=neck", None),
+        ("lidar", "init=null", None),
+        ("lidar", "preserve=[]", []),
+        ("images", "data.datasets.0.depth_unit=1", None),
+        ("images", "data.datasets.0.depth_unit=1 data.datasets.0.label_type=lidar", ["normal"]),
+        ("images", "data.datasets.0.depth_unit=1 loss.sfm.normal_map.weight=0", ["normal"]),
+        ("images", "preserve=mask", ["mask"]),
+    ],
+)
+def test_what_is_preserved(data, words, expected, images, lidar):  # noqa: F811
+    sets = {"images": images, "lidar": lidar}
+    words = f"{OWN} init=model.pt data.datasets.0.path={sets[data]} {words.format(**sets)}"
+    cfg = train.parse(words.split())
+    model = weights.build(V2)
+    cfg.loss = losses_for(model, cfg)
+    preserve.choose_preserved(model, open_data(cfg), cfg, None, print)
+    assert cfg.preserve == expected
+
+
+def test_only_outputs_of_the_network_can_be_preserved():
+    cfg = train.parse(["preserve=[normal]"])
+    with pytest.raises(ValueError, match="this network's outputs mask, or"):
+        preserve.choose_preserved(weights.build(V1), None, cfg, None, print)
+
+
+def test_the_preserving_losses():
+    torch.manual_seed(0)
+    first = {"points": torch.rand(1, 4, 4, 3) + 1, "mask": torch.ones(1, 4, 4)}
+    first |= {"normal": torch.eye(3)[0].expand(1, 4, 4, 3), "metric_scale": torch.tensor([2.0])}
+    out = {"mask": first["mask"] / 2, "normal": first["normal"].roll(1, -1)}
+    out["points"] = 4 * first["points"] + torch.tensor([0, 0, 5.0])
+    for scale, expected in ((0.5, 0.0), (0.5 * np.e, 1.0)):  # the first: the same metres
+        found = loss.preserving_losses(out | {"metric_scale": torch.tensor([scale])}, first, ALL)
+        assert [value.item() for value in found.values()] == pytest.approx(
+            [0.25, 2, expected], abs=1e-5
+        )
+
+
+def test_depth_without_sky_leaves_the_mask_alone(lidar, tmp_path):
+    words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false")
+    output = fine_tune("small", lidar, tmp_path, *words, "optimizer.params.0.weight_decay=0")
+    assert "mask is preserved, as the data marks no sky" in output
+    before, after = read_weights(weights.SMALL)[0], checkpoint(tmp_path, 2)["model"]
+    for name, is_trained in (("0.0.weight", True), ("1.0.weight", False)):  # points, mask
+        key = f"head.output_block.{name}"
+        assert torch.equal(before[key].float(), after[key]) != is_trained
+
+
+def test_a_run_with_a_teacher_resumes_without_its_init(init, lidar, tmp_path):
+    words = ("data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=3")
+    output = fine_tune(init, lidar, tmp_path / "whole", *words)
+    assert "no loss has trained" not in output
+    rows = metrics(tmp_path / "whole")
+    for name in ALL:
+        assert rows[1][f"loss/preserve_{name}"] < 1e-12 < rows[3][f"loss/preserve_{name}"]
+    fine_tune(init, lidar, tmp_path / "parts", *words, "max_steps=1")
+    init.unlink()
+    fine_tune(init, lidar, tmp_path / "parts", *words)
+    same_end(tmp_path / "whole", tmp_path / "parts", 3)
+
+
+def test_a_resumed_run_keeps_training_its_mask(lidar, tmp_path):
+    """It began without `preserve`, as the runs of 0.9 did."""
+    words = ("data.replay=0", "val.datasets=[]")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(preserve, "choose_preserved", lambda *arguments: None)
+        fine_tune("small", lidar, tmp_path, *words, "max_steps=1")
+    assert "is preserved" not in fine_tune("small", lidar, tmp_path, *words, "max_steps=2")
+    assert metrics(tmp_path)[2]["loss/mask_l2"] > 0
+
+
+def drift(model, first, data: Path) -> tuple[float, float]:
+    """Of the normals in degrees, and of the logarithm of the scene's size in metres."""
+    image = readers.read_instance(data / "val/0000")["image"]
+    image = torch.from_numpy(image).permute(2, 0, 1)[None] / 255
+    with torch.no_grad():
+        now, then = model(image, 20), first(image, 20)
+    cosine = (now["normal"] * then["normal"]).sum(-1).clamp(-1, 1)
+    sizes = [it["metric_scale"] * it["points"][..., :2].norm(dim=-1).median() for it in (now, then)]
+    return cosine.acos().rad2deg().mean().item(), (sizes[0] / sizes[1]).log().abs().item()
+
+
+@pytest.mark.slow
+def test_the_teacher_holds_normals_and_scale(init, lidar, tmp_path):
+    words = ["data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=30", "batch_size=2"]
+    words += ["optimizer.params.0.lr=3e-4", "loss.lidar.global.params.align_resolution=8"]
+    words += ["loss.lidar.patch_4.params={level: 4, align_resolution: 4, num_patches: 2}"]
+    fine_tune(init, lidar, tmp_path / "held", *words)
+    fine_tune(init, lidar, tmp_path / "free", *words, "preserve=[]")
+    first = weights.load_model(init)
+    held, free = (drift(weights.load_model(tmp_path / it), first, lidar) for it in ("held", "free"))
+    assert held[0] < free[0] / 2 and held[1] < free[1] / 2
+
+
+def test_plain_preserves_and_resumes(init, lidar, images, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setitem(plain.TINY, "workers", 0)
+    monkeypatch.setitem(plain.TINY, "schedule", "halving")  # which does not depend on --steps
+    monkeypatch.setitem(plain.TINY, "area", (42 * 56, 42 * 56))
+
+    def run(data: Path, out: str, steps: int, *more: str) -> dict:
+        words = [data, tmp_path / out, "--tiny", "--init", init, "--steps", steps, *more]
+        monkeypatch.setattr("sys.argv", ["plain.py", *map(str, words), "--batch_size=1"])
+        plain.main()
+        return torch.load(tmp_path / out / "model.pt", weights_only=True)
+
+    assert run(images, "dense", 1, "--depth_unit=1")["recipe"]["preserve"] == []
+    whole = run(lidar, "whole", 3)
+    assert whole["recipe"]["preserve"] == ALL
+    assert difference(whole["teacher"], read_weights(init)[0]) == []
+    run(lidar, "parts", 1)
+    init.unlink()
+    assert difference(run(lidar, "parts", 3)["model"], whole["model"]) == []
+
+
+def test_plain_does_not_teach_a_preserved_mask():
+    depth = 1 + torch.rand(1, 24, 32)
+    batch = {"image": torch.zeros(1, 24, 32, 3), "depth": depth, "intrinsics": torch.eye(3)[None]}
+    out = {"points": torch.rand(1, 24, 32, 3), "mask": torch.zeros(1, 24, 32, requires_grad=True)}
+    for preserved in (["mask"], []):
+        total = plain.compute_loss(lambda *_: out, batch, plain.TINY | {"preserve": preserved})
+        assert bool(torch.autograd.grad(total, out["mask"])[0].any()) != bool(preserved)
+
+
+def test_plain_stores_the_tokens_that_it_trains(images, tmp_path, monkeypatch):  # noqa: F811
+    for key, value in {"workers": 0, "model": V1, "num_tokens": (6, 9), "batch_size": 1}.items():
+        monkeypatch.setitem(plain.TINY, key, value)
+    monkeypatch.setattr("sys.argv", ["plain.py", str(images), str(tmp_path), "--tiny", "--steps=1"])
+    plain.main()
+    assert weights.load_model(tmp_path).tokens_at() == 9
+
+
+def test_eval_gives_the_best_score_with_the_options_of_the_note(images, tmp_path):  # noqa: F811
+    words = ("data.replay=0", "val.keep=off", "val.images=1", "val.datasets.0.width=56", "steps=2")
+    output = fine_tune("small", images, tmp_path, *words, "val.datasets.0.height=42")
+    (options,) = re.findall("eval.py gives the scores of the held-out images with (.*)", output)
+    assert options == "--split .val.txt --width 56 --height 42 --limit 1"
+    words = ("moge/eval.py", "--checkpoint", tmp_path, "--data", images, *options.split())
+    output = script(*words, "--no_check", "--out", tmp_path / "scores.json")
+    assert "settings: num_tokens 48 (from the weights)" in output and "WARNING" not in output
+    (row,) = json.loads((tmp_path / "scores.json").read_text())["per_image"]
+    best = metrics(tmp_path)[read_weights(tmp_path)[1]["step"]]
+    assert row["depth_scale_invariant.rel"] == pytest.approx(best["val/depth_scale_invariant.rel"])
+
+    output = script(*words, "--no_check", "--num_tokens", 12)
+    assert "settings: num_tokens 12 (option)\nWARNING: --num_tokens 12: the weights" in output
+
+
+def converted(folder: Path, arguments: dict, name: str = "out.pt") -> tuple[str, dict]:
+    torch.save({"config": arguments, "model": {"a": torch.ones(2)}}, folder / "in.pt")
+    output = script("moge/tools/convert.py", "-i", folder / "in.pt", "-o", folder / name)
+    tensors, about = read_weights(folder / name)
+    assert tensors["a"].tolist() == [1, 1]
+    return output, weights.arguments_of(about, name)
+
+
+@pytest.mark.parametrize("name", ["out.pt", "out.safetensors"])
+def test_convert_writes_the_arguments_as_the_official_code_reads_them(name, tmp_path):
+    neck = {"dim_res_blocks": 5 * [32], "resamplers": "nearest", "res_block_in_norm": 5 * ["none"]}
+    encoder = {"backbone": "dinov2_vits14", "encoder_options": {"trained_blocks": 0}}
+    output, arguments = converted(tmp_path, {"encoder": encoder, "neck": neck}, name)
+    assert arguments["neck"] == neck | {"resamplers": 4 * ["nearest"], "res_block_in_norm": "none"}
+    assert "WARNING" not in output
+
+    neck["res_block_in_norm"][0] = "layer_norm"
+    output, _ = converted(tmp_path, {"encoder": encoder, "neck": neck, "parts": 3}, name)
+    assert "neck.res_block_in_norm that differs between levels and the argument parts" in output
+    output, _ = converted(tmp_path, {"encoder": "dinov2_vits14", "res_block_norm": "none"}, name)
+    assert "cannot load these weights: they use res_block_norm none" in output
