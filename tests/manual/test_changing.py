@@ -7,12 +7,12 @@ import shlex
 import shutil
 import subprocess
 
-import numpy as np
 import pytest
 from runs import ROOT, checkpoint, metrics, readme_commands, run, script
 from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from common.images import read_image
 from common.zoo.pretrained import ENCODER
 
 SECTIONS = dict(
@@ -22,10 +22,13 @@ EDIT = re.compile(r"In `([^`]+)`:\n|```diff\n(.*?)```", re.DOTALL)
 CHANGE_OF_PLAIN = "A loss term and a schedule in plain.py"
 CHANGES_OF_LBM = (
     "A loss term",
-    "Your own data set",
     "More values and images in TensorBoard",
     "Another optimizer",
 )
+OWN_DATA = "Your own data set"
+FURTHER_LABEL = "A segmentation head on a further label"
+FURTHER_INPUT = "Sparse depth as a further input"
+DEPTH_ERROR = "val/depth_scale_invariant.rel"
 
 
 def apply(title: str, project) -> None:
@@ -45,7 +48,8 @@ def apply(title: str, project) -> None:
 
 def commands(title: str) -> list[str]:
     """The lines of a section's shell block."""
-    return re.search(r"```bash\n(.*?)```", SECTIONS[title], re.DOTALL)[1].splitlines()
+    block = re.search(r"```bash\n(.*?)```", SECTIONS[title], re.DOTALL)[1]
+    return block.replace("\\\n", "").splitlines()
 
 
 def copy(project, *folders: str) -> None:
@@ -55,46 +59,33 @@ def copy(project, *folders: str) -> None:
 
 @pytest.fixture(scope="module")
 def changed(tmp_path_factory):
-    """A tracker with a loss term, data, logged values, an optimizer and a width of one's own: the
+    """A tracker with a loss term, logged values, an optimizer and a width of one's own: the
     workspace after two steps.
     """
     project = tmp_path_factory.mktemp("changed")
     copy(project, "lbm")
     for title in CHANGES_OF_LBM:
         apply(title, project)
-    (project / "my_clips").mkdir()
-    rng = np.random.default_rng(0)
-    for i in range(2):
-        np.savez(
-            project / "my_clips" / f"{i}.npz",
-            video=np.full((4, 64, 64, 3), 50 + 100 * i, np.uint8),
-            tracks=rng.uniform(0, 64, (4, 8, 2)).astype(np.float32),
-            visible=np.ones((4, 8), bool),
-        )
     _, *words = commands("Another layer width")[0].split()
     small = SYSTEMS["lbm"].options | {"log_every": 1, "vis_every": 1, "max_steps": 2, "workers": 0}
+    data = tiny_data(tmp_path_factory, "lbm")
+    small |= {key: data / place for key, place in SYSTEMS["lbm"].data.items()}
     words += [f"{key}={value}" for key, value in small.items()]
     run(*words, f"workspace={project}/run", cwd=project)
     return project / "run"
 
 
 def test_a_loss_term_enters_the_sum_and_the_log(changed):
-    assert "data: 2 clips of my own\n" in (changed / "log.txt").read_text()
     for row in metrics(changed).values():
         terms = [value for name, value in row.items() if name.startswith("loss/")]
         assert row["loss/smoothness"] > 0
         assert sum(terms) == pytest.approx(2 * row["loss/loss"], rel=1e-4)
 
 
-def test_own_data_a_value_and_a_picture(changed):
-    from common.images import read_image
-
+def test_a_value_and_a_picture(changed):
     assert all(row["train/error_px"] > 0 for row in metrics(changed).values())
-    grey = {
-        read_image(changed / "vis" / f"step_{step:08d}" / "train_first_frame.png").mean()
-        for step in (1, 2)
-    }
-    assert grey == {50, 150}  # an epoch shows each clip once
+    first, second = (read_image(path) for path in changed.glob("vis/*/train_first_frame.png"))
+    assert first.shape == (64, 64, 3) and (first != second).any()
 
 
 def test_optimizer_and_width(changed):
@@ -103,26 +94,49 @@ def test_optimizer_and_width(changed):
     assert checkpoint(changed, 2)["config"]["embed_dim"] == 32
 
 
-def test_the_small_tracker_learns_from_own_data(changed):
-    """The command as it stands, for a step."""
-    project = changed.parent
-    _, *words = shlex.split(commands("Your own data set")[0])
-    words += ["max_steps=1", "workers=0", "amp=off", "val.keep=off", f"workspace={project}/small"]
-    run(*words, cwd=project)
-    assert metrics(project / "small")[1]["loss/smoothness"] > 0
+def follow(title: str, project) -> tuple[dict, dict]:
+    """Write the page's my_data.py, make a section's edits and run its command as it is printed.
+    Returns what was logged before the first step and after the last.
+    """
+    copy(project, "moge")
+    (source,) = re.findall(r"```python\n(.*?)```", SECTIONS[OWN_DATA], re.DOTALL)
+    (project / "my_data.py").write_text(source)
+    apply(title, project)
+    _, *words = shlex.split(commands(title)[0])
+    output = run(*words, cwd=project)
+    assert all("its model differs" in line for line in re.findall("WARNING.*", output))
+    rows = metrics(project / words[words.index("--workspace") + 1])
+    return rows[0], rows[max(rows)]
 
 
-def test_own_data_leaves_the_other_data_set_alone(changed):
-    """The recipe's class stands right above KubricDataset, which replay needs."""
-    root = ROOT / "tests" / "released" / "data" / "lbm" / "movi_f"
-    code = f"from lbm.dataset import KubricDataset; print(KubricDataset({str(root)!r}))"
-    assert "2 sequences of" in run("-c", code, cwd=changed.parent)
+@pytest.fixture(scope="module")
+def on_own_data(tmp_path_factory):
+    return follow(OWN_DATA, tmp_path_factory.mktemp("own_data"))
+
+
+def test_moge_learns_from_a_class(on_own_data):
+    before, after = on_own_data
+    assert after[DEPTH_ERROR] < 0.5 * before[DEPTH_ERROR]
+
+
+@pytest.mark.slow
+def test_a_new_head_learns_a_further_label(tmp_path):
+    before, after = follow(FURTHER_LABEL, tmp_path)
+    assert after["val/part.error"] < before["val/part.error"] / 2
+    assert after["val/part.error"] < 0.1  # the disc has 20 % of the pixels
+
+
+@pytest.mark.slow
+def test_a_further_input_lowers_the_validation_error(on_own_data, tmp_path):
+    _, without = on_own_data
+    _, after = follow(FURTHER_INPUT, tmp_path)
+    assert after[DEPTH_ERROR] < 0.85 * without[DEPTH_ERROR]
 
 
 def test_every_diff_is_applied_here():
     with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
     others = CHANGE_OF_PLAIN, "A loss term for moge", "A new head on old weights"
-    assert with_diffs == {*CHANGES_OF_LBM, *others}
+    assert with_diffs == {*CHANGES_OF_LBM, *others, FURTHER_LABEL, FURTHER_INPUT}
 
 
 def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):
