@@ -688,9 +688,10 @@ def save_checkpoint(checkpoint: dict[str, Any], path: Path) -> None:
 
 def _stored_config(model: MoGe, recipe: Recipe) -> dict[str, Any]:
     """The network's arguments. Inference takes its number of tokens from them."""
-    if tuple(recipe["num_tokens"]) == model.num_tokens_range:
+    trained = tuple(recipe["num_tokens"])
+    if getattr(model, "num_tokens_range", trained) == trained:
         return recipe["model"]
-    return recipe["model"] | {"num_tokens_range": recipe["num_tokens"]}
+    return recipe["model"] | {"num_tokens_range": trained}
 
 
 def load_optimizer(optimizer: torch.optim.AdamW, model: nn.Module, saved: dict[str, Any]) -> None:

@@ -29,6 +29,8 @@ _LOSSES_OF = {
     "normal": ("normal_map_loss",),
     "metric_scale": ("metric_scale_loss",),
 }
+_PUBLISHED = {"affine_invariant_global_loss", "affine_invariant_local_loss", "normal_loss"}
+_PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
 _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
 _TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
 _LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
@@ -50,7 +52,7 @@ def choose_preserved(
             raise ValueError(f"preserve is {cfg.preserve}: {remedy}")
     elif saved and saved.resumes:
         cfg.preserve = saved.record.options.get("preserve")
-    elif saved or cfg.init:
+    elif (saved or cfg.init) and type(dataset) is MoGeDataset:  # a subclass may read other data
         loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
         cfg.preserve = _unjudged(loaded, dataset, cfg) or None
         for name in cfg.preserve or ():
@@ -78,7 +80,10 @@ def _unjudged(outputs: list[str], dataset: MoGeDataset, cfg: Config) -> list[str
     elif cfg.data.replay:
         sources += open_replay(dataset, cfg, Path(cfg.data.replay_from)).sources
     for source in sources:
-        wanted = _trained_by(cfg.loss[source.label_type]).intersection(outputs)
+        row = cfg.loss[source.label_type]
+        if any(term["function"] not in _PUBLISHED for term in row.values()):
+            judged |= {"normal", "metric_scale"}  # a teacher might work against the user's loss
+        wanted = _trained_by(row).intersection(outputs)
         for shown in _shown_by(source) if wanted - judged else ():
             judged |= shown & wanted
             if wanted <= judged:

@@ -13,7 +13,7 @@ from test_moge_train import V1, V2, images, unwatched  # noqa: F401 - fixtures
 
 from common.files.png import write_depth
 from common.weights import read_weights
-from moge import loss, plain, preserve, readers, train, weights
+from moge import eval, loss, plain, preserve, readers, train, weights
 from moge.dataset import open_data
 from moge.loss_table import losses_for
 
@@ -60,6 +60,7 @@ def fine_tune(init: str | Path, data: Path, workspace: Path, *words: str) -> str
         ("lidar", "init_allow=scale_head", ["mask", "normal"]),
         ("lidar", "init_allow=neck", None),
         ("lidar", "init=null", None),
+        ("lidar", "loss.sfm.mine.function=my_loss loss.sfm.mine.weight=1", ["mask"]),
         ("lidar", "preserve=[]", []),
         ("images", "data.datasets.0.depth_unit=1", None),
         ("images", "data.datasets.0.depth_unit=1 data.datasets.0.label_type=lidar", ["normal"]),
@@ -203,6 +204,16 @@ def test_eval_gives_the_best_score_with_the_options_of_the_note(images, tmp_path
 
     output = script(*words, "--no_check", "--num_tokens", 12)
     assert "settings: num_tokens 12 (option)\nWARNING: --num_tokens 12: the weights" in output
+
+
+def test_the_note_names_the_precision_of_a_gpu_and_each_set(images):  # noqa: F811
+    cfg = train.parse([])
+    sets = [eval.open_set({"path": images, "name": "a"})]
+    assert eval.validation_note(sets, cfg, torch.device("cpu")) == ""
+    assert eval.validation_note(sets, cfg, torch.device("cuda")).endswith("images with --fp16")
+    sets.append(eval.open_set({"path": images, "name": "b", "subset": 2}))
+    expected = 'of a with its defaults, and of b with a --config file whose set has {"subset": 2}'
+    assert eval.validation_note(sets, cfg, torch.device("cpu")).endswith(expected)
 
 
 def converted(folder: Path, arguments: dict, name: str = "out.pt") -> tuple[str, dict]:
