@@ -127,8 +127,14 @@ def photometric(
     rng: np.random.Generator,
     scale: float = 1.0,
 ) -> None:
-    """Occlude, then jitter and blur with probability 1/4 each, in place; shapes as in `hide`."""
-    hide(tracks, visible, erase(frames, rng, scale) + replace(frames, rng, scale))
+    """Occlude, then jitter and blur with probability 1/4 each, in place; shapes as in `hide`. A
+    fourth channel is 0 behind the occluders, and otherwise stays as it is.
+    """
+    frames, further = frames[..., :3], frames[..., 3:]
+    boxes = erase(frames, rng, scale) + replace(frames, rng, scale)
+    hide(tracks, visible, boxes)
+    for t, x0, y0, x1, y1 in boxes:
+        further[t, y0:y1, x0:x1] = 0
     if rng.random() < 0.25:
         for frame, order, values in zip(frames, *jitter_parameters(rng, len(frames)), strict=True):
             frame[:] = colour_jitter(frame, order, values)
@@ -187,9 +193,9 @@ def move_tracks(tracks: np.ndarray, view: View, size: tuple[int, int]) -> np.nda
 
 
 def crop_frames(frames: np.ndarray, view: View, size: tuple[int, int]) -> np.ndarray:
-    """Pad, zoom, crop and flip frames (T, H0, W0, 3) uint8 to (T, H, W, 3)."""
+    """Pad, zoom, crop and flip frames (T, H0, W0, C) uint8 to (T, H, W, C)."""
     height, width = size
-    out = np.empty((len(frames), height, width, 3), np.uint8)
+    out = np.empty((len(frames), height, width, frames.shape[3]), np.uint8)
     mirrors = {(True, False): 1, (False, True): 0, (True, True): -1}  # for cv2.flip
     for t, frame in enumerate(frames):
         x, y = view.starts[t]

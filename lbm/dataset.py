@@ -1,4 +1,4 @@
-"""Kubric MOVi-F clips with point tracks, the training data."""
+"""The training data: clips with point tracks, from Kubric MOVi-F's folders or a user's class."""
 
 if __name__ == "__main__":  # its commands have moved to tools/data.py
     import runpy
@@ -20,17 +20,40 @@ from common.epochs import EpochDataset, as_tensors
 from common.files.packed import address_of
 from common.log import Logger
 from common.sets import survey, verdict
+from common.sets.further import with_all_keys
+from common.sets.user_set import is_class
 
 from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, photometric
+from .clips import ClassClips, Clip
 from .readers import list_sequences, load_frames, load_tracks
+
+_WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
+
+
+class FolderClips:
+    """The sequences of a folder in Kubric's layout, with the methods of `ClassClips`."""
+
+    def __init__(self, root: Path):
+        self.root = root
+
+    def where(self, name: str) -> str:
+        return address_of(self.root / name)
+
+    def open(self, name: str) -> Clip:
+        folder = self.root / name
+        coords, hidden, known = load_tracks(folder)
+        return Clip(folder, coords, hidden, known, partial(load_frames, folder, coords.shape[1]))
 
 
 class KubricDataset(EpochDataset):
     """Augmented clips of Kubric MOVi-F; each is a pure function of (seed, position).
 
-    size: (height, width) of the crops. The other options are described in configs/default.yaml.
+    root: a folder of sequences, or FILE.py:NAME, see clips.py. size: (height, width) of the crops.
+    channels: the model's `in_channels`. The other options are described in configs/default.yaml.
     """
+
+    _class_clips: ClassClips | None = None  # where `root` names a class
 
     def __init__(
         self,
@@ -45,8 +68,16 @@ class KubricDataset(EpochDataset):
         resize: bool = False,
         check: bool = False,
         exclude: str | Path | None = None,
+        channels: int = 3,
     ):
-        self.names = list_sequences(root)
+        if is_class(root):
+            self._class_clips = ClassClips(root, channels)
+            self.names = self._class_clips.names
+        elif channels == 3:
+            self.names = list_sequences(root)
+        else:
+            remedy = "name a class as FILE.py:NAME; data.replay=0 mixes in no generated clips"
+            raise ValueError(f"{root}: folders hold RGB, but in_channels is {channels}: {remedy}")
         if exclude:
             self.names = [self.names[row] for row in survey.kept_rows(self.names, exclude)]
         self.root = Path(root)
@@ -76,9 +107,9 @@ class KubricDataset(EpochDataset):
         return self.sample(*self._choose(position, attempt))
 
     def path_of(self, position: int, attempt: int = 0) -> str:
-        """The folder that `read` takes this sample from."""
+        """The folder or item that `read` takes this sample from."""
         name, _ = self._choose(position, attempt)
-        return address_of(self.root / name)
+        return clips_of(self).where(name)
 
     def _choose(self, position: int, attempt: int) -> tuple[str, np.random.Generator]:
         rng, count = data.rng(self.seed, position, attempt), len(self)
@@ -91,19 +122,20 @@ class KubricDataset(EpochDataset):
         """Read a sequence and augment it. ValueError or OSError names what cannot be used.
 
         Returns video (T, H, W, 3) uint8 RGB, tracks (T, N, 2) float32 in pixels of the crop,
-        visible and known (T, N) bool, queries (N, 3) float32 as (t, x, y), valid (N,): no padding.
+        visible and known (T, N) bool, queries (N, 3) float32 as (t, x, y), valid (N,): no padding,
+        and the further keys of a class.
         """
-        folder, length = self.root / name, self.frames
-        coords, hidden, known = load_tracks(folder)
-        total = coords.shape[1]
-        starts = self.starts(folder, hidden)
+        clip = clips_of(self).open(name)
+        length = self.frames
+        total = clip.coords.shape[1]
+        starts = self.starts(clip.where, clip.hidden)
         start = starts[0]
         if self.augment and total > length:
             start = starts[rng.integers(len(starts))]
-        frames = load_frames(folder, total, start, length)
-        clip = slice(start, start + length)
-        tracks = coords[:, clip].transpose(1, 0, 2)  # (T, P, 2)
-        visible, known = ~hidden[:, clip].T, known[:, clip].T  # (T, P)
+        frames = clip.frames(start, length)
+        times = slice(start, start + length)
+        tracks = clip.coords[:, times].transpose(1, 0, 2)  # (T, P, 2)
+        visible, known = ~clip.hidden[:, times].T, clip.known[:, times].T  # (T, P)
 
         if self.resize or (np.array(frames.shape[1:3]) < self.size).any():
             frames, tracks = cover(frames, tracks, self.size)
@@ -137,9 +169,10 @@ class KubricDataset(EpochDataset):
             "known": np.pad(known[:, chosen], ((0, 0), free)),
             "queries": np.pad(queries, (free, (0, 0))),
             "valid": np.arange(self.points) < len(chosen),
+            **clip.select(times, chosen, padding=free[1]),
         }
 
-    def starts(self, folder: Path, hidden: np.ndarray) -> np.ndarray:
+    def starts(self, folder: str | Path, hidden: np.ndarray) -> np.ndarray:
         """The frames that a clip may begin with. hidden: (P, T) bool. ValueError for none."""
         total = hidden.shape[1]
         if total < self.frames:
@@ -153,12 +186,11 @@ class KubricDataset(EpochDataset):
         """The result of `follow_some`, to append to a line of the log."""
         return f", {self.follow_some(count)}"
 
-    def follow_some(self, count: int = verdict.SCENES) -> str:
+    def follow_some(self, count: int = verdict.SCENES, way_out: str = _WAY_OUT) -> str:
         """Whether the tracks of some sequences follow the picture. ValueError on proof that they
         do not, see `verdict.decide`.
         """
         findings = verdict.sample(len(self), partial(self.examine, quick=True), count).values()
-        way_out = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
         figures = agreement.describe(findings) + verdict.extent(len(findings), len(self))
         return "; ".join([figures, *verdict.decide(findings, way_out)])
 
@@ -168,7 +200,7 @@ class KubricDataset(EpochDataset):
         for item in items:
             name = self.names[item]
             look = self.glance if quick and item != items[0] else self.follow
-            findings.append(verdict.guard(str(self.root / name), look, name))
+            findings.append(verdict.guard(clips_of(self).where(name), look, name))
         return findings
 
     def glance(self, name: str) -> verdict.Finding:
@@ -182,18 +214,26 @@ class KubricDataset(EpochDataset):
 
     def beginning(self, name: str, length: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Frames (T, H, W, 3), tracks (T, N, 2) and visible (T, N), for T up to `length`."""
-        coords, hidden, _ = load_tracks(self.root / name)
-        frames = load_frames(self.root / name, coords.shape[1], 0, length)
-        return frames, coords[:, : len(frames)].swapaxes(0, 1), ~hidden[:, : len(frames)].T
+        clip = clips_of(self).open(name)
+        frames = clip.frames(0, length)[..., :3]
+        count = len(frames)
+        return frames, clip.coords[:, :count].swapaxes(0, 1), ~clip.hidden[:, :count].T
 
     def inside(self, tracks: np.ndarray) -> np.ndarray:
         """Tell which points (..., 2) lie in the crop, 0 <= x < W and 0 <= y < H."""
         return ((tracks >= 0) & (tracks < self.size[::-1])).all(axis=-1)
 
 
+def clips_of(dataset: KubricDataset) -> ClassClips | FolderClips:
+    """What a data set's samples are cut from."""
+    return getattr(dataset, "_class_clips", None) or FolderClips(dataset.root)
+
+
 def open_data(cfg, **changed) -> KubricDataset:
     """The training clips, with some options of `data` changed."""
     options = {key: value for key, value in cfg.data.items() if not key.startswith("replay")}
+    if cfg.model.get("in_channels", 3) != 3:
+        options["channels"] = cfg.model.in_channels
     return KubricDataset(seed=cfg.seed, size=cfg.model.input_size, **options | changed)
 
 
@@ -201,13 +241,31 @@ def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]
     """`dataset.read`, which with `data.replay` also gives clips of `data.replay_from`."""
     if not cfg.data.replay:
         return dataset.read
+    mixed = [dataset]
 
     def other(folder: Path, generated: bool) -> KubricDataset:
         root = folder / "movi_f" if generated else folder
-        return open_data(cfg, root=root, check=False, exclude=None)
+        mixed.append(open_data(cfg, root=root, check=False, exclude=None))
+        return mixed[-1]
 
     scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
-    return replay.with_named_replay(dataset, cfg, log, "lbm", scenes, other)
+    read = replay.with_named_replay(dataset, cfg, log, "lbm", scenes, other)
+    return _with_all_keys(read, mixed, log)
+
+
+def without_replay(dataset: KubricDataset, log: Logger) -> Callable[..., dict]:
+    """`dataset.read`, with the names that the log calls its samples by."""
+    return _with_all_keys(replay.named(dataset), [dataset], log)
+
+
+def _with_all_keys(read: Callable[..., dict], datasets: list, log: Logger) -> Callable[..., dict]:
+    """`read` of a mixture, whose samples all have the further keys of its classes."""
+    sets = []
+    for dataset in datasets:
+        clips = getattr(dataset, "_class_clips", None)  # a fork may have a class of its own
+        sets.append(clips.items if clips else None)
+    sizes_of = lambda sample: dict(zip("TN", sample["visible"].shape, strict=True))
+    return with_all_keys(read, sets, sizes_of, log.text)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:
@@ -220,7 +278,7 @@ def reference_source() -> tuple[str, str, replay.Open]:
 
 
 def reference_set(cfg, log: Logger) -> str | None:
-    """The TAP-Vid set that `val.keep` names."""
+    """The set that `val.keep` names."""
     return replay.reference_set(cfg, log, *reference_source())
 
 

@@ -84,6 +84,7 @@ def draw_tracks(
     """`Drawing` of a clip: frames (T, H, W, 3), tracks (T, N, 2), visible (T, N) -> new frames."""
     first = np.asarray(visible, bool).argmax(axis=0)  # (N,)
     drawing = Drawing(frames.shape[1:3], colours(tracks[first, np.arange(len(first)), 1]), trail)
+    frames = frames[..., :3]
     return np.stack([drawing.next(*now) for now in zip(frames, tracks, visible, strict=True)])
 
 

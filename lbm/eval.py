@@ -1,6 +1,7 @@
-"""Score an LBM checkpoint on a TAP-Vid set.
+"""Score an LBM checkpoint on a TAP-Vid set, or on your own clips.
 
 python lbm/eval.py --checkpoint lbm.pt --data tapvid_davis.pkl --out scores.json
+python lbm/eval.py --checkpoint workspace/lbm_own --data my_data.py:HeldOut
 torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --benchmark kinetics
 """
 
@@ -21,7 +22,7 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from common import config, dist, watch
+from common import config, dist, settings, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.files import storage
 from common.files.results import check_results
@@ -30,13 +31,16 @@ from common.progress import Result
 from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
 
-from . import agreement, baselines
+from . import agreement, baselines, held_out
 from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
-from .readers import MEMORY_SIZE, elements, find_files, list_videos, make_sample, tapvid_share
-from .weights import DEFAULTS, file_of, load_model
+from .readers import MEMORY_SIZE, elements, find_files, make_sample
+from .weights import DEFAULTS, file_of, load_model, stored_settings
+
+# Released versions had these here
+from .readers import list_videos, tapvid_share  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
@@ -85,6 +89,9 @@ def check(root: str, dataset: str, remedy: str) -> str:
     """Whether the tracks of some videos in a set's first file follow the picture. ValueError on
     proof that they do not, with the remedy; without one, and for published sets, only warnings.
     """
+    clips = held_out.open_clips(root, dataset)
+    if clips is not None:
+        return clips.follow_some(way_out=remedy)
     file = find_files(root, dataset)[0]
     videos = list(elements([file], sort=False))
 
@@ -110,7 +117,7 @@ def check(root: str, dataset: str, remedy: str) -> str:
 
 def count_videos(root: str, dataset: str) -> int:
     """The videos of a set. All ranks call this alike."""
-    return sum(map(len, list_videos(root, dataset)))
+    return len(held_out.video_names(root, dataset))
 
 
 def score(
@@ -121,13 +128,15 @@ def score(
     limit: int | None = None,
     bar: bool = False,
     drawn: int = 0,
+    channels: int = 3,
 ) -> Result:
     """Score a tracker on a data set, whose videos the ranks share: means in per cent, with the
     frames per second of one rank, a row for each video, and pictures of the first `drawn`.
+    channels: of the frames that the tracker takes.
     """
     rows, pictures, names = [], {}, {}
     frames, seconds = 0, 0.0
-    first, videos = tapvid_share(root, dataset, query_mode, dist.rank(), dist.world_size(), limit)
+    first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
     for name, sample in tqdm(videos, desc=f"evaluate {dataset}", unit="video", disable=not bar):
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
@@ -151,12 +160,15 @@ def score(
 
 def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
     """What a tracker reaches on a validation set, with pictures of the first `drawn` videos."""
+    channels = 3
     if isinstance(track, LBM):
-        longer = track.with_memory_size(cfg.val.memory_size or MEMORY_SIZE[cfg.val.dataset])
+        channels = track.in_channels
+        memory_size = cfg.val.memory_size or track.settings.get("memory_size")
+        longer = track.with_memory_size(memory_size or MEMORY_SIZE[cfg.val.dataset])
         track = tracker(longer, track.device)
     limit = cfg.val.videos if root == cfg.val.root else None  # the reference needs them all
-    storage.wait_for(root)
-    return score(track, root, cfg.val.dataset, limit=limit, drawn=drawn)
+    held_out.wait_for(root)
+    return score(track, root, cfg.val.dataset, limit=limit, drawn=drawn, channels=channels)
 
 
 def table(results: dict[str, dict]) -> str:
@@ -175,7 +187,8 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
     words += " the model's own, 100 for base; inf: do not"
     add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
-    words = "refine the tracks by Lucas-Kanade (OpenCV); default: with base alone"
+    words = "refine the tracks by Lucas-Kanade (OpenCV); default: as the weights say, which is"
+    words += " on for base and what is trained from it"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
     add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=f"default: {amp}")
@@ -188,6 +201,17 @@ def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = pr
     if dist.is_main():
         for line in dict.fromkeys(lines):
             say(line)
+
+
+def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
+    """Set --memory_size and --refine where they are not given: as the weights say, or else to this
+    memory and off. Returns the line that says so.
+    """
+    defaults = {"memory_size": memory_size, "refine": False}
+    stored = stored_settings(args.checkpoint)
+    line = settings.describe(defaults, stored, vars(args))
+    vars(args).update(settings.choose(defaults, stored, vars(args)))
+    return line
 
 
 def open_model(args: argparse.Namespace, device: torch.device, memory_size: int) -> LBM:
@@ -209,10 +233,13 @@ def main() -> None:
     add = parser.add_argument
     positive = config.number(int, 1)
     add("--checkpoint", default="base", help=NAMES)
-    add("--data", required=True, help="pickle file, or a folder of them (kinetics, robotap)")
+    words = "a TAP-Vid pickle, or a folder of them (kinetics, robotap); a folder of training"
+    words += " sequences; or FILE.py:NAME, a data set class"
+    add("--data", required=True, help=words)
     add("--dataset", default="davis", choices=sorted(MEMORY_SIZE))
     add("--query_mode", default="first", choices=["first", "strided"])
-    add("--memory_size", type=positive, help="frames that a point remembers; default: as published")
+    words = "frames that a point remembers; default: as the weights were validated, or as published"
+    add("--memory_size", type=positive, help=words)
     add_model_options(parser, amp="off")
     words = "score even if the tracks look wrong"
     add("--no_check", "--unchecked", dest="unchecked", action="store_true", help=words)
@@ -231,9 +258,12 @@ def main() -> None:
         text = check(args.data, args.dataset, "" if benchmark else "--no_check scores them anyway")
         if dist.is_main():
             print(f"{args.data}: {text}")
-    model = open_model(args, device, args.memory_size or MEMORY_SIZE[args.dataset])
+    chosen = choose_settings(args, MEMORY_SIZE[args.dataset])
+    model = open_model(args, device, args.memory_size)
+    if dist.is_main():
+        print(chosen)
     dtype = dist.autocast_dtype(args.amp, device)
-    refined = args.checkpoint == "base" if args.refine is None else args.refine
+    refined = args.refine
     track = tracker(model, device, dtype, args.chunk, args.spatial_penalty, refined)
     if args.query_mode == "strided":  # frames before the query are scored too
         track = both_ways(track)
@@ -245,7 +275,7 @@ def main() -> None:
     results = {}
     given = args.data, args.dataset, args.query_mode, args.limit
     for name, method in trackers.items():
-        result = score(method, *given, bar=dist.is_main())
+        result = score(method, *given, bar=dist.is_main(), channels=model.in_channels)
         about = {"refined": method is track and refined}
         rows = [row | about for row in result.samples.values()]
         results[name] = mine = result.means | about | {"per_video": rows}

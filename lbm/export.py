@@ -20,11 +20,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from common import config, dist
+from common import config, dist, settings
 from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
-from .model import LBM, at_frame, at_queries, closeness, encode
+from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode
 from .nets.backbone import sample_tokens
 from .nets.cells import rescale
 from .nets.transformer import Memory, empty_memory
@@ -128,7 +128,7 @@ class OnnxLBM:
 def example(model: LBM, points: int, height: int, width: int) -> dict[str, Tensor]:
     """Inputs of a video's second frame, in which half of the points are new."""
     inputs = {
-        "frame": 255 * torch.rand(1, 3, height, width),
+        "frame": 255 * torch.rand(1, model.in_channels, height, width),
         "queries": torch.rand(points, 2) * torch.tensor([width, height]),
         "new": torch.ones(points, dtype=torch.bool),
     }
@@ -165,12 +165,17 @@ def main() -> None:
     add("--checkpoint", required=True, help=NAMES)
     add("--out", required=True, type=Path, help="output file, *.onnx")
     positive = config.number(int, 1)
-    add("--memory_size", type=positive, default=20, help="frames that a point remembers")
+    words = f"frames that a point remembers; default: as the weights were validated, or {MEMORY}"
+    add("--memory_size", type=positive, help=words)
     add("--vis_threshold", type=config.number(float, 0, 1), help="visible above this probability")
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))
-    model = load_model(args.checkpoint, msda="torch").with_memory_size(args.memory_size)
+    model = load_model(args.checkpoint, msda="torch")
     tell_weights(file_of(args.checkpoint))
+    print(settings.describe({"memory_size": MEMORY}, model.settings, vars(args)))
+    if model.settings.get("refine"):
+        print("OpenCV's refinement is not part of the file: give --refine to infer.py --onnx")
+    model = model.with_memory_size(args.memory_size or model.default_memory_size)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold
     export_model(model, args.out, str(args.checkpoint))

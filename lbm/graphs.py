@@ -23,7 +23,8 @@ def capture_step(
         raise ValueError("cuda_graphs needs a GPU: set cuda_graphs=false")
     if model.checkpointing:  # it saves and restores the random state on the host
         raise ValueError("cuda_graphs and checkpointing exclude each other: set one to false")
-    video = torch.zeros(clips, frames, 3, *model.input_size, dtype=torch.uint8, device=device)
+    shape = (clips, frames, model.in_channels, *model.input_size)
+    video = torch.zeros(shape, dtype=torch.uint8, device=device)
     queries = torch.zeros(clips, points, 3, device=device)
     tracks = torch.zeros(clips, frames, points, 2, device=device)
     statistics = [buffer.clone() for buffer in model.backbone.buffers()]

@@ -24,7 +24,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 import torch
 
-from common import config, dist
+from common import config, dist, settings
 from common.files.disk import blame
 from common.files.faults import in_one_line
 from common.files.npy import load_npy
@@ -38,9 +38,9 @@ from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise
 
 from . import baselines
-from .eval import add_model_options, open_model
+from .eval import add_model_options, choose_settings, open_model
 from .export import OnnxLBM
-from .model import LBM, Tracks, at_frame, check_points, point_grid
+from .model import LBM, MEMORY, Tracks, at_frame, check_points, point_grid
 from .model import track, track_backward, track_frames
 from .results import Results, draw  # noqa: F401 - released versions had `draw` here
 from .video import Backwards, Video
@@ -60,10 +60,12 @@ def main() -> None:
         # Check the inputs and the output folder; an earlier tracks.png may lie among the frames
         video = Video(args.video, args.max_frames, but=args.out / "tracks.png")
         queries = _choose_queries(args, video)
+        chosen = _choose_settings(args)
         results = Results(args, video, queries, _origin(args, video))
         tell_unused(_unused_options(args, queries) | unused_amp(args, device))
 
         model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
+        print(chosen)
         _check_memory(model, len(queries))
 
         # Read, predict and write
@@ -102,7 +104,8 @@ def _parse_arguments() -> Namespace:
     add("--backward", action="store_true", help=words)
     add("--csv", action="store_true", help="also write tracks.csv: frame, point, x, y, visible")
     add("--no_video", action="store_true", help="do not write tracks.mp4, which takes the longest")
-    add("--memory_size", type=positive, default=20, help="frames that a point remembers")
+    words = f"frames that a point remembers; default: as the weights were validated, or {MEMORY}"
+    add("--memory_size", type=positive, help=words)
     add("--max_frames", type=positive, help="use only the first MAX_FRAMES frames")
     add_overwrite(parser)
     add_model_options(parser, amp="on")
@@ -110,9 +113,17 @@ def _parse_arguments() -> Namespace:
     if (args.video is None) == (args.named is None):
         parser.error("give one video file or folder of frames")
     args.video = args.video or args.named
-    if args.refine is None:
-        args.refine = args.checkpoint == "base" and not args.onnx
     return args
+
+
+def _choose_settings(args: Namespace) -> str:
+    """As `choose_settings`; an ONNX file has its memory built in, and is the network alone."""
+    if not args.onnx:
+        return choose_settings(args, MEMORY)
+    line = settings.describe({"refine": False}, {}, vars(args))
+    args.refine = bool(args.refine)
+    args.memory_size = args.memory_size or MEMORY
+    return line
 
 
 def _origin(args: Namespace, video: Video) -> str:

@@ -37,6 +37,13 @@ MEMORY = 20  # frames that a point remembers in `infer`, unless the weights have
 _BLOCK = 64  # frames whose results are copied from the device together
 
 
+class _Unset(int):
+    """An argument's released default, which the weights' own setting replaces."""
+
+
+_UNSET_MEMORY = _Unset(MEMORY)
+
+
 class LBM(nn.Module):
     """The tracker.
 
@@ -47,6 +54,7 @@ class LBM(nn.Module):
     in training. visibility_threshold: a point counts as seen above this probability.
     spatial_penalty: see `closeness`; for inference alone. msda: form of the deformable attentions,
     auto | torch | triton | mmcv. checkpointing: recompute activations in the backward pass.
+    in_channels: 4 for frames with a further input in 0..255, such as depth.
 
     `settings` is how the weights are to be run, which `load_model` reads from their file under
     "inference": "memory_size", and for the scripts "refine".
@@ -71,6 +79,7 @@ class LBM(nn.Module):
         spatial_penalty: float | None = None,
         msda: str = "auto",
         checkpointing: bool = False,
+        in_channels: int = 3,
     ):
         super().__init__()
         if input_size[0] % STRIDE or input_size[1] % STRIDE or min(input_size) < 32:
@@ -81,12 +90,16 @@ class LBM(nn.Module):
             raise ValueError(f"embed_dim {embed_dim} must be a multiple of 4 x num_heads, {least}")
         if num_layers < 2:
             raise ValueError(f"num_layers {num_layers}: there must be at least 2")
+        if in_channels not in (3, 4):
+            raise ValueError(f"in_channels {in_channels}: 3 for RGB, or 4 with a further input")
         self.input_size = tuple(input_size)
         self.memory_size = memory_size
         self.spatial_penalty = spatial_penalty
         self.checkpointing = checkpointing
         self.settings = {}
-        self.backbone = Backbone(self.input_size, embed_dim, checkpointing, backbone_dim)
+        self.backbone = Backbone(
+            self.input_size, embed_dim, checkpointing, backbone_dim, in_channels
+        )
         self.transformer = Transformer(
             input_size=self.input_size,
             dim=embed_dim,
@@ -150,6 +163,10 @@ class LBM(nn.Module):
         return self.backbone.frame_pos_embedding.device
 
     @property
+    def in_channels(self) -> int:
+        return getattr(self.backbone, "in_channels", 3)  # it may be a user's own
+
+    @property
     def default_memory_size(self) -> int:
         """The frames that a point remembers in `infer`."""
         return self.settings.get("memory_size", MEMORY)
@@ -158,7 +175,7 @@ class LBM(nn.Module):
         self,
         frames: Iterable[np.ndarray] | Iterable[Tensor],
         points: ArrayLike | Tensor | int = 10,
-        memory_size: int | None = None,
+        memory_size: int = _UNSET_MEMORY,
         spatial_penalty: float | None = None,
         backward: bool = False,
     ) -> dict:
@@ -166,7 +183,7 @@ class LBM(nn.Module):
         0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
 
         points: (N, 3), rows of frame, x, y; or a number, for a grid of so many by so many in the
-        first frame. memory_size: None: as the weights were validated, or else 20. backward: also
+        first frame. memory_size: if not given, that of the weights' `settings`. backward: also
         track each point through the frames before its query; these are kept uncompressed in a
         temporary folder, not in memory. Returns what `track` does, and "queries", the points.
         """
@@ -179,7 +196,9 @@ class LBM(nn.Module):
         queries = points.detach().float().cpu().numpy() if isinstance(points, Tensor) else points
         check_points(queries, *size)
         queries = np.array(queries, np.float32, order="C")
-        model = self.with_memory_size(memory_size or self.default_memory_size)
+        if memory_size is _UNSET_MEMORY:
+            memory_size = self.default_memory_size
+        model = self.with_memory_size(memory_size)
         follow = partial(track, model, spatial_penalty=spatial_penalty)
         found = _track_both_ways(follow, frames, queries) if backward else follow(frames, queries)
         if isinstance(first, Tensor):
@@ -491,6 +510,8 @@ class Tracker:
     def _image(self, frame: np.ndarray | Tensor) -> Tensor:
         """A frame as (3, H, W) in 0..255, on the network's device."""
         device = self.model.device
+        if isinstance(frame, Tensor) and frame.ndim == 3 and len(frame) == 4:  # see in_channels
+            return frame.to(device)
         is_float = isinstance(frame, Tensor) and frame.is_floating_point()
         if is_float and self._white != 255:
             brightest = frame.max().item()
@@ -519,7 +540,7 @@ def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None)
     some 1,130 kernels in the published setting. See also graphs.py.
     """
     device = next(model.parameters()).device
-    video = torch.zeros(clips, 2, 3, *model.input_size, device=device)
+    video = torch.zeros(clips, 2, model.in_channels, *model.input_size, device=device)
     queries = torch.zeros(clips, points, 3, device=device)
     tracks = torch.zeros(clips, 2, points, 2, device=device)
     autocast = partial(torch.autocast, device.type, dtype, enabled=dtype is not None)

@@ -8,8 +8,8 @@ resume         the same command again
 
 import math
 import sys
+from collections.abc import Sequence
 from importlib.util import spec_from_file_location
-from itertools import chain
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -25,24 +25,25 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
-from common.replay import named
 from common.run import Run
 from common.saved import Saved
-from common.state import NoValidation, TrainState, new_state
+from common.sets.user_set import is_class
+from common.state import NoValidation, TrainState, begins_trained, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import earlier
+from . import earlier, held_out
 from .baselines import lucas_kanade
 from .dataset import open_data, reference_source, with_replay
+from .dataset import without_replay
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
 from .graphs import capture_step
 from .loss import total_loss
 from .model import LBM, compile_step
-from .readers import find_files, list_videos
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
+from .weights import settings_of_run
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")
 _KINDS = OptionKinds(
@@ -71,7 +72,7 @@ def main() -> None:
     dataset = open_data(cfg, check=check_data)
     log.text(f"data: {dataset}")
     if cfg.val.root:
-        find_files(cfg.val.root, cfg.val.dataset)  # missing: an error now, not after hours
+        held_out.open_clips(cfg.val.root, cfg.val.dataset, cfg.model.in_channels)  # errors come now
         if check_data:
             check_held_out(dataset, cfg, log)
     steps_per_epoch = run.steps_per_epoch(max(1, len(dataset) // run.samples_a_step))
@@ -82,6 +83,7 @@ def main() -> None:
 
     # Network and optimizer, with the state of a run that goes on
     model = LBM(**cfg.model, checkpointing=cfg.checkpointing)
+    model.settings = settings_of_run(cfg, run.saved)
     if run.saved and not run.saved.folder:  # weights, or an official training file
         run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
     last_step = 0 if cfg.validation else run.decide(total_steps, len(dataset))
@@ -94,6 +96,7 @@ def main() -> None:
     state = build_state(model.to(device), cfg, log)
     tell_kernel(cfg.model.msda, device, log.text)
     step = run.restore(state)
+    run.compare(model, _sample_names(dataset, cfg) if dist.world_size() > 1 else {})
     if cfg.validation:
         _score_only(model, cfg, step, log)
         return
@@ -108,7 +111,7 @@ def main() -> None:
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else named(dataset)
+    read = with_replay(dataset, cfg, log) if cfg.data.replay else without_replay(dataset, log)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
@@ -187,8 +190,25 @@ def check_held_out(dataset, cfg, log: Logger) -> None:
     """See whether the videos for validation are sound, and none of them is trained on."""
     text = check(cfg.val.root, cfg.val.dataset, "data.check false uses them anyway")
     log.text(f"validation: {cfg.val.root}, {text}")
-    trained = (name.rpartition("_")[0] for name in getattr(dataset, "names", []))
-    warn_if_shared(log, trained, chain(*list_videos(cfg.val.root, cfg.val.dataset)))
+    trained = getattr(dataset, "names", [])
+    scored = held_out.video_names(cfg.val.root, cfg.val.dataset)
+    if Path(cfg.val.root).resolve() == Path(cfg.data.root).resolve():
+        warn_if_shared(log, trained, scored)
+    elif not is_class(cfg.val.root):  # `tools/data.py convert` names a clip after its video
+        warn_if_shared(log, (name.rpartition("_")[0] for name in trained), scored)
+
+
+def _sample_names(dataset, cfg) -> dict[str, Sequence[str]]:
+    """Those of every data set that the config names, for the ranks to compare."""
+    names = {"data.root": getattr(dataset, "names", [])}
+    if cfg.data.replay and cfg.data.replay_from != "generated":
+        other = open_data(cfg, root=cfg.data.replay_from, check=False, exclude=None)
+        names["data.replay_from"] = other.names
+    if cfg.val.root:
+        names["val.root"] = held_out.video_names(cfg.val.root, cfg.val.dataset)
+        if cfg.val.keep not in ("auto", "generated", "off") and begins_trained(cfg):
+            names["val.keep"] = held_out.video_names(cfg.val.keep, cfg.val.dataset)
+    return names
 
 
 def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
@@ -210,12 +230,28 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         reference=reference_source(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
         columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
+        note=_validation_note(cfg, state.inference),
     )
+
+
+def _validation_note(cfg, settings: dict) -> str:
+    """How the validation differs from eval.py's defaults; "" if it does not."""
+    options = {}
+    if settings.get("refine"):
+        options["--no-refine"] = "is not refined by OpenCV"
+    if cfg.val.videos:
+        options[f"--limit {cfg.val.videos}"] = f"takes only the first {cfg.val.videos} videos"
+    if not options:
+        return ""
+    differences = " and ".join(options.values())
+    return f"validation {differences}: `eval.py {' '.join(options)}` reproduces this table"
 
 
 def build_state(model: LBM, cfg, log: Logger) -> TrainState:
     """All that a checkpoint holds, at step 0."""
-    return new_state(cfg, model, build_optimizer(model, cfg), log)
+    state = new_state(cfg, model, build_optimizer(model, cfg), log)
+    state.inference = model.settings
+    return state
 
 
 def build_optimizer(model: LBM, cfg) -> torch.optim.Optimizer:

@@ -16,13 +16,15 @@ from common.zoo.hub import Network, source_of
 from common.zoo.pretrained import fitting, start_lines
 
 from .dataset import KubricDataset
-from .model import LBM, resize_time_embedding
+from .model import LBM, MEMORY, resize_time_embedding
 from .nets.backbone import from_torchvision
 from .nets.cells import STRIDE
+from .readers import MEMORY_SIZE
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 PLACES = "backbone.frame_pos_embedding"  # of the cells
+_STEM = "layer1.0.weight"  # of the backbone, the convolution that reads the frames
 IMITATED = 64  # frames on which a new backbone learns to give the features of the old one
 IMITATIONS = 300  # steps of that
 QUALITY = {  # of the included models, docs/results.md
@@ -49,14 +51,37 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
     # The kernel that it was trained with may not work here
     model = LBM(**stored | {"msda": "auto"} | changes)
     fit_weights(model, adapt(model, weights, "input_size" in changes), origin=name)
+    model.settings = dict(about.get("inference", {}))
     return model.to(device).eval()
+
+
+def stored_settings(name: str | Path) -> dict:
+    """How weights are to be run, see common/settings.py; {} where they do not say."""
+    return dict(read_network(name)[1].get("inference", {}))
+
+
+def settings_of_run(cfg, saved: Saved | None) -> dict:
+    """Those of the weights that a run starts or continues from, with its validation's memory."""
+    settings = {}
+    if saved and saved.folder:
+        settings = dict(saved.about.get("inference", {}))
+    elif saved or cfg.init:
+        settings = stored_settings(cfg.checkpoint if saved else cfg.init)
+    if not cfg.val.root:
+        return settings
+    usual = MEMORY_SIZE[cfg.val.dataset]
+    if cfg.val.memory_size or usual != MEMORY:
+        settings["memory_size"] = cfg.val.memory_size or usual
+    elif {"memory_size", "dataset"}.intersection(cfg.val.typed):  # the command asks for `usual`
+        settings.pop("memory_size", None)
+    return settings
 
 
 def initial_weights(model: LBM, cfg, dataset: KubricDataset, say: Callable[[str], None]) -> None:
     """Load what a new run starts from, by the config, and say so."""
     teacher = None  # a tracker with a backbone of another width
     if cfg.resnet18 and cfg.init:
-        teacher = load_model(cfg.init, input_size=model.input_size)
+        teacher = load_model(cfg.init, input_size=model.input_size, in_channels=model.in_channels)
     if cfg.init and (teacher is None or teacher.backbone.width == model.backbone.width):
         for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
             say(line)
@@ -138,8 +163,8 @@ def load_weights(model: LBM, name: str | Path, allow: Sequence[str] = ()) -> str
 
 
 def adapt(model: LBM, weights: dict[str, Tensor], resizing: bool = False) -> dict[str, Tensor]:
-    """Weights for the model's size of memory. Where they are for another input size, the embedding
-    of the cells' places is interpolated, or without `resizing` that is a ValueError.
+    """Weights for the model's size of memory and input channels. Where they are for another input
+    size, the embedding of the cells' places is interpolated; without `resizing`, a ValueError.
     """
     times = {name: value for name, value in weights.items() if name.endswith("time_emb")}
     adapted = {name: resize_time_embedding(x, model.memory_size) for name, x in times.items()}
@@ -151,7 +176,16 @@ def adapt(model: LBM, weights: dict[str, Tensor], resizing: bool = False) -> dic
         adapted[PLACES] = F.interpolate(places.float(), cells, mode="bilinear")
         for name in ("spatial_shapes", "start_levels"):
             adapted[f"transformer.{name}"] = getattr(model.transformer, name)
+    if f"backbone.{_STEM}" in weights:
+        adapted[f"backbone.{_STEM}"] = _widened(weights[f"backbone.{_STEM}"], model.in_channels)
     return weights | adapted
+
+
+def _widened(kernel: Tensor, channels: int) -> Tensor:
+    """The first convolution with zeros for further channels, so that it computes the same."""
+    if kernel.ndim != 4 or kernel.shape[1] >= channels:
+        return kernel
+    return F.pad(kernel, (0, 0, 0, 0, 0, channels - kernel.shape[1]))
 
 
 def read_training_file(path: str | Path, model: LBM, steps_per_epoch: int) -> Saved:
@@ -174,6 +208,8 @@ def load_resnet18(model: LBM, path: str | Path) -> None:
     """ImageNet weights of torchvision's ResNet-18, but for layer4 and fc, into the backbone."""
     names = ("layer1", "layer2", "layer3")
     weights = from_torchvision(read_weights(path)[0])
+    if _STEM in weights:
+        weights[_STEM] = _widened(weights[_STEM], model.in_channels)
     stages = nn.ModuleDict({name: getattr(model.backbone, name) for name in names})
     counts = ["*.num_batches_tracked"]  # older files have none
     fit_weights(stages, weights, allow=counts, origin=path)

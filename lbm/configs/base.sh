@@ -26,4 +26,5 @@ $train --init workspace/lbm_resnet_2 --workspace workspace/lbm_resnet_3 --epochs
 $train --init workspace/lbm_resnet_3 --workspace workspace/lbm_resnet_4 \
     --model.input_size "[384,480]" --epochs 1 --lr 2.5e-4
 
-python -c "from common.weights import write_small; write_small('workspace/lbm_resnet_4', 'workspace/lbm_base.safetensors')"
+# In 16 bits, and marked so that the scripts refine its tracks by OpenCV
+python -c "from common.weights import write_small; write_small('workspace/lbm_resnet_4', 'workspace/lbm_base.safetensors', inference={'refine': True})"

@@ -2,7 +2,7 @@
 # Every option is here; `python lbm/train.py --help` prints this file.
 
 data:
-  root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy
+  root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy; or FILE.py:NAME, a data set class
   exclude: null                      # file with sequences to leave out, as `tools/data.py check --exclude` writes it
   frames: 24                         # in a clip
   points: 256                        # tracks in a clip
@@ -12,22 +12,25 @@ data:
   aug_scale: 1.0                     # scales the augmentations' lengths in pixels; 1: for frames of 512x512
   check: true                        # before training, test in some clips that the tracks follow the image content
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated clips | a folder like `root`
+  replay_from: generated             # generated clips | a folder or class like `root`
 
 val:
-  root: null                         # TAP-Vid file (davis, rgb_stacking) or folder (kinetics, robotap); null: no validation
+  root: null                         # TAP-Vid file (davis, rgb_stacking) or folder (kinetics, robotap); a folder or class like
+                                     # data.root, whose clips are scored whole; null: no validation
   dataset: davis                     # davis | kinetics | robotap | rgb_stacking
   videos: null                       # use only the first N; null: all
-  memory_size: null                  # frames of memory; null: 20 davis and rgb_stacking, 36 kinetics, 60 robotap
+  memory_size: null                  # frames of memory; null: 36 kinetics, 60 robotap, else that of init, or 20.
+                                     # The weights store it, for infer.py, eval.py and export.py
   drawn: 4                           # videos that are drawn at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | its file or folder;
+  keep: auto                         # score also what the weights were trained on: generated scenes | off | a set like `root`;
                                      # auto: generated, if init is small
   keep_within: 0.05                  # the best weights may be worse there by this share
 
 model:
   input_size: [384, 512]             # height and width of a crop, multiples of 32
+  in_channels: 3                     # 4: RGB and a further input in 0..255, such as depth, from a data set class
   embed_dim: 256                     # width of tokens and backbone; 64 makes a small tracker for a CPU
   backbone_dim: null                 # width of the backbone, if another one; 256: that of ResNet-18
   num_layers: 3                      # transformer layers, at least 2

@@ -41,7 +41,10 @@ class BasicBlock(nn.Module):
 class Backbone(nn.Module):
     """Frames to features of stride 4 and width `dim`, with a learned embedding of each cell's
     place. Its stages are a quarter, half and all of `width` wide, or of `dim`; ResNet-18 has 256.
+    in_channels: RGB and further ones, which are normalised as green is.
     """
+
+    in_channels = 3  # for whole models that earlier versions have saved
 
     def __init__(
         self,
@@ -49,10 +52,12 @@ class Backbone(nn.Module):
         dim: int,
         checkpointing: bool = False,
         width: int | None = None,
+        in_channels: int = 3,
     ):
         super().__init__()
         self.input_size = input_size
         self.checkpointing = checkpointing
+        self.in_channels = in_channels
         cells = [side // STRIDE for side in input_size]
         self.width = wide = width or dim
         narrow = wide // 4
@@ -60,7 +65,7 @@ class Backbone(nn.Module):
         self.frame_pos_embedding = nn.Parameter(torch.empty(1, dim, *cells))
         nn.init.trunc_normal_(self.frame_pos_embedding, std=0.02)
         self.layer1 = nn.Sequential(
-            nn.Conv2d(3, narrow, 7, stride=2, padding=3, bias=False),
+            nn.Conv2d(in_channels, narrow, 7, stride=2, padding=3, bias=False),
             nn.BatchNorm2d(narrow),
             nn.ReLU(),
             nn.MaxPool2d(3, stride=2, padding=1),
@@ -72,8 +77,9 @@ class Backbone(nn.Module):
         self.proj2 = nn.Conv2d(middle, narrow, 1)
         self.proj3 = nn.Conv2d(wide, narrow, 1)
         self.fusion = nn.Sequential(nn.Conv2d(3 * narrow, dim, 1), nn.BatchNorm2d(dim), nn.GELU())
-        mean = torch.tensor(IMAGENET_MEAN).view(3, 1, 1)
-        std = torch.tensor(IMAGENET_STD).view(3, 1, 1)
+        further = in_channels - 3
+        mean = torch.tensor(IMAGENET_MEAN + IMAGENET_MEAN[1:2] * further).view(-1, 1, 1)
+        std = torch.tensor(IMAGENET_STD + IMAGENET_STD[1:2] * further).view(-1, 1, 1)
         self.register_buffer("mean", 255 * mean, persistent=False)
         self.register_buffer("std", 255 * std, persistent=False)
 
@@ -83,6 +89,9 @@ class Backbone(nn.Module):
 
     def stages(self, frames: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Outputs of the ResNet's stages, a quarter, an eighth and a sixteenth of `input_size`."""
+        if self.in_channels == 4 and frames.shape[-3] != 4:
+            remedy = "pass tensors with 4 to model.inference or Tracker"
+            raise ValueError(f"in_channels is 4, but frames have {frames.shape[-3]}: {remedy}")
         x = frames.float()
         if x.shape[-2:] != self.input_size:
             x = F.interpolate(x, size=self.input_size, mode="bilinear")

@@ -6,7 +6,8 @@ python lbm/tools/data.py prepare ROOT          write copies that load several ti
 python lbm/tools/data.py pack ROOT OUT         pack into a few large files, to train from
 python lbm/tools/data.py index ROOT            rebuild the index of sequences
 
-`check` reads the data as a training does, and accepts its options: --config FILE, key=value.
+`check` reads the data as a training does, and accepts its options: --config FILE, key=value. Its
+ROOT may be FILE.py:NAME, a data set class.
 """
 
 import io
@@ -37,9 +38,10 @@ from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.images import read_image, write_image
 from common.sets import check_files, survey, verdict
+from common.sets.user_set import is_class
 
 from .. import agreement
-from ..dataset import KubricDataset, open_data
+from ..dataset import KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
 from ..readers import read_flags, read_npz, with_places
@@ -57,10 +59,9 @@ def check(
 
     def read(item: int) -> np.ndarray | None:
         name = dataset.names[item]
-        folder = dataset.root / name
-        coords, hidden, _ = load_tracks(folder)
-        load_frames(folder, coords.shape[1])
-        dataset.starts(folder, hidden)
+        clip = clips_of(dataset).open(name)
+        clip.frames(0, clip.coords.shape[1])
+        dataset.starts(clip.where, clip.hidden)
         if name not in wanted:
             return None
         sample = dataset.sample(name, np.random.default_rng(0))
@@ -329,7 +330,7 @@ def main() -> None:
     survey.add_options(checking, "data.exclude")
     add_overwrite(checking)
     add = checking.add_argument
-    add("root")
+    add("root", help="folder of sequences, or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("prepare", help="write copies that load faster")
     add_overwrite(command)
@@ -352,6 +353,10 @@ def main() -> None:
     args, rest = parser.parse_known_args(config.commands(sys.argv[1:], pack="prepare"))
     if rest and args.command != "check":
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
+    root = args.source if args.command == "convert" else args.root
+    if args.command != "check" and is_class(root):
+        remedy = "give a class to train.py as it is, as data.root"
+        raise ValueError(f"{root}: {args.command} is for files: {remedy}")
     bad = []
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)

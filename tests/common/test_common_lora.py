@@ -63,7 +63,7 @@ def test_batch_norms_train_with_the_statistics_of_inference():
 WITH_FROZEN_PARTS = {
     "moge-unread-block": {"model": json.dumps(systems.MOGE | {"intermediate_layers": [0]})},
     "pi3-frozen-encoder": {"freeze_encoder": "true"},
-    "pi3-confidence": {"model.train_conf": "true", "sky.ckpt": "null"},
+    "pi3-confidence": {"model.train_conf": "true", "conf_freeze": "false", "sky.ckpt": "null"},
     "stereo-monocular": {"model.vit_size": "vits", "allow_random_vit": "true", "ema": "false"},
 }
 

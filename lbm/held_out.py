@@ -1,0 +1,93 @@
+"""The videos that are scored: a TAP-Vid set, or whole clips in a form that training reads, which is
+a folder of Kubric sequences or FILE.py:NAME.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import Any
+
+import numpy as np
+
+from common import dist
+from common.files import storage
+from common.files.disk import tell_once
+from common.sets.user_set import is_class
+
+from .clips import Clip
+from .dataset import KubricDataset, clips_of
+from .readers import FILES, find_files, list_videos, make_sample, resize_video
+from .readers import sample_first, sample_strided, tapvid_share
+
+_Samples = Iterator[tuple[str, dict[str, Any]]]
+
+
+def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
+    """The clips that `root` names; None for a TAP-Vid set. An error if it is neither."""
+    if dataset not in FILES:
+        raise ValueError(f"eval_dataset is '{dataset}', it must be one of {', '.join(FILES)}")
+    if is_class(root):
+        return KubricDataset(root, channels=channels)
+    if channels != 3:
+        remedy = "name a class as FILE.py:NAME; val.keep=off scores no generated clips"
+        raise ValueError(f"{root}: its videos are RGB, but in_channels is {channels}: {remedy}")
+    try:
+        find_files(root, dataset)
+    except FileNotFoundError:
+        with suppress(OSError, ValueError):
+            return KubricDataset(root)
+        raise
+    return None
+
+
+def video_names(root: str, dataset: str) -> Sequence[str]:
+    """The names of a set's videos. All ranks call this alike."""
+    clips = open_clips(root, dataset)
+    return list(chain(*list_videos(root, dataset))) if clips is None else clips.names
+
+
+def rank_share(
+    root: str, dataset: str, query_mode: str, limit: int | None, channels: int = 3
+) -> tuple[int, _Samples]:
+    """The number of this rank's first video, and its (name, sample) of the first `limit` videos.
+    Samples are those of `readers.tapvid`, with a class's further keys. All ranks call this alike.
+    """
+    rank, world = dist.rank(), dist.world_size()
+    clips = open_clips(root, dataset, channels)
+    if clips is None:
+        return tapvid_share(root, dataset, query_mode, rank, world, limit)
+    count = min(limit or len(clips), len(clips))
+    numbers = range(count * rank // world, count * (rank + 1) // world)
+    return numbers.start, _read(clips, numbers, query_mode)
+
+
+def wait_for(root: str) -> None:
+    """Wait a while for files that have disappeared, see `storage.wait_for`."""
+    if not is_class(root):
+        storage.wait_for(root)
+
+
+def _read(dataset: KubricDataset, numbers: range, query_mode: str) -> _Samples:
+    clips = clips_of(dataset)
+    for number in numbers:
+        name = dataset.names[number]
+        try:
+            sample = _sample_of(clips.open(name), query_mode)
+        except (OSError, ValueError) as error:  # a training must not end at a validation
+            tell_once(f"WARNING: clip {name} is not scored: {error}")
+            continue
+        yield name, sample
+
+
+def _sample_of(clip: Clip, query_mode: str) -> dict[str, Any]:
+    """A clip as if `tools/data.py convert` had put it into a TAP-Vid file."""
+    video: Any = clip.frames(0, clip.coords.shape[1])
+    points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
+    element = {"video": video, "points": points, "occluded": clip.hidden, "known": clip.known}
+    sample = make_sample(element, query_mode)
+    if video.shape[-1] == 4:  # it has only resized the colours
+        fourth = resize_video(video[..., 3])[..., :1]
+        sample["video"] = np.concatenate([sample["video"], fourth], -1)
+    choose = sample_first if query_mode == "first" else sample_strided
+    queried, _ = choose(points, clip.hidden)
+    return sample | clip.select(slice(None), queried)
