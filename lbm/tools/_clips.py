@@ -38,7 +38,7 @@ class Converted:
     @contextmanager
     def staging(self, video: Path) -> Iterator[Path]:
         """Replace the clips of a video by those that the block writes into the yielded folder."""
-        with self.outputs.staging(self._item(video)) as stage:
+        with self.outputs.converting(self._item(video)) as stage:
             yield stage / "kubric"
             self._remove_copies(video)
 

@@ -176,7 +176,7 @@ def main() -> None:
     outputs.check([item])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    with outputs.staging(item) as stage:
+    with outputs.converting(item) as stage:
         for number in tqdm(range(args.clips), unit="clip"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many clips
