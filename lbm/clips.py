@@ -28,7 +28,7 @@ from .readers import with_places
 _Axes = tuple[str, ...]
 _PER_POINT: _Axes = ("N",)
 _PER_FRAME_AND_POINT: _Axes = ("T", "N")
-_RESERVED = ("queries", "valid", "occlusions")  # the batch's own keys
+_RESERVED = ("queries", "valid", "train_visibility")  # the batch's own keys
 
 
 class Clip(NamedTuple):

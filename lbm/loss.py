@@ -24,7 +24,8 @@ def total_loss(
     """{name: weighted term, "loss": their sum}.
 
     out: of the network, called with the true tracks, which it returns in its own pixels. batch:
-    "queries" (B, N, 3), "visible" (B, T, N) and, where points are padded, "valid" (B, N). weights:
+    "queries" (B, N, 3), "visible" (B, T, N) and, where points are padded, "valid" (B, N); clips
+    whose "train_visibility" (B,) is False do not count for visibility and uncertainty. weights:
     {name: factor}. after_query: score only the frames after a point's query.
     """
     tracks = out["tracks"] if "tracks" in out else batch["tracks"]
@@ -40,6 +41,8 @@ def total_loss(
     seen = scored & visible
     position = out["cell"] + out["offset"]
     each = tracks[..., None, :], visible[..., None], scored[..., None]  # for each candidate
+    if "train_visibility" in batch:
+        scored = scored & batch["train_visibility"][:, None, None]
 
     terms = {
         "classification": classification_loss(out["log_prob"], seen),

@@ -73,6 +73,7 @@ PUBLISHED: Recipe = {
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
     "augment": True,  # zoom, crop, flip, colours
+    "train_visibility": None,  # None: yes, unless init is given and the data has no hidden point
     "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
     "accumulation": 1,  # gradient accumulation, in batches
@@ -122,7 +123,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             args.data, recipe["size"], recipe["frames"], recipe["points"], recipe["augment"]
         )
         _print(f"data: {samples}")
-        model, recipe = _new_or_resumed_model(recipe, saved, path)
+        model, recipe = _new_or_resumed_model(recipe, saved, path, samples)
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
@@ -156,6 +157,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             checkpoint = {
                 "model": model.state_dict(),
                 "config": recipe["model"],
+                "inference": recipe.get("inference", {}),
                 "recipe": recipe,
                 "step": step,
                 "optimizer": optimizer.state_dict(),
@@ -420,7 +422,23 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
             batch.append(samples.load(item, rng))
         except (OSError, ValueError) as error:
             raise ValueError(f"{samples.usable(item)}: {error}") from error
+    if recipe.get("train_visibility") is False:  # total_loss leaves out two of its terms
+        batch = [sample | {"train_visibility": False} for sample in batch]
     return default_collate(batch)
+
+
+def _lacks_hidden_points(samples: Samples) -> bool:
+    """Whether 16 clips have no point that is hidden inside the crop."""
+    for index in np.linspace(0, len(samples) - 1, 16).astype(int):
+        try:
+            clip = samples.load(index, np.random.default_rng(index))
+        except (OSError, ValueError):  # get_batch names it
+            continue
+        size = clip["video"].shape[2:0:-1]
+        inside = ((clip["tracks"] >= 0) & (clip["tracks"] < size)).all(-1)
+        if (inside & clip.get("known", True) & ~clip["visible"]).any():
+            return False
+    return True
 
 
 def _stream_batches(
@@ -443,7 +461,9 @@ def _stream_batches(
 # ------------------------------------------------------------------------ initial weights
 
 
-def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[LBM, Recipe]:
+def _new_or_resumed_model(
+    recipe: Recipe, saved: dict[str, Any], path: Path, samples: Samples
+) -> tuple[LBM, Recipe]:
     """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
@@ -452,6 +472,10 @@ def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> 
     else:
         model, recipe = initial_model(recipe)
         _print(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
+        is_open = recipe["init"] and recipe.get("train_visibility") is None
+        if is_open and _lacks_hidden_points(samples):  # they would teach "always visible"
+            recipe = recipe | {"train_visibility": False}
+            _print("no point is marked as hidden, so visibility and uncertainty are not trained")
     return model, recipe
 
 
@@ -474,9 +498,11 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
         others = ["frame_pos_embedding", "proj*", "fusion.*", "*.num_batches_tracked"]
         load_weights(model.backbone, from_torchvision(weights), recipe["resnet18"], optional=others)
         return model, recipe
-    weights, config = read_weights(find_file(recipe["init"]))
+    path = find_file(recipe["init"])
+    weights, config = read_weights(path)
     recipe = recipe | {"resnet18": None}
-    if config:
+    if config:  # one of our files, which may say how the weights are to be run
+        recipe = recipe | {"inference": read_file(path).get("inference", {})}
         arguments = known_arguments(LBM, config)
         recipe = recipe | {"model": arguments | {"msda": "auto"}}  # its kernel may be missing here
     model = build_model(recipe)

@@ -33,7 +33,7 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import earlier, held_out
+from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
 from .dataset import open_data, reference_source, with_replay
 from .dataset import without_replay
@@ -71,6 +71,7 @@ def main() -> None:
     check_data = cfg.data.check and run.is_new
     dataset = open_data(cfg, check=check_data)
     log.text(f"data: {dataset}")
+    visibility.choose(cfg, run.saved, dataset, log)
     if cfg.val.root:
         held_out.open_clips(cfg.val.root, cfg.val.dataset, cfg.model.in_channels)  # errors come now
         if check_data:
@@ -112,11 +113,14 @@ def main() -> None:
 
     # Steps
     read = with_replay(dataset, cfg, log) if cfg.data.replay else without_replay(dataset, log)
+    if cfg.train_visibility is False:
+        read = visibility.untrained(read)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     validation = open_validation(cfg, state, checkpoints)
-    unused = UnusedHeads(model, log.text)
+    idle_heads = ["*.vis_head."] if cfg.train_visibility is False else []
+    unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
@@ -146,6 +150,8 @@ def main() -> None:
 def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
     cfg.backbone_lr = cfg.backbone_lr or 0.0
+    if cfg.train_visibility not in (None, True, False):
+        raise ValueError(f"train_visibility must be true, false or null: {cfg.train_visibility}")
     if cfg.bn not in (None, "train", "frozen"):
         raise ValueError(f"bn must be train, frozen or null, not {cfg.bn}")
     cfg.workspace = earlier.workspace(cfg.workspace, cfg.defaults.workspace)

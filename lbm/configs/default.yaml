@@ -58,6 +58,8 @@ loss:                                # weights
   uncertainty: 1.0                   # whether the position is more than 8 pixels off
   candidates: 1.0                    # the same for every candidate cell
 loss_after_query: true               # compute the losses only for frames after a point's first frame
+train_visibility: null               # whether the clips of data.root train visibility and uncertainty; null: yes, unless the run
+                                     # starts from weights and the clips mark no point as hidden, which would teach "always visible"
 
 # Recipe
 epochs: 150                          # passes over the training sequences: the length of the schedule

@@ -114,7 +114,8 @@ def test_every_command_runs(place):
         words = text.split()
         start = next(i for i, word in enumerate(words) if word == "-m" or word.endswith(".py"))
         script(*words[start:], *extra)
-    assert set(torch.load(place / "released.pt", weights_only=True)) == {"model", "config"}
+    released = torch.load(place / "released.pt", weights_only=True)
+    assert set(released) == {"model", "config", "inference"}
     assert (
         (place / "check.png").exists()
         and (place / "packed").is_dir()
