@@ -85,7 +85,8 @@ def write_sample(
     write_image(true_folder / "disparity_vis.png", drawn)
     write_image(true_folder / "mask.png", 255 * mask.astype(np.uint8))
     for key, value in sample.items():
-        if key not in _OWN_KEYS and isinstance(value, np.ndarray) and value.shape[:2] == mask.shape:
+        is_numbers = isinstance(value, np.ndarray) and value.dtype.kind in "buif"
+        if is_numbers and key not in _OWN_KEYS and value.shape[:2] == mask.shape:
             name = re.sub(r"[^\w.-]", "_", key)
             write_image(true_folder / f"further_{name}.png", _draw_map(value))
     info = {"name": sample["name"], "position": sample["position"]}

@@ -75,7 +75,8 @@ def predictor(
     """
     if iters is None or refined is None:
         given = {"iters": iters, "refine": refined}
-        iters, refined = settings.choose(SETTINGS, model.inference, given).values()
+        found = settings.choose(SETTINGS, model.inference, given)
+        iters, refined = found["iters"], found["refine"]
 
     def run(
         left: np.ndarray,
@@ -254,7 +255,8 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
             options.append(f"--limit {cfg.val.pairs}")
         if source.mask != "all":
             options.append(f"--mask {source.mask}")
-        options += [f"--{key} {value}" for key, value in source.eval_options.items()]
+        for key, value in getattr(source, "eval_options", {}).items():  # a subclass may lack them
+            options.append(f"--{key} {value}")
         commands[source.name] = " ".join(options)
     options = " and ".join(f"{command} for {name}" for name, command in commands.items())
     if len(set(commands.values())) == 1:

@@ -475,9 +475,10 @@ def read_further(pair: Pair) -> tuple[dict[str, np.ndarray], dict]:
     if not isinstance(pair, UserPair):
         return {}, {}
     maps = dict(pair.arrays.maps)
-    for key in filter(is_right, maps) if pair.x_offset else ():
-        maps[key] = move_left(maps[key], pair.x_offset)
-        maps[key][:, -pair.x_offset :] = 0
+    for key in maps:
+        if is_right(key) and pair.x_offset:
+            maps[key] = move_left(maps[key], pair.x_offset)
+            maps[key][:, -pair.x_offset :] = 0
     return maps, pair.arrays.others
 
 

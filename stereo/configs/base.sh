@@ -12,4 +12,5 @@ fi
 python -m synth rooms data/base/pairs --for stereo --scenes 300 --val_scenes 24
 
 python stereo/train.py --config stereo/configs/base.yaml --init small
-python -c "from common.weights import write_small; write_small('workspace/stereo_base', 'workspace/stereo_base.safetensors')"
+# In 16 bits, and marked so that the scripts refine its disparities by OpenCV
+python -c "from common.weights import write_small; write_small('workspace/stereo_base', 'workspace/stereo_base.safetensors', inference={'refine': True})"

@@ -2,13 +2,12 @@
 # Every option is here; `python stereo/train.py --help` prints this file.
 
 data:
-  # Keys of an entry: path, a folder or a data set class as FILE.py:NAME (see stereo/README.md);
-  # name, in the log; weight, its share of the samples: a number, or pairs for the number of pairs, default
-  # its square root; split, default train, which is without SceneFlow's TEST folders; format and codec, how disparities are stored,
-  # see stereo/formats/; exclude and index: pairs or folders to leave out, or the only ones to use, as names or a file with one a
-  # line; x_offset, for converging cameras: by how many pixels disparities may be negative; label_type, the row in `loss`; sparse:
-  # the truth is at single points; flip_from_warp: flip also without disparities of the right view, default where
-  # stereo_augmentation is true; and own values of the augmentations below.
+  # Keys of an entry: path, a folder or a data set class as FILE.py:NAME (see stereo/README.md); name, in the log; weight, its share
+  # of the samples: a number, or pairs for the number of pairs, default its square root; split, default train, which is without
+  # SceneFlow's TEST folders; format and codec, how files store disparities, see stereo/formats/; exclude and index: pairs or folders
+  # to leave out, or the only ones to use, as names or a file with one a line; x_offset, for converging cameras: by how many pixels
+  # disparities may be negative; label_type, the row in `loss`; sparse: the truth is at single points; flip_from_warp: flip also
+  # without disparities of the right view, default where stereo_augmentation is true; and own values of the augmentations below.
   datasets:
     - {name: fsd, path: data/fsd}
   image_sizes: [[736, 320]]          # [width, height] of the crops, multiples of 32; one is drawn for each step
