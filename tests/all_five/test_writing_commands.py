@@ -327,7 +327,7 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-@pytest.mark.parametrize("version", ["5285555", "93241f1"])
+@pytest.mark.parametrize("version", ["5285555", "93241f1", "08b5cf4"])
 @pytest.mark.parametrize("system", SETS)
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
     """They do not record what their files were computed from, so other formats stay."""
