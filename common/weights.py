@@ -177,9 +177,15 @@ def unused_weights(cfg, keys: Sequence[str], reason: str) -> list[str]:
     return [f"{key} is not used, as {reason}" for key in given]
 
 
-def write_small(name: str | Path, path: str | Path, encoder: str | None = None) -> None:
-    """Write a model in 16 bits as safetensors. encoder: prefix of pretrained weights to omit."""
+def write_small(
+    name: str | Path, path: str | Path, encoder: str | None = None, inference: dict | None = None
+) -> None:
+    """Write a model in 16 bits as safetensors. encoder: prefix of pretrained weights to omit.
+    inference: settings in place of the stored ones, see settings.py.
+    """
     weights, about = read_weights(name)
+    if inference is not None:
+        about["inference"] = inference
     metadata = {key: json.dumps(about[key]) for key in _AS_JSON if key in about}
     if encoder is not None:
         weights = pretrained.without_encoder(weights, encoder)

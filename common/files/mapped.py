@@ -54,8 +54,21 @@ def save_safetensors(
         new.touch()
         mode = new.stat().st_mode
         safetensors.torch.save_file(tensors, new, metadata)
+        _sort_metadata(new)
         if new.stat().st_mode != mode:  # file systems without modes may refuse chmod
             new.chmod(mode)
+
+
+def _sort_metadata(path: Path) -> None:
+    """The library writes its keys in random order, so equal weights would give different files."""
+    with open(path, "r+b") as file:
+        length = int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(length))
+        if len(header.get("__metadata__") or {}) > 1:
+            header["__metadata__"] = dict(sorted(header["__metadata__"].items()))
+            text = json.dumps(header, separators=(",", ":"), ensure_ascii=False)
+            file.seek(8)
+            file.write(text.encode().ljust(length))
 
 
 def read_metadata(path: str | Path) -> dict[str, str]:

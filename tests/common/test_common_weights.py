@@ -160,3 +160,16 @@ def test_the_advice_for_better_weights_repeats_the_command_as_typed(monkeypatch,
     advise("lbm.pt", {"base": "is good"}, network, refined=False)
     advise("official", {"base": "is good"}, network)
     assert capsys.readouterr().out == "weights: lbm.pt, the network alone\nweights: official\n"
+
+
+def test_small_weights_keep_their_settings_and_always_have_the_same_bytes(tmp_path):
+    content = {"model": {"x": torch.ones(2)}, "config": {"ä": 1}, "inference": {"iters": 8}}
+    torch.save(content, tmp_path / "a.pt")
+    path = tmp_path / "a.safetensors"
+    written = set()
+    for _ in range(12):
+        write_small(tmp_path / "a.pt", path)
+        written.add(path.read_bytes())
+    assert len(written) == 1 and read_weights(path)[1]["inference"] == {"iters": 8}
+    write_small(tmp_path / "a.pt", path, inference={"refine": True})
+    assert read_weights(path)[1] == {"config": {"ä": 1}, "inference": {"refine": True}}
