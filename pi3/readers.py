@@ -57,7 +57,7 @@ def open_reader(kind: str, root: str | Path, split: str = "train", **options) ->
 def depth_flags(reader: Reader) -> list[bool]:
     """Whether each sequence has depth; of a class, only the few that were read when it opened."""
     if isinstance(reader, UserClass):
-        return reader.probed_depth
+        return [flags["has_depth"] for flags in reader.probed]
     return [reader.has_depth(item) for item in range(len(reader))]
 
 

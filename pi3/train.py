@@ -5,6 +5,7 @@ stage 1        torchrun --nproc_per_node 8 pi3/train.py --config pi3/configs/tra
 stage 2        ... --config pi3/configs/train_pi3_highres.yaml init=outputs/pi3_lowres
 stage 3        ... --config pi3/configs/train_pi3_conf.yaml init=outputs/pi3_highres
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
+own class      python pi3/train.py --config pi3/configs/own.yaml data.folder.root=FILE.py:NAME
 resume         the same command again
 """
 
@@ -32,7 +33,7 @@ from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
-from . import agreement, earlier, settings
+from . import agreement, earlier, preserve, settings
 from .dataset import names_of_sets, open_data, plan, prepare, reference_source, sequences_of
 from .dataset import sources_of, with_all_keys, with_replay
 from .draw import draw_batch, points_of
@@ -78,6 +79,7 @@ def main() -> None:
     elif cfg.encoder_weights and not cfg.load_vggt:
         adopt_encoder(cfg, run.saved, log.text)
     model = build_model(cfg)
+    preserve.choose_preserved(model, dataset, cfg, run.saved, log.text)
     last_step = run.decide(total_steps, sum(map(len, dataset.readers)))
     if run.saved is None:
         for line in initial_weights(model, cfg):
@@ -86,6 +88,7 @@ def main() -> None:
         log.text(add_lora(model, cfg.lora, cfg.lora_layers))
     model = model.to(device)
     run.compare(model, names_of_sets(dataset, held_out, cfg))
+    teacher = preserve.make_teacher(model, cfg, run.saved, log.text)
     sharded = shard(model, cfg)
     segformer = None
     if cfg.model.train_conf and cfg.sky.ckpt:
@@ -106,13 +109,15 @@ def main() -> None:
     keys = plan(cfg, step, last_step)
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
+    preserve.keep_teacher(teacher, state, checkpoints)
     validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
     model.train()
-    unused = UnusedHeads(model, log.text, CONDITIONS, _CLIPPED.format(cfg.clip_loss))
+    optional = [*CONDITIONS, *preserve.preserved_heads(cfg)]
+    unused = UnusedHeads(model, log.text, optional, _CLIPPED.format(cfg.clip_loss))
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
-        out = train_step(net, ready, micro_batches, state, cfg, step, total_steps)
+        out = train_step(net, ready, micro_batches, state, cfg, step, total_steps, teacher)
         step += 1
         finished = step == last_step
 
@@ -250,11 +255,18 @@ def beta1_at(step: int, total_steps: int) -> float:
 
 
 def train_step(
-    net, ready, micro_batches: list[dict], state: TrainState, cfg, step: int, total_steps: int
+    net,
+    ready,
+    micro_batches: list[dict],
+    state: TrainState,
+    cfg,
+    step: int,
+    total_steps: int,
+    teacher: Pi3 | None = None,
 ) -> dict[str, Tensor]:
     """One optimizer step; returns the last output, with "clipped": the share of the batches above
-    `clip_loss`. ready: see `dataset.prepare`. The host waits for the device only for the SVD of the
-    rotations.
+    `clip_loss`. ready: see `dataset.prepare`. teacher: see preserve.py. The host waits for the
+    device only for the SVD of the rotations.
     """
     device = next(state.model.parameters()).device
     count = len(micro_batches)
@@ -266,8 +278,12 @@ def train_step(
         batch = ready(data.to_device(micro_batch, device))
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+                first = teacher(batch["images"], batch.get("conditions")) if teacher else None
                 out = net(batch["images"], batch.get("conditions"))
-            losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
+            losses = total_loss(out, batch, preserve.loss_weights(cfg), cfg.conf_target)
+            if first:
+                term = cfg.loss.metric * preserve.scale_loss(out, first, batch["mask"])
+                losses |= {"preserved_scale": term, "loss": losses["loss"] + term}
             # A wild batch gives no gradient. What is not finite becomes NaN, which the guard finds.
             accepted = losses["loss"].detach() <= limit
             state.scaler.scale(losses["loss"] * accepted / count).backward()

@@ -211,6 +211,9 @@ checkpoint: latest                   # resume from: latest | none (start over; t
 auto_resume: true                    # false: checkpoint none
 init: null                           # weights to start from; small: those of the small network in this folder
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
+preserve: null                       # outputs that stay as in `init`: confidence, whose head is then frozen, and Pi3X's metric_scale, for
+                                     # which a frozen copy of the network is the target, at the cost of a forward pass and its memory.
+                                     # null: those that the data cannot judge, as nothing marks the sky or it has no unit; []: none
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 666                            # of data and initial weights

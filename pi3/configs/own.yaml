@@ -10,7 +10,7 @@ data:
   resolution: null                   # 100,000 to 255,000 pixels, as in stage highres
 val:
   samples: {scannet: 0, co3d: 0, folder: 20}   # of data.folder.test_root; null: the folder `val` in root, or root itself
-model: {train_conf: true}            # keep training the published confidence, which infer.py uses
+model: {train_conf: true}            # keep the published confidence, which infer.py uses; it trains where the sky is known: see `preserve`
 conf_freeze: false
 sky: {ckpt: null}
 init: official                       # downloaded, 3.8 GB, unless it is in ckpts/Pi3/model.safetensors

@@ -81,16 +81,16 @@ class UserClass(sampling.Reader):
         self.indices: Sequence[int] = range(len(self.source))  # the user's, of each sequence
         self._flags: tuple[int, dict[str, bool]] = (-1, {})  # of the last frame, and its item
         self._lengths: dict[int, int] = {}  # of the probed sequences, by the user's index
-        self.probed_depth = self.source.probe(self._probe)  # whether each of those has depth
+        self.probed = self.source.probe(self._probe)  # the flags of each of those
 
-    def _probe(self, item: int) -> bool:
+    def _probe(self, item: int) -> dict[str, bool]:
         count = self.source.frame_count(item)
         if count < 2:
             raise ValueError(f"{self.source.where(item)} has {count} frames, expected at least 2")
         ends = [self.frame(item, number) for number in (0, count - 1)]
         check_same_keys(self.source.where(item), [end.maps | end.others for end in ends])
         self._lengths[item] = count
-        return self.has_depth(item)
+        return self._flags[1]
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -122,6 +122,13 @@ class UserClass(sampling.Reader):
 
     def in_metres(self, item: int) -> bool:
         return self._flag(item, "in_metres") if self.metres is None else self.metres
+
+    def has_metres(self) -> bool:
+        """Whether one of the probed sequences has depth in metres."""
+        with_depth = [flags for flags in self.probed if flags["has_depth"]]
+        if self.metres is None:
+            return any(flags["in_metres"] for flags in with_depth)
+        return self.metres and bool(with_depth)
 
     def _flag(self, item: int, name: str) -> bool:
         last, flags = self._flags

@@ -49,15 +49,16 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path)
     assert "own: the depth is metric" in output and "no loss has trained" not in output
     row = metrics(tmp_path)[1]
-    assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0 and row["loss/mask"] > 0
+    assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
+    assert row["loss/mask"] == 0 and "mask is preserved, as the data marks no sky" in output
     assert "loss/mask_l2" not in row
     assert "error of the depth in metres, 1 own" in output
     assert "error of the normals, 1 own" in output
 
 
-def test_depth_without_a_unit_leaves_the_scale_head_untrained_and_says_so(rgbd, tmp_path):
+def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
-    assert "own: the depth has no unit" in output and "no loss has trained scale_head so" in output
+    assert "own: the depth has no unit" in output and "metric_scale is preserved" in output
     assert "depth in metres" not in output
 
 

@@ -7,14 +7,14 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, checkpoint, script
-from test_pi3_class import fit
+from runs import ROOT, checkpoint, metrics, script
+from test_pi3_class import SOURCE, fit
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import WIDTHS
 
 from common.files.mapped import read_metadata
 from common.weights import read_weights
-from pi3 import agreement, plain
+from pi3 import agreement, plain, preserve
 from pi3.model import Pi3, Pi3X
 from pi3.readers import RGBDFolder
 from pi3.tools import convert
@@ -97,6 +97,51 @@ def test_convert_has_a_line_for_every_argument_that_the_official_code_lacks():
     arguments = convert._defaults(Pi3) | convert._defaults(Pi3X)
     for key in arguments.keys() - {*convert._TRAINING, *convert._NAMED}:
         assert lines(x, **{key: "other"}).endswith(f"differs in {key}")
+
+
+X_WIDTHS = WIDTHS | {"metric_dim": 48, "metric_heads": 3, "conv_widths": [16, 16, 16]}
+JOINT = ["conf_freeze=false", "sky.ckpt=null", "val.samples.folder=0"]
+
+
+@pytest.fixture(scope="module")
+def x(home):
+    torch.save({"model": Pi3X(**X_WIDTHS).state_dict(), "config": X_WIDTHS}, home / "x.pt")
+    return home / "x.pt"
+
+
+def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tmp_path):
+    words = [*JOINT, f"init={x}", "data.folder.metres=false"]
+    output = fit(home / "data", tmp_path / "a", *words)
+    assert "confidence is preserved" in output and "metric_scale is preserved" in output
+    assert "no loss has trained" not in output
+    terms = [metrics(tmp_path / "a")[step]["loss/preserved_scale"] for step in (1, 2, 3)]
+    assert terms[0] < 1e-10 < terms[2]
+    first, last = read_weights(x)[0], checkpoint(tmp_path / "a", 3)["model"]
+    changed = {name.partition("_")[0] for name in first if not first[name].equal(last[name])}
+    assert "conf" not in changed and {"metric", "point"} <= changed
+    fit(home / "data", tmp_path / "b", *words, "max_steps=2")
+    fit(home / "data", tmp_path / "b", *words)
+    torch.testing.assert_close(checkpoint(tmp_path / "b", 3)["model"], last, rtol=0, atol=0)
+
+
+def test_sky_and_metres_in_the_data_train_both(home, x, tmp_path):
+    shutil.copytree(home / "data", tmp_path / "files")
+    (tmp_path / "mine.py").write_text(SOURCE)
+    output = fit(f"{tmp_path}/mine.py:masked", tmp_path / "run", *JOINT, f"init={x}", "max_steps=1")
+    row = metrics(tmp_path / "run")[1]
+    assert "preserved" not in output and row["loss/confidence"] > 0 and row["loss/metric"] > 0
+
+
+def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
+    metric = torch.tensor([2.0, 2.0], requires_grad=True)
+    points = torch.ones(2, 1, 2, 2, 3, requires_grad=True)
+    out = {"metric": metric, "local_points": points * metric.view(2, 1, 1, 1, 1)}
+    first = {"local_points": torch.full((2, 1, 2, 2, 3), 2 * np.e)}
+    mask = torch.tensor([True, False]).view(2, 1, 1, 1).expand(2, 1, 2, 2)
+    loss = preserve.scale_loss(out, first, mask)
+    loss.backward()
+    assert loss.item() == pytest.approx(1) and points.grad is None
+    torch.testing.assert_close(metric.grad, torch.tensor([-0.5, -0.5]))
 
 
 def test_batches_above_clip_loss_are_named_early(home, tmp_path):
