@@ -152,7 +152,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         samples = Samples(args.data, augment=recipe["augment"])
         _print(f"data: {samples}")
         model, recipe = _new_or_resumed_model(recipe, saved, path)
-        recipe = recipe | {"preserve": _preserved_outputs(model, samples, recipe)}
+        recipe = _with_preserved(model, samples, recipe)
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
@@ -556,10 +556,12 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
     return model, recipe | {"preserve": []}  # the head has nothing to preserve
 
 
-def _preserved_outputs(model: MoGe, samples: Samples, recipe: Recipe) -> list[str]:
-    """The recipe's, or else those that fine-tuning would damage, for lack of ground truth."""
-    if recipe.get("preserve") is not None or not recipe["init"]:
-        return recipe.get("preserve") or []
+def _with_preserved(model: MoGe, samples: Samples, recipe: Recipe) -> Recipe:
+    """Fill in "preserve": the outputs that fine-tuning would damage, for lack of ground truth."""
+    if recipe.get("preserve") is not None:
+        return recipe
+    if not recipe["init"]:
+        return recipe | {"preserve": []}
     depths = []
     for index in range(0, len(samples), len(samples) // 32 + 1):
         with suppress(OSError, ValueError):  # `get_batch` names a damaged file
@@ -572,7 +574,7 @@ def _preserved_outputs(model: MoGe, samples: Samples, recipe: Recipe) -> list[st
         outputs.append("normal")
     if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
         outputs.append("metric_scale")
-    return outputs
+    return recipe | {"preserve": outputs}
 
 
 def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
