@@ -246,7 +246,7 @@ def _validation_note(cfg, settings: dict) -> str:
     if settings.get("refine"):
         options["--no-refine"] = "is not refined by OpenCV"
     if cfg.val.videos:
-        options[f"--limit {cfg.val.videos}"] = f"takes only the first {cfg.val.videos} videos"
+        options[f"--limit {cfg.val.videos}"] = "is limited by val.videos"
     if not options:
         return ""
     differences = " and ".join(options.values())

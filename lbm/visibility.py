@@ -30,6 +30,7 @@ def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> No
     if saved and saved.folder and saved.resumes:
         if saved.record.options.get("train_visibility") is False:
             cfg.train_visibility = False
+            log.text("train_visibility stays false, as in the run so far")
     elif (cfg.init or saved) and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
         cfg.train_visibility = False
         log.text(
