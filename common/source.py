@@ -27,6 +27,7 @@ from .files.disk import write_whole
 Code = dict[str, bytes]  # the content of source files, by names such as lbm/loss.py
 LAUNCHES = "source/launches.jsonl"  # in a workspace
 _ARCHIVES = "source/" + 12 * "[0-9a-f]" + ".zip"
+_STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib")).resolve()
 _SHOWN = 8  # files that a line names
 
 
@@ -72,9 +73,8 @@ def digests(code: Code) -> dict[str, str]:
 
 def is_library(path: Path) -> bool:
     """Whether a file or folder belongs to Python or to an installed package."""
-    standard = Path(sysconfig.get_path("stdlib")).resolve()
     is_installed = "site-packages" in path.parts or "dist-packages" in path.parts
-    return is_installed or path.is_relative_to(standard)
+    return is_installed or path.is_relative_to(_STANDARD_LIBRARY)
 
 
 def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:

@@ -195,6 +195,7 @@ def submit(folder: Path, stop: str, start: str, sent: int = 0, **variables: str)
     env = ENV | {"SLURM_JOB_ID": "7", "PATH": f"{folder}:{ENV['PATH']}"} | variables
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     job = subprocess.Popen([ROOT / "job.sh", stop, start], cwd=folder, env=env, **pipes)
+    (folder / "job").write_text(str(job.pid))
     try:
         while sent and len(list(folder.glob("ready_*"))) < 2 and job.poll() is None:
             time.sleep(0.05)
@@ -230,6 +231,12 @@ def test_only_a_job_with_a_new_checkpoint_is_requeued(has_saved_earlier, tmp_pat
     code, output, calls = submit(tmp_path, FAILS_TO_SAVE, f"cat printed; {save}", signal.SIGUSR1)
     assert ("scontrol requeue 7" in calls) == has_saved_earlier == (code == 0)
     assert ("job.sh: not requeued" in output) != has_saved_earlier
+
+
+def test_a_job_that_is_cancelled_during_its_last_save_is_not_requeued(tmp_path):
+    stop = f"kill $(cat job); sleep 0.5; {SAVES}"
+    code, output, calls = submit(tmp_path, stop, "", signal.SIGUSR1)
+    assert (code, calls) == (143, ["scancel --signal=TERM 7"]) and "saved at step 5" in output
 
 
 def test_a_node_that_fails_stops_the_other_and_keeps_its_traceback(tmp_path):

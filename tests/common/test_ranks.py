@@ -13,6 +13,7 @@ import pytest
 import runs
 import trivial
 from runs import ROOT
+from systems import NAMES, SYSTEMS, tiny_data
 
 from common import config, dist, ranks
 from common.record import OptionKinds
@@ -197,6 +198,35 @@ def test_an_edited_file_ends_both_nodes_with_one_line(tmp_path):
     fault = f"the code differs between {host} (rank 0) and {host} (rank 1), in lbm/loss.py"
     for node in start_nodes(tmp_path, ["lbm/train.py"], ["lbm/train.py"]):
         assert node.end(2, 300) == f"error: {fault}: give all nodes the same code\n"
+
+
+def local_training(name: str, data: Path, workspace: Path) -> list:
+    system = SYSTEMS[name]
+    options = {"workers": 0, "max_steps": 1, "vis_every": 0}
+    script, flag, file, *rest = system.words(data, workspace, system.two, system.validate, options)
+    return [ROOT / script, flag, ROOT / file, *rest]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_every_trainer_finds_an_incomplete_copy_of_its_data(name, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    count = len(list(data.glob(SYSTEMS[name].samples)))
+    copy = SYSTEMS[name].pruned(data, tmp_path / "copy", count - 1)
+    commands = [local_training(name, folder, tmp_path / "run") for folder in (data, copy)]
+    for node in start_nodes(tmp_path, *commands):
+        assert node.end(2, 300).splitlines()[-1].startswith("error: the data set data.")
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_every_trainer_takes_a_copy_of_its_data_at_another_path(name, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    copy = shutil.copytree(data, tmp_path / "copy")
+    commands = [local_training(name, folder, tmp_path / "run") for folder in (data, copy)]
+    for _ in ("trains", "reports"):
+        output, _ = [node.end(0, 600) for node in start_nodes(tmp_path, *commands)]
+    assert "the run is finished at step 1" in output and "code changed" not in output
 
 
 def test_a_rank_of_a_released_version_is_named(monkeypatch):

@@ -14,6 +14,7 @@ import torch
 import trivial
 from trivial import Outcome, error_of, rate_at, reference_error
 
+from common import source
 from common.progress import is_out_of_patience
 from common.weights import read_weights
 
@@ -355,6 +356,8 @@ def play(seed: int, home: Path, commands: int = 5) -> None:
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    # To read and pack the real code would double the time of a command
+    monkeypatch.setattr(source, "of_scripts", lambda _: {"train.py": b""})
     prepare(tmp_path)
     return tmp_path
 

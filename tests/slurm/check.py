@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import runs
 from runs import ROOT
-from systems import SYSTEMS, tiny_data
+from systems import SYSTEMS
 
 pytestmark = pytest.mark.timeout(3600)
 PATIENCE = 900  # seconds for anything to happen, on a busy machine
@@ -146,7 +146,9 @@ def submit(folder: Path, words: list, *options: str, script: Path = ROOT / "job.
 @pytest.fixture(scope="module")
 def training(tmp_path_factory):
     """The words of a training of 6 steps, which waits for a signal in the step `held`."""
-    data = tiny_data(tmp_path_factory, "lbm")
+    # Not by the server of forks.py: its address is a process ID, and those repeat in here
+    sizes = [f"--{key}={value}" for key, value in LBM.synth.items()]
+    data = runs.generated(tmp_path_factory, "lbm", *sizes)
 
     def words(workspace: Path, held: int | str = 0) -> list:
         options = {"workers": 0, "save_every": 99, "vis_every": 0, "timeout": PATIENCE}
