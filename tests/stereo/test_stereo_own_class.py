@@ -5,7 +5,7 @@ import shutil
 
 import numpy as np
 import pytest
-from runs import metrics, same_end, script
+from runs import metrics, run, same_end, script
 from stereo_trees import put
 
 from common import data
@@ -177,6 +177,15 @@ def test_the_same_run_as_from_files_and_resumed_with_workers(file, folder, tmp_p
     assert len(losses[0]) == 2 and losses[0] == losses[1]
     train(f"{file}:Labelled", tmp_path / "straight", augmented)
     same_end(tmp_path / "class", tmp_path / "straight", 2, but=("record",))
+
+
+@pytest.mark.slow
+def test_two_ranks_with_a_class_in_every_place(file, tmp_path):
+    path = f"{file}:Labelled"
+    words = [f"{key}={path}" for key in ("data.datasets.0.path", "data.replay_from", "val.keep")]
+    words += [f"val.datasets=[{{path: '{file}:Pairs'}}]", f"workspace={tmp_path}"]
+    run(*TRAIN.split(), *words, "data.replay=0.5", "val.first=true", "workers=1", ranks=2)
+    assert {"val/epe", "reference/epe", "loss/loss"} <= metrics(tmp_path)[2].keys()
 
 
 @pytest.mark.parametrize("name", ["Copies", "Warped", "Lidar"])
