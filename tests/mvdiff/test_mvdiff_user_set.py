@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 import pytest
-from runs import ROOT, generated, metrics, script
+from runs import ROOT, generated, metrics, run, script
 from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
@@ -138,25 +138,25 @@ def test_normals_without_a_mask_take_the_alpha_of_the_colours(mine):
 def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(renders, mine, tmp_path):
     options = VALIDATED | {"data__augment": "true", "steps": 3}
     script(*small(renders, tmp_path / "files", **options))
-    run = tmp_path / "class"
-    output = script(*small(f"{mine}:Objects", run, max_steps=1, **options))
+    home = tmp_path / "class"
+    output = script(*small(f"{mine}:Objects", home, max_steps=1, **options))
     assert "my_data.py:Objects: 3 objects, normals fit the outlines" in output
-    output = script(*small(f"{mine}:Objects", run, workers=2, **options))
-    expected, found = scores(tmp_path / "files"), scores(run)
+    output = script(*small(f"{mine}:Objects", home, workers=2, **options))
+    expected, found = scores(tmp_path / "files"), scores(home)
     assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
     assert (found[2], found[3]) == (expected[2], expected[3])
 
     words = output.partition("eval.py reproduces these scores with ")[2].splitlines()[0].split()
     assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
-    script("mvdiff/eval.py", "--checkpoint", f"{run}:3", *words, "--out", tmp_path / "scores.json")
+    script("mvdiff/eval.py", "--checkpoint", f"{home}:3", *words, "--out", tmp_path / "scores.json")
     mean = json.loads((tmp_path / "scores.json").read_text())["guidance 1"]["mean"]
     assert mean["normal_deg"] == pytest.approx(found[3]["val/normal_deg"], rel=1e-5)
 
     mine.unlink()
     (tmp_path / "imported").unlink()
-    script("mvdiff/infer.py", "demo/object.png", "--checkpoint", run, "--out", tmp_path / "views")
-    script("mvdiff/tools/convert.py", "-i", run, "-o", tmp_path / "released")
-    script(*small(renders, tmp_path / "next", init=run, from_scratch="false", steps=1))
+    script("mvdiff/infer.py", "demo/object.png", "--checkpoint", home, "--out", tmp_path / "views")
+    script("mvdiff/tools/convert.py", "-i", home, "-o", tmp_path / "released")
+    script(*small(renders, tmp_path / "next", init=home, from_scratch="false", steps=1))
     assert not (tmp_path / "imported").exists()
 
 
@@ -274,3 +274,12 @@ def test_commands_for_files_refuse_a_class(mine, tmp_path, words):
 def test_a_run_on_a_million_items_reads_few(mine, tmp_path):
     script(*small(f"{mine}:Million", tmp_path / "run", **VALIDATED))
     assert len((tmp_path / "reads").read_text()) < 80
+
+
+@pytest.mark.slow
+def test_two_ranks_train_on_a_class_as_one_does_on_the_files(renders, mine, tmp_path):
+    script(*small(renders, tmp_path / "one", batch_size=2, **VALIDATED))
+    run(*small(f"{mine}:Objects", tmp_path / "two", workers=1, **VALIDATED), ranks=2)
+    one, two = metrics(tmp_path / "one")[2], metrics(tmp_path / "two")[2]
+    for key in ("loss/loss", "val/normal_deg"):
+        assert two[key] == pytest.approx(one[key], rel=1e-3)
