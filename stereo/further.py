@@ -65,9 +65,10 @@ def cut_maps(
     for key, value in maps.items():
         right = is_right(key)
         if right not in sources:
-            sources[right] = _sources(right_matrix if right else left_matrix, value.shape, crop)
+            rows, columns = _sources(right_matrix if right else left_matrix, value.shape, crop)
             if points is not None and not right:
-                _point_at(*sources[right], points, left_matrix)
+                _point_at(rows, columns, points, left_matrix)
+            sources[right] = rows, columns
         cut[key] = _gather(value, *sources[right])
     return cut
 
