@@ -90,7 +90,7 @@ class ClassClips:
         if places.size and np.abs(places).max() <= 1 and (places % 1).any():
             raise item.mistake("tracks", "has fractions of the width and height", "pixels")
         center = item.value("pixel_center", 0)
-        if not np.isscalar(center) or center not in (0, 0.5):
+        if not isinstance(center, int | float) or center not in (0, 0.5):
             raise item.mistake("pixel_center", f"is {center}", "0 or 0.5")
         tracks = np.where(np.isfinite(tracks), tracks, 0) + np.float32(0.5 - center)
 

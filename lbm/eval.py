@@ -276,6 +276,8 @@ def main() -> None:
     given = args.data, args.dataset, args.query_mode, args.limit
     for name, method in trackers.items():
         result = score(method, *given, bar=dist.is_main(), channels=model.in_channels)
+        if not result.samples:
+            raise ValueError(f"{args.data}: no video could be scored: correct the faults above")
         about = {"refined": method is track and refined}
         rows = [row | about for row in result.samples.values()]
         results[name] = mine = result.means | about | {"per_video": rows}

@@ -56,7 +56,7 @@ def _lacks_hidden(dataset: KubricDataset) -> bool:
     has_read = False
     for number in np.linspace(0, count - 1, min(count, _PROBED)).astype(int).tolist():
         with suppress(OSError, ValueError):  # the training names a clip that cannot be read
-            clip = clips_of(dataset).open(dataset.names[number])
+            clip = clips_of(dataset).open(str(dataset.names[number]))
             places = clip.coords[clip.hidden & clip.known]
             if len(places):
                 size = clip.frames(0, 1).shape[2:0:-1]

@@ -67,7 +67,7 @@ def add_lora(
         norm.momentum = 0.0
         if not batch_statistics:
             norm.eval()
-            norm.train = partial(_stay_in_eval_mode, norm)
+            norm.train = partial(_stay_in_eval_mode, norm)  # type: ignore[method-assign]
     count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
     line = f"LoRA of rank {rank} on {len(trained)} linear layers: {count:,} trained parameters"
     if norms and batch_statistics:

@@ -78,7 +78,8 @@ def test_lora_runs_on_two_ranks(tmp_path, tmp_path_factory, case):
     options = system.two | {"lora": 2, "max_steps": 3, "workers": 0}
     runs.run(*system.words(data, tmp_path, options, changes), ranks=2)
     weights, _ = read_tensors(tmp_path / "checkpoint" / "00000003.pt")
-    assert sum(bool(value.any()) for key, value in weights.items() if key.endswith(lora.B)) > 4
+    trained = [key for key, value in weights.items() if key.endswith(lora.B) and value.any()]
+    assert len(trained) >= 4  # the linear layers of one transformer block
 
 
 @pytest.mark.parametrize("name", systems.NAMES)

@@ -146,6 +146,23 @@ def test_eval_scores_clips_as_it_scores_their_tapvid_file(mine, tmp_path):
     assert found[0] == found[1] == found[2] and len(found[0]) == 2 and found[0][1]["aj"] > 10
 
 
+def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
+    root = shutil.copytree(mine.with_name("files"), tmp_path / "files")
+    (root / "0/frames/001.png").unlink()
+    command = "lbm/eval.py", "--checkpoint", "small", "--data", root, "--no_check", "--limit"
+    output = script(*command, 2)
+    assert "clip 0 is not scored: " in output and "1 videos (0 without" in output
+    assert "no video could be scored" in script(*command, 1, code=2)
+
+
+@pytest.mark.slow
+def test_two_ranks_train_and_validate_on_a_class_as_on_its_files(mine, tmp_path):
+    for name, root in {"files": mine.with_name("files"), "class": f"{mine}:Clips"}.items():
+        run(*words(root, tmp_path / name, val__root=root, val__drawn=0, batch_size=1), ranks=2)
+    for key in ("loss/loss", "val/error"):
+        assert logged(tmp_path / "class", key) == logged(tmp_path / "files", key) != []
+
+
 @pytest.mark.parametrize("augment", [False, True])
 def test_further_keys_follow_the_points_and_change_nothing_else(mine, augment):
     options = {"size": (64, 64), "frames": 3, "points": 8, "augment": augment, "aug_scale": 0.1}
