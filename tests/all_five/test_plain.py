@@ -78,7 +78,8 @@ COMMANDS = {
         "infer": "{data}/val/0000/image.jpg",
         "eval": "--data {data} --split .val.txt",
         "train": "--config moge/configs/tiny.yaml data.datasets.0.path={data} val.datasets=[]"
-        " batch_size=2 model.encoder_options.embed_dim=48 model.encoder_options.depth=3",
+        " batch_size=2 model.encoder_options.embed_dim=48 model.encoder_options.depth=3"
+        " preserve=[]",
     },
     "pi3": {
         "infer": "{data}/scene000/color",

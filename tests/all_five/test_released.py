@@ -79,6 +79,8 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     expected = json.loads((home / "next.json").read_text())
     for key in ("positions", "pictures"):  # the run has read ahead: keep the first of its steps
         started[key] = started[key][: len(started[key]) // (last - 2)]
+        if version in VERSIONS[8:]:  # so has that version, for the two steps of make.py
+            expected[key] = expected[key][: len(expected[key]) // 2]
     assert started.pop("pictures") == pytest.approx(expected.pop("pictures"), abs=0.01)
     assert started == expected
     rows = runs.metrics(run)

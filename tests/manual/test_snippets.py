@@ -53,6 +53,7 @@ def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
 # How many blocks of other pages the tests run. Those of changing.md: see test_changing.py
 ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
+    ("docs/changing.md", "python"): 1,  # test_changing.py
     ("docs/copying.md", "python"): 1,  # test_plain.py
     ("docs/python.md", "python"): 8,  # test_own_loop.py
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py

@@ -380,7 +380,7 @@ def make_plain(checkout: Path, place: Path) -> None:
 
 def tidy(run: Path, home: str, data: str) -> None:
     """Remove what no later version reads, and replace this machine's paths by `home` and `data`."""
-    for name in ("tb", "vis", "pipeline"):
+    for name in ("tb", "vis", "pipeline", "source"):
         shutil.rmtree(run / name, ignore_errors=True)
     (run / "lock").unlink(missing_ok=True)
     for path in (run / "config.yaml", run / "log.txt"):

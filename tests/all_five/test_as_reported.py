@@ -1,0 +1,88 @@
+"""Given only a run and its held-out data, eval.py gives the figure of the table's column "best"."""
+
+import json
+import re
+from typing import NamedTuple
+
+import pytest
+from runs import script
+from test_pi3_own import walk, write_sequence
+
+
+class Case(NamedTuple):
+    synth: str  # "": pi3's own layout, which synth does not write
+    train: str  # beside own.yaml; {0} is the generated folder
+    held_out: str  # for eval.py
+    row: str  # of the table
+    keys: tuple[str, ...]  # of the figure in eval.py's JSON
+    factor: float = 1  # from there to the table's unit
+
+
+CASES = {
+    "lbm": Case(
+        "--scenes 2 --size 64x64 --frames 3 --val_scenes 1 --val_frames 12 --val_points 8",
+        "data.root={0}/movi_f val.root={0}/tapvid_davis.pkl data.frames=2 data.points=8",
+        "--data {0}/tapvid_davis.pkl",
+        "median distance",
+        ("run", "error"),
+    ),
+    "stereo": Case(
+        "--scenes 1 --val_scenes 2 --size 64x96",
+        "data.datasets.0.path={0}/train data.image_sizes=[[96,64]]",
+        "--data {0}/val",
+        "error",
+        ("run", "per_image", "epe"),
+    ),
+    "moge": Case(
+        "--scenes 2 --val_scenes 2 --size 48x64",
+        "data.datasets.0.path={0} accumulation=1",
+        "--data {0} --split .val.txt",
+        "error of the depth",
+        ("results", "data", "run", "depth_scale_invariant.rel"),
+        100,
+    ),
+    "pi3": Case(
+        "",
+        "data.folder.root={0} val.samples.folder=2 batch_size=4",
+        "--data {0}/val",
+        "error of the points",
+        ("table", "point_error"),
+        100,
+    ),
+    "mvdiff": Case(
+        "--scenes 3 --size 32x32",
+        "data.root={0} data.resolution=32 val.objects=1",
+        "--data {0} --num_validation_samples 1",
+        "error of the normals",
+        ("guidance 1", "mean", "normal_deg"),
+    ),
+}
+SHORT = "init=small data.replay=0 data.check=false val.keep=off val.first=false batch_size=1"
+SHORT += " max_steps=2 validate_every=1 workers=0"
+
+
+@pytest.mark.parametrize("system", CASES)
+def test_eval_gives_the_best_column(system, tmp_path):
+    case = CASES[system]
+    data, run, scores = tmp_path / "data", tmp_path / "run", tmp_path / "scores.json"
+    if case.synth:
+        script("-m", "synth", system, data, *case.synth.split(), "--workers", 1)
+    else:
+        write_sequence(data / "one", walk(8)[:4])
+        write_sequence(data / "val" / "two", walk(8)[4:])
+    words = [
+        "--config",
+        f"{system}/configs/own.yaml",
+        *f"{SHORT} {case.train.format(data)}".split(),
+    ]
+    output = script(f"{system}/train.py", *words, f"workspace={run}")
+    assert re.search(r"^ +best, step \d +last", output, re.M)
+    best = re.search(rf"^{case.row}, \d+ own samples +([\d.]+)", output, re.M)[1]
+
+    held_out = case.held_out.format(data).split()
+    output = script(f"{system}/eval.py", "--checkpoint", run, *held_out, "--out", scores)
+    assert output.count("settings: ") == 1
+    figure = json.loads(scores.read_text())
+    for key in case.keys:
+        figure = figure[key]
+    assert case.factor * figure == pytest.approx(float(best), rel=1e-3)  # the table has 4 digits
