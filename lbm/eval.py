@@ -163,7 +163,7 @@ def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
     channels = 3
     if isinstance(track, LBM):
         channels = track.in_channels
-        memory_size = cfg.val.memory_size or track.settings.get("memory_size")
+        memory_size = cfg.val.memory_size or track.inference_settings.get("memory_size")
         longer = track.with_memory_size(memory_size or MEMORY_SIZE[cfg.val.dataset])
         track = tracker(longer, track.device)
     limit = cfg.val.videos if root == cfg.val.root else None  # the reference needs them all

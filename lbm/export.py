@@ -172,8 +172,8 @@ def main() -> None:
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, msda="torch")
     tell_weights(file_of(args.checkpoint))
-    print(settings.describe({"memory_size": MEMORY}, model.settings, vars(args)))
-    if model.settings.get("refine"):
+    print(settings.describe({"memory_size": MEMORY}, model.inference_settings, vars(args)))
+    if model.inference_settings.get("refine"):
         print("OpenCV's refinement is not part of the file: give --refine to infer.py --onnx")
     model = model.with_memory_size(args.memory_size or model.default_memory_size)
     if args.vis_threshold is not None:

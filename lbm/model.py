@@ -56,11 +56,11 @@ class LBM(nn.Module):
     auto | torch | triton | mmcv. checkpointing: recompute activations in the backward pass.
     in_channels: 4 for frames with a further input in 0..255, such as depth.
 
-    `settings` is how the weights are to be run, which `load_model` reads from their file under
-    "inference": "memory_size", and for the scripts "refine".
+    `inference_settings` is how the weights are to be run, which `load_model` reads from their file:
+    "memory_size", and for the scripts "refine".
     """
 
-    settings: dict = {}  # replaced, never changed in place; whole models saved earlier have none
+    inference_settings: dict = {}  # replaced, never changed in place
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class LBM(nn.Module):
         self.memory_size = memory_size
         self.spatial_penalty = spatial_penalty
         self.checkpointing = checkpointing
-        self.settings = {}
+        self.inference_settings = {}
         self.backbone = Backbone(
             self.input_size, embed_dim, checkpointing, backbone_dim, in_channels
         )
@@ -169,7 +169,7 @@ class LBM(nn.Module):
     @property
     def default_memory_size(self) -> int:
         """The frames that a point remembers in `infer`."""
-        return self.settings.get("memory_size", MEMORY)
+        return self.inference_settings.get("memory_size", MEMORY)
 
     def infer(
         self,
@@ -183,7 +183,7 @@ class LBM(nn.Module):
         0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
 
         points: (N, 3), rows of frame, x, y; or a number, for a grid of so many by so many in the
-        first frame. memory_size: if not given, that of the weights' `settings`. backward: also
+        first frame. memory_size: if not given, the one that the weights store. backward: also
         track each point through the frames before its query; these are kept uncompressed in a
         temporary folder, not in memory. Returns what `track` does, and "queries", the points.
         """

@@ -84,7 +84,7 @@ def main() -> None:
 
     # Network and optimizer, with the state of a run that goes on
     model = LBM(**cfg.model, checkpointing=cfg.checkpointing)
-    model.settings = settings_of_run(cfg, run.saved)
+    model.inference_settings = settings_of_run(cfg, run.saved)
     if run.saved and not run.saved.folder:  # weights, or an official training file
         run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
     last_step = 0 if cfg.validation else run.decide(total_steps, len(dataset))
@@ -256,7 +256,7 @@ def _validation_note(cfg, settings: dict) -> str:
 def build_state(model: LBM, cfg, log: Logger) -> TrainState:
     """All that a checkpoint holds, at step 0."""
     state = new_state(cfg, model, build_optimizer(model, cfg), log)
-    state.inference = model.settings
+    state.inference = model.inference_settings
     return state
 
 

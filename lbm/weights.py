@@ -51,7 +51,7 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
     # The kernel that it was trained with may not work here
     model = LBM(**stored | {"msda": "auto"} | changes)
     fit_weights(model, adapt(model, weights, "input_size" in changes), origin=name)
-    model.settings = dict(about.get("inference", {}))
+    model.inference_settings = dict(about.get("inference", {}))
     return model.to(device).eval()
 
 

@@ -335,7 +335,7 @@ def main() -> None:
     (unet, frozen), size, dtype = open_networks(args, device)
     lpips = open_lpips(device, benchmark) if args.lpips else None
     guidances = args.guidance or sorted({1.0, unet.guidance})
-    choose_settings(args, settings.DEFAULTS, unet.inference)
+    choose_settings(args, settings.DEFAULTS, unet.inference_settings)
     names = list_objects(args.data, args.object_list, args.invalid_list)
     if benchmark:
         benchmark.check_count(len(names))

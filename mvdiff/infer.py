@@ -147,7 +147,7 @@ def _check_outputs(args: argparse.Namespace, folder: Path, files: dict[str, Path
 
 def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
     """Fill in the defaults that the weights give."""
-    stored = dict(unet.inference)
+    stored = dict(unet.inference_settings)
     if args.published or not unet.object_size:
         stored.pop("crop_size", None)
     args.crop_size = args.crop_size or None
@@ -179,7 +179,7 @@ def _read(
         angles = published_angles(len(views))
     camera = camera_vectors(angles, PRED_TYPES[args.domain])
     form = (args.size, networks.frozen.image_encoder.image_size, args.background, args.crop_size)
-    size_range = settings.size_range(networks.inference)
+    size_range = settings.size_range(networks.inference_settings)
     preparation = (args.assume_foreground, args.published, args.crop_inclusive, size_range)
     names = list(files)
     for start in range(0, len(names), args.batch):

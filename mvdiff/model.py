@@ -30,17 +30,17 @@ Sampler = Callable[[dict], Tensor]
 
 
 class _Setting:
-    """An attribute of `UNet` that stands for an entry of its dict `inference`."""
+    """An attribute of `UNet` that stands for an entry of its dict `inference_settings`."""
 
     def __init__(self, key: str, default: float | None):
         self.key = key
         self.default = default
 
     def __get__(self, unet: nn.Module | None, _: type | None = None) -> Any:
-        return getattr(unet, "inference", {}).get(self.key, self.default)
+        return getattr(unet, "inference_settings", {}).get(self.key, self.default)
 
     def __set__(self, unet: nn.Module, value: float | None) -> None:
-        unet.inference = getattr(unet, "inference", {}) | {self.key: value}
+        unet.inference_settings = getattr(unet, "inference_settings", {}) | {self.key: value}
 
 
 class UNet(nn.Module):
@@ -53,8 +53,8 @@ class UNet(nn.Module):
     cd_attention_mid, cd_attention_last: attention over the domains before and after the rest of
     each block. sample_size: side of the latents that it was trained with.
 
-    prediction_type: what it finds, see nets/diffusion.py; None: the scheduler's. inference: how its
-    weights are to be sampled, see settings.py. Three of its entries are attributes too: guidance,
+    prediction_type: what it finds, see nets/diffusion.py; None: the scheduler's. inference_settings:
+    how to sample its weights, see settings.py. Three of its entries are attributes too: guidance,
     steps and object_size, the part of the input picture that an object's longer side takes in
     training; None: 3/4, as the published sampler has it.
     """
@@ -97,7 +97,7 @@ class UNet(nn.Module):
         depths = per_level(transformer_layers_per_block, count)
         if attention is None:
             attention = [True] * (count - 1) + [False]
-        self.inference: dict[str, Any] = {}
+        self.inference_settings: dict[str, Any] = {}
         self.num_views = num_views
         self.joins_domains = cd_attention_mid or cd_attention_last
         self.sample_size = sample_size

@@ -187,7 +187,7 @@ def load_unet(name: str | Path) -> UNet:
         unet = UNet(**arguments | {"cd_attention_mid": False, "cd_attention_last": False})
     fit_weights(unet, weights, origin=name)
     unet.prediction_type = unet_config.get("prediction_type")
-    unet.inference = inference
+    unet.inference_settings = inference
     return unet.eval()
 
 
@@ -198,9 +198,9 @@ class Networks(NamedTuple):
     frozen: Frozen
 
     @property
-    def inference(self) -> dict:
+    def inference_settings(self) -> dict:
         """How the weights are to be sampled: see settings.py."""
-        return self.unet.inference
+        return self.unet.inference_settings
 
     @torch.no_grad()
     def infer(
@@ -218,7 +218,8 @@ class Networks(NamedTuple):
         domain: "joint", or only "normal" or "color". Arguments that are None come from the weights.
         """
         unet, frozen = self
-        stored = getattr(unet, "inference", {}) | {"steps": unet.steps, "guidance": unet.guidance}
+        stored = dict(getattr(unet, "inference_settings", {}))
+        stored |= {"steps": unet.steps, "guidance": unet.guidance}
         given = {"steps": steps or None, "guidance": guidance, "domain": domain, "eta": eta}
         asked = choose(settings.DEFAULTS, stored, given)
         if asked["domain"] not in PRED_TYPES:

@@ -79,7 +79,7 @@ def main() -> None:
         results, project = _check_outputs(args, inputs, count)
 
         model, pixel_limit = _open_model(args, device)
-        settings.tell(model.inference, args, "refine", "edge")
+        settings.tell(model.inference_settings, args, "refine", "edge")
         tell_unused(_unused_options(args, model) | unused_amp(args, device))
         _check_memory(count, pixel_limit)
 
@@ -264,12 +264,12 @@ def _predict(
         together = f"{min(count, chunk)} images together"
         remedy = "lower --chunk or --pixel_limit"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
-    if settings.refines(model.inference, args, count):
+    if settings.refines(model.inference_settings, args, count):
         print("refining them by bundle adjustment with SIFT matches", flush=True)
         originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
         out = refine(originals, out, [view.camera for view in scene.views], whole=scene.whole)
         _tell_matches(out, scene.names)
-    elif settings.chosen(model.inference, args)["refine"]:
+    elif settings.chosen(model.inference_settings, args)["refine"]:
         print(f"more than {MOST_VIEWS} images are refined only with --refine, as it takes long")
     return out
 
@@ -313,7 +313,7 @@ def _write(
     out: dict[str, np.ndarray],
     model: Pi3 | OnnxPi3,
 ) -> None:
-    keep = usable(out, args.conf, settings.chosen(model.inference, args)["edge"])
+    keep = usable(out, args.conf, settings.chosen(model.inference_settings, args)["edge"])
     for name, mask in scene.opaque.items():
         keep[scene.names.index(name)] &= mask
     about = {"names": np.array(scene.names), "keep": keep}

@@ -59,11 +59,11 @@ class Pi3(nn.Module):
     keep_features: for a frozen encoder and images that come again: run it once for each.
 
     resolution: width and height of the training images; None: they varied, up to 255,000 pixels.
-    inference: the settings of the scripts that `load_model` has found with the weights.
+    inference_settings: those of the scripts, which `load_model` has found with the weights.
     """
 
     resolution: tuple[int, int] | None = None
-    inference: dict = {}  # of the class, so that it hides no subclass's method of this name
+    inference_settings: dict = {}  # replaced, never changed in place
 
     def __init__(
         self,

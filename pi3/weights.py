@@ -99,7 +99,7 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
             written = config_of_run(file_of(name))
             stored = written.get("train") or written.get("data") or {}
         model.resolution = stored.get("resolution") and tuple(stored["resolution"])
-    model.inference = about.get("inference", {})
+    model.inference_settings = about.get("inference", {})
     return model.to(device).eval()
 
 

@@ -75,7 +75,7 @@ def predictor(
     """
     if iters is None or refined is None:
         given = {"iters": iters, "refine": refined}
-        found = settings.choose(SETTINGS, model.inference, given)
+        found = settings.choose(SETTINGS, model.inference_settings, given)
         iters, refined = found["iters"], found["refine"]
 
     def run(
@@ -383,7 +383,7 @@ def main() -> None:
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
     model = load_model(args.checkpoint, device, **changes)
     tell_weights(file_of(args.checkpoint))
-    line = choose_settings(args, model.inference)
+    line = choose_settings(args, model.inference_settings)
     if dist.is_main():
         print(line)
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None

@@ -97,10 +97,10 @@ def main() -> None:
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, **changes)
     tell_weights(file_of(args.checkpoint))
-    print(settings.describe(_SETTINGS, model.inference, vars(args)))
-    if model.inference.get("refine"):
+    print(settings.describe(_SETTINGS, model.inference_settings, vars(args)))
+    if model.inference_settings.get("refine"):
         print("these weights are run with refinement, which is not in the file: infer.py --refine")
-    iters = settings.choose(_SETTINGS, model.inference, vars(args))["iters"]
+    iters = settings.choose(_SETTINGS, model.inference_settings, vars(args))["iters"]
     export_model(model, args.out, args.size, iters, str(args.checkpoint))
 
 

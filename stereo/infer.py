@@ -341,7 +341,7 @@ def write_results(
     calibration returns points, colours and poses.
     """
     args = argparse.Namespace(**{"labels": None} | vars(args))
-    choose_settings(args, getattr(model, "inference", {}))
+    choose_settings(args, getattr(model, "inference_settings", {}))
     work = _write(args, _predict(args, model, dtype, _read(args, _Work(pair))))
     for line in work.lines:
         tqdm.write(line)

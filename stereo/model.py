@@ -48,6 +48,8 @@ class FoundationStereo(nn.Module):
     pass and compute it again. bn_frozen: batch norms keep their statistics in training.
     """
 
+    inference_settings: dict = {}  # how its weights are run; `load_model` replaces it
+
     def __init__(
         self,
         *,
@@ -78,7 +80,6 @@ class FoundationStereo(nn.Module):
         self.corr_radius = corr_radius
         self.checkpointing = checkpointing
         self.bn_frozen = bn_frozen
-        self.inference = {}  # the settings that its weights are run with, from `load_model`
         dim = hidden_dims[0]
         cost_dim = corr_levels * (2 * corr_radius + 1) * (volume_dim + 1)
 
@@ -128,7 +129,7 @@ class FoundationStereo(nn.Module):
         iterations as the weights were validated with, or 32 if they do not say.
         """
         if options.get("iters") is None:
-            options["iters"] = self.inference.get("iters", 32)
+            options["iters"] = self.inference_settings.get("iters", 32)
         return match(self, left, right, **options)
 
     def train(self, mode: bool = True):

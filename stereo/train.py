@@ -187,7 +187,7 @@ def build_state(model: nn.Module, cfg, log: Logger) -> TrainState:
     """All that a checkpoint holds, at step 0."""
     ema = optim.make_ema(model) if cfg.ema else None
     state = new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
-    state.inference = getattr(model, "inference", {}) | {"iters": cfg.val.iters}
+    state.inference = getattr(model, "inference_settings", {}) | {"iters": cfg.val.iters}
     return state
 
 

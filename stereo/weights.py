@@ -68,7 +68,7 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
     weights, about = read_network(name)
     model = FoundationStereo(**arguments_of(weights, about, file_of(name)) | changes)
     load_weights(model, weights, name)
-    model.inference = about.get("inference", {})
+    model.inference_settings = about.get("inference", {})
     return model.to(device).eval()
 
 
@@ -140,7 +140,7 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     if frozen:
         log.text("batch norms keep their statistics (bn: frozen)")
     model = FoundationStereo(**cfg.model, checkpointing=cfg.checkpointing, bn_frozen=frozen)
-    model.inference = about.get("inference", {})
+    model.inference_settings = about.get("inference", {})
     if saved is None:
         for line in initial_weights(model, weights, cfg):
             log.text(line)

@@ -23,7 +23,7 @@ CASES = {
         "--scenes 2 --size 64x64 --frames 3 --val_scenes 1 --val_frames 12 --val_points 8",
         "data.root={0}/movi_f val.root={0}/tapvid_davis.pkl data.frames=2 data.points=8",
         "--data {0}/tapvid_davis.pkl",
-        "median distance",
+        "median distance from the ground truth",
         ("run", "error"),
     ),
     "stereo": Case(

@@ -60,11 +60,11 @@ def test_a_run_stores_what_it_trained_and_validated(coloured, tmp_path):
     expected |= {"condition_view": "front", "trained": trained}
     script("mvdiff/tools/convert.py", "-i", coloured, "-o", tmp_path / "released")
     for name in (coloured, f"{coloured}:2", coloured / "pipeline", tmp_path / "released"):
-        assert weights.load_model(name).inference == expected, name
+        assert weights.load_model(name).inference_settings == expected, name
     for name in ("unet.safetensors", "unet.pt"):
         script("mvdiff/tools/convert.py", "-i", coloured, "-o", tmp_path / name)
         assert read_weights(tmp_path / name)[1]["inference"] == expected
-        assert weights.load_model(coloured, tmp_path / name).inference == expected
+        assert weights.load_model(coloured, tmp_path / name).inference_settings == expected
 
 
 def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
@@ -130,13 +130,13 @@ def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_p
     words = small(renders, tmp_path / "run", "image", accumulation=1, **options)
     words = without(words, "val.steps", "val.guidance")
     script(*words, "--max_steps=1")
-    first = weights.load_model(tmp_path / "run").inference
+    first = weights.load_model(tmp_path / "run").inference_settings
     assert [first[key] for key in ("steps", "guidance", "eta", "domain")] == [3, 1, 0.5, "joint"]
     assert 0.4 < first["crop_size"] < 0.7 and first["trained"]["dropout"]
     for file in (tmp_path / "start" / "unet").glob("*.safetensors"):
         file.unlink()
     script(*words)
-    assert weights.load_model(f"{tmp_path / 'run'}:2").inference == first
+    assert weights.load_model(f"{tmp_path / 'run'}:2").inference_settings == first
 
 
 def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_path):
@@ -174,9 +174,9 @@ def test_no_setting_depends_on_the_name_of_the_included_weights(tmp_path, name, 
 def test_the_attributes_of_a_unet_and_its_settings_are_one():
     model = weights.load_model("small")
     model.unet.steps = 2
-    assert model.inference["steps"] == 2 and UNet.steps == 50
+    assert model.inference_settings["steps"] == 2 and UNet.steps == 50
     two = model.infer(IMAGE)["color"]
-    model.inference["steps"] = 1
+    model.inference_settings["steps"] = 1
     assert model.unet.steps == 1
     assert np.array_equal(model.infer(IMAGE, steps=2)["color"], two)
     assert not np.array_equal(model.infer(IMAGE)["color"], two)

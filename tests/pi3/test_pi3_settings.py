@@ -42,7 +42,7 @@ def home(tmp_path_factory):
 
 def test_base_has_its_settings_in_its_file():
     assert json.loads(read_metadata(ROOT / "pi3/base.safetensors")["inference"]) == STORED
-    assert load_model("small").inference == {} == Pi3(**WIDTHS).inference
+    assert load_model("small").inference_settings == {} == Pi3(**WIDTHS).inference_settings
 
 
 def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
@@ -76,7 +76,7 @@ def test_eval_prints_the_figures_of_the_table(home, tmp_path):
 def test_converted_weights_have_the_format_of_their_suffix_and_their_settings(home, tmp_path, name):
     script("pi3/tools/convert.py", "-i", home / "init.pt", "-o", tmp_path / name)
     model = load_model(tmp_path / name)
-    assert model.inference == STORED
+    assert model.inference_settings == STORED
     torch.testing.assert_close(model.state_dict(), read_weights(home / "init.pt")[0])
     recipe = plain.TINY | {"init": str(tmp_path / name)}
     assert plain.initial_model(recipe)[1]["inference"] == STORED
@@ -159,7 +159,7 @@ def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatc
     monkeypatch.setattr("sys.argv", ["plain.py", *map(str, words)])
     plain.main()
     assert "1 of 1 batches gave no gradient, as their loss is above" in capsys.readouterr().out
-    assert load_model(tmp_path).inference == STORED
+    assert load_model(tmp_path).inference_settings == STORED
 
 
 def test_plain_leaves_out_hidden_folders(home, tmp_path):

@@ -77,7 +77,7 @@ def test_export_follows_the_weights(place, monkeypatch):
 
 
 def test_included_weights_keep_their_defaults_under_any_name(place):
-    assert load_model("small").inference == {}
+    assert load_model("small").inference_settings == {}
     _, output = evaluate(place, place / "copy.safetensors", "--iters", 1)
     assert "iters 1 (option), refine on (from the weights)" in output
     base = load_model("base")
@@ -107,4 +107,4 @@ def test_plain_keeps_the_settings_of_its_init(place):
     init = place / "run/checkpoint/best.pt"
     words = "--tiny --steps 1 --batch_size 1".split()
     script("stereo/plain.py", place, place / "plain", "--init", init, *words)
-    assert load_model(place / "plain").inference == {"iters": 2, "refine": True}
+    assert load_model(place / "plain").inference_settings == {"iters": 2, "refine": True}
