@@ -135,7 +135,8 @@ class Mixture(EpochDataset):
         rng.shuffle(frames)
         masked = reader.mask_prob > 0 and rng.random() < reader.mask_prob
         parts = [self.view(reader, item, number, size, masked, rng) for number in frames]
-        check_same_keys(reader.sequences[item], parts)
+        if isinstance(reader, UserClass):
+            check_same_keys(reader.sequences[item], parts)
         sample = {name: _joined([part[name] for part in parts]) for name in parts[0]}
         sample["poses"] = to_float32(sample["poses"])
         sparse = (sample["depth"] > 0).mean() < 0.1  # points, such as COLMAP's, make no surface

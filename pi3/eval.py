@@ -318,7 +318,7 @@ def find_scene(
         known = [value if name in args.conditions else None for name, value in parts.items()]
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
     out = predict_scene(model, truth["images"], dtype, given)
-    truth["refined"] = settings.refines(model.inference_settings, args, len(frames))
+    truth["refined"] = settings.refines(settings.of_model(model), args, len(frames))
     if truth["refined"]:
         out = refine((reader.read(item, number).image for number in frames), out)
     return out, truth
@@ -491,10 +491,10 @@ def main() -> None:
         outputs.check(drawings.values())
     model = load_model(args.checkpoint, device)
     tell_weights(file_of(args.checkpoint))
-    settings.tell(model.inference_settings, args, "refine")
+    settings.tell(settings.of_model(model), args, "refine")
     is_partial = benchmark or args.limit or args.conditions
     asked = False if is_partial and not args.table else args.table
-    table = settings.find_table(model.inference_settings, reader, asked)
+    table = settings.find_table(settings.of_model(model), reader, asked)
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")
 

@@ -115,7 +115,7 @@ def export_model(
     checks = [({"images": others}, model(others))]
     pixel_limit = size[0] * size[1] if size else model.pixel_limit
     about = {"checkpoint": Path(checkpoint).name, "size": size, "pixel_limit": pixel_limit}
-    if stored := settings.kept(model.inference_settings):  # for infer.py --onnx
+    if stored := settings.kept(settings.of_model(model)):  # for infer.py --onnx
         about["inference"] = stored
     export(path, Graph(model, size), {"images": images}, {"images": free}, checks, LIMITS, about)
 
@@ -133,7 +133,7 @@ def main() -> None:
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint)
     tell_weights(file_of(args.checkpoint))
-    settings.tell(model.inference_settings, args, "refine", "edge")
+    settings.tell(settings.of_model(model), args, "refine", "edge")
     export_model(model, args.out, args.size, str(args.checkpoint))
 
 

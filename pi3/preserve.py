@@ -1,7 +1,7 @@
 """Fine-tuning without damage to the outputs that the data cannot judge.
 
-Where nothing marks the sky, the confidence is trained only on pixels with depth, and rises on the
-sky: so its head is frozen. Pi3X's metric scale drifts with the layers below it if no data is in
+Where nothing marks the sky, the confidence is trained only on pixels with depth, and can rise on
+the sky: so its head is frozen. Pi3X's metric scale drifts with the layers below it if no data is in
 metres: so it is trained towards that of a frozen copy of the initial weights, the teacher.
 """
 

@@ -45,6 +45,11 @@ def of_run(cfg: Config, saved: Saved | None, held_out: dict[str, Mixture]) -> di
     return found
 
 
+def of_model(model: object) -> dict[str, Any]:
+    """The settings that `load_model` has found; none for a caller's own network."""
+    return getattr(model, "inference_settings", {})
+
+
 def kept(stored: dict[str, Any]) -> dict[str, Any]:
     """Those of the settings that hold for whatever is made of these weights."""
     return {key: value for key, value in stored.items() if key in DEFAULTS}

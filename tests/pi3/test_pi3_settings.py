@@ -18,6 +18,7 @@ from pi3 import agreement, plain, preserve
 from pi3.model import Pi3, Pi3X
 from pi3.readers import RGBDFolder
 from pi3.tools import convert
+from pi3.tools import data as tools
 from pi3.weights import load_model
 
 STORED = {"refine": True, "edge": "none"}
@@ -167,6 +168,35 @@ def test_plain_leaves_out_hidden_folders(home, tmp_path):
         shutil.copytree(home / "data/one", tmp_path / name)
     (tmp_path / ".written/a.new/Easy/P000/image_left").mkdir(parents=True)
     assert plain.Samples(tmp_path, (28, 42)).folders == [tmp_path / "one"]
+
+
+def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkeypatch):
+    source = shutil.copytree(home / "data/one", tmp_path / "one")
+    (source / "scene.json").write_text('{"metric": false}')
+    write_frame = tools.write_frame
+
+    def interrupted(target, name, *more):
+        if name == "003":
+            raise KeyboardInterrupt
+        return write_frame(target, name, *more)
+
+    monkeypatch.setattr(tools, "write_frame", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        tools.convert(source, tmp_path / "out", 160, 1, None, {})
+    reader = RGBDFolder(tmp_path / "out")
+    assert len(reader.numbers(0)) == 3 and not reader.in_metres(0)
+
+
+def test_a_damaged_held_out_capture_does_not_move_the_split(home, tmp_path, monkeypatch):
+    monkeypatch.setattr(tools, "examine_each", lambda *_: [agreement.Finding("")])
+    for name in "abc":
+        shutil.copytree(home / "data/one", tmp_path / "in" / name)
+    arguments = tmp_path / "in", tmp_path / "out", 160, 1, None, {}, 1
+    assert tools.convert(*arguments) == []
+    (tmp_path / "in/c/color/001.png").write_bytes(b"damaged")
+    assert len(tools.convert(*arguments)) == 1
+    assert [path.name for path in (tmp_path / "out/val").iterdir()] == ["c"]
+    assert len(RGBDFolder(tmp_path / "out")) == 2
 
 
 def test_the_check_judges_the_depth_of_a_lidar(tmp_path):
