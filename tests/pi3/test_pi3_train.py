@@ -133,7 +133,7 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
     shutil.copytree(tmp_path, again)
     more = [f"workspace={again}", "checkpoint=1", "val.samples.tartanair=3", "validate_every=1"]
     assert "resumed at step 1" in run(script, *words, *more, ranks=ranks)
-    same_end(again, tmp_path, 2, but=STARTED_FROM)
+    same_end(again, tmp_path, 2, but=(*STARTED_FROM, ".inference"))  # it describes the validation
     best = torch.load(again / "checkpoint/best.pt", weights_only=True)
     errors = {step: row["val/point_error"] for step, row in metrics(again).items() if step}
     assert best["step"] == min(errors, key=errors.get) and best["model"].keys() == ours.keys()
