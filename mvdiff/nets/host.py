@@ -7,7 +7,7 @@ The file is identical in all five folders, see tests/test_copies.py.
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import update_wrapper
 from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
@@ -21,7 +21,6 @@ _Result = TypeVar("_Result")
 def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
     """Decorator: turns the caller's autocast off, and casts 16-bit arguments to float32."""
 
-    @wraps(function)
     def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         for device in ("cpu", "cuda", "mps", "xpu"):
             if torch.is_autocast_enabled(device):
@@ -31,7 +30,8 @@ def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, 
         return function(*args, **kwargs)
 
     # torch.compile limits the graphs of a code object, so each loss needs its own
-    wrapper.__code__ = wrapper.__code__.replace(co_name=wrapper.__name__)
+    wrapper.__code__ = wrapper.__code__.replace(co_name=getattr(function, "__name__", "loss"))
+    update_wrapper(wrapper, function)
     vars(wrapper)["__prepare_scriptable__"] = lambda: function  # what torch.jit.script compiles
     return wrapper
 
