@@ -6,7 +6,7 @@ Training, evaluation and the data check open either with `open_instances`. An it
     depth          (H, W) z depth; 0, negative or NaN where unknown, infinite for sky
     intrinsics     (3, 3) in pixels, whose centres are whole numbers
 and may have
-    metric         True: the depth is in metres
+    is_metric      True: the depth is in metres; or "metric", as in meta.json
     valid, sky     (H, W) bool: where the depth counts, and where it is infinite
     normal         (H, W, 3) in the camera's axes; like normal.png, it is only read by the check
     segmentation   (H, W) ids, for evaluation, with "labels", {name: id}; otherwise a further key
@@ -100,7 +100,7 @@ class ClassInstances:
         instance: dict[str, Any] = {"image": item.image("image"), "path": item.path}
         instance["depth"] = _depth_of(item)
         instance["intrinsics"] = _intrinsics_of(item)
-        instance["metric"] = bool(item.value("metric", False))
+        instance["metric"] = bool(item.value("is_metric", item.value("metric", False)))
         if "normal" in item:
             normals = item.array("normal", ("H", "W", 3), np.float32)
             instance |= {"normal": normals} if normal else {}
