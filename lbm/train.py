@@ -198,7 +198,7 @@ def check_held_out(dataset, cfg, log: Logger) -> None:
     log.text(f"validation: {cfg.val.root}, {text}")
     trained = getattr(dataset, "names", [])
     scored = held_out.video_names(cfg.val.root, cfg.val.dataset)
-    if Path(cfg.val.root).resolve() == Path(cfg.data.root).resolve():
+    if Path(cfg.val.root).resolve() == Path(getattr(dataset, "root", "")).resolve():
         warn_if_shared(log, trained, scored)
     elif not is_class(cfg.val.root):  # `tools/data.py convert` names a clip after its video
         warn_if_shared(log, (name.rpartition("_")[0] for name in trained), scored)

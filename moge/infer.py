@@ -263,7 +263,10 @@ def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
         print(f"the results will take about {likely / 1e9:.2g} GB in {args.out}", flush=True)
     results, _ = inputs[0].outputs[-1]
     items = [item for work in inputs for outputs, item in work.outputs if outputs is results]
-    results.check_space(items, least, likely, "use --no_maps, --no_ply or a smaller --resize")
+    videos = {work.frames.name: work.frames for work in inputs if work.frames}
+    items = [item for item in items if item.name not in videos]
+    remedy = "use --no_maps, --no_ply or a smaller --resize"
+    results.check_space(items, least, likely, remedy, removable=videos.values())
 
 
 def _open_model(args: argparse.Namespace, device: torch.device, inputs: list[_Work]) -> MoGe:

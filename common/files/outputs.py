@@ -87,14 +87,23 @@ class Outputs:
         for item in items:
             self._replaced(item)
 
-    def check_space(self, items: Iterable[Item], least: float, likely: float, remedy: str) -> None:
+    def check_space(
+        self,
+        items: Iterable[Item],
+        least: float,
+        likely: float,
+        remedy: str,
+        removable: Iterable[Item] = (),
+    ) -> None:
         """OSError if the bytes that the items take at least do not fit on the disk, a warning if
         the likely number does not. An item's earlier files stay until its new ones are complete.
+        removable: further items, whose earlier files the command removes if it needs their room.
         """
         free = shutil.disk_usage(_nearest(self.folder)).free
         if likely > free:
             sizes = [self._size_of(item) for item in items]
             free += sum(sizes) - max(sizes, default=0)
+            free += sum(map(self._size_of, removable))
         room = f"{free / 1e9:.3g} GB are free: {remedy}, or choose another {self._option}"
         if least > free:
             raise OSError(f"{self.folder}: the results need {least / 1e9:.3g} GB or more, {room}")

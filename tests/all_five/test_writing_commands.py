@@ -330,7 +330,7 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
 @pytest.mark.parametrize("version", ["5285555", "93241f1", "08b5cf4"])
 @pytest.mark.parametrize("system", SETS)
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
-    """They do not record what their files were computed from, so other formats stay."""
+    """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
     paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
     shutil.unpack_archive(stored / "results.tar.xz", paths["home"])
@@ -339,6 +339,8 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
             command = command.removesuffix(" --labels {home}/labels")
         shorter = command.replace(" --csv", "").replace(" --glb", "")
+        if version == "08b5cf4":  # unpacked inputs count as changed: other formats would be stale
+            shorter = command
         code, output = start(shorter, **paths)
         assert code in (0, 1), output
         assert ("may have computed with other weights" in output) == (shorter != command), output
