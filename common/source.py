@@ -17,8 +17,14 @@ import sysconfig
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from importlib.util import spec_from_file_location
 from pathlib import Path
 from typing import Any
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.source", __file__)
 
 from . import config, system
 from .errors import ROOT, tell

@@ -261,7 +261,7 @@ def open_data(cfg) -> MoGeDataset:
 
 def _user_sets(dataset: MoGeDataset) -> list[UserSet | None]:
     """The class behind each source, also of the replay; None for a folder."""
-    sources = [*dataset.sources, *getattr(dataset, "replayed", ())]
+    sources = [*getattr(dataset, "sources", ()), *getattr(dataset, "replayed", ())]
     return [getattr(source, "user_set", None) for source in sources]
 
 

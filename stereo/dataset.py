@@ -343,7 +343,7 @@ def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callabl
     """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`. All of its
     samples have the same keys.
     """
-    sets = list(dataset.sets)
+    sets = list(getattr(dataset, "sets", ()))  # a caller's own data set may have only `read`
 
     def other(folder: Path, generated: bool) -> StereoDataset:
         path = str(folder / "train" if generated else folder)

@@ -44,11 +44,11 @@ SMALL = "--config {system}/configs/small.yaml init=small"
 MOGE = "moge --val_scenes 0 --size 256x1008"
 STRIP = "batch_size=1 val.datasets=[] data.image_sizes=[[1008,112]]"
 STRIP += ' data.datasets=[{"name":"a","path":"{}","label_type":"synthetic","depth_unit":1}]'
-STRIP += " data.fov_range_relative=[1,1] model.num_tokens_range=[324,324]"
+STRIP += " preserve=[] data.fov_range_relative=[1,1] model.num_tokens_range=[324,324]"
 OF_BASE = "global patch_4 patch_16 patch_64 normal metric_scale mask"
 PI3 = "pi3 --val_scenes 0 --frames 4"
 VIEWS = "data.tartanair.root={} val.samples.tartanair=0 data.resolution=[574,112]"
-VIEWS += " data.image_num_range=[3,3] batch_size=3 sky.ckpt=null"
+VIEWS += " data.image_num_range=[3,3] batch_size=3 sky.ckpt=null preserve=[]"
 CASES = {
     "moge-v1": Case(
         MOGE,

@@ -216,7 +216,7 @@ def test_a_rank_without_data_has_all_save_first(name, lab, straight):
     assert "error: its disk is gone; the run is saved at step 3" in output, output[-3000:]
     assert "resumed at step 3" in lab.run("run")
     mine, whole = (checkpoint(folder, STEPS) for folder in (lab.folder / "run", straight))
-    assert difference(mine, whole) == []
+    assert set(difference(mine, whole)) <= {".inference"}  # only `straight` has a validation
 
 
 @each("pi3")

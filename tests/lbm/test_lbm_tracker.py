@@ -79,7 +79,7 @@ def test_a_suspicious_range_gets_a_warning(model, frames, warning):
 
 @pytest.mark.parametrize("settings", [{}, {"memory_size": 3}])
 def test_as_infer_gives_the_tracks_of_infer(model, monkeypatch, settings):
-    monkeypatch.setattr(model, "settings", settings)
+    monkeypatch.setattr(model, "inference_settings", settings)
     queries = np.column_stack([np.zeros(3), POINTS])
     wanted = model.infer(ARRAYS, queries, settings.get("memory_size", 20))
     assert np.array_equal(model.infer(ARRAYS, queries)["tracks"], wanted["tracks"])

@@ -68,6 +68,7 @@ def changed(tmp_path_factory):
         apply(title, project)
     _, *words = commands("Another layer width")[0].split()
     small = SYSTEMS["lbm"].options | {"log_every": 1, "vis_every": 1, "max_steps": 2, "workers": 0}
+    small["data.frames"] = 3  # an acceleration needs three
     data = tiny_data(tmp_path_factory, "lbm")
     small |= {key: data / place for key, place in SYSTEMS["lbm"].data.items()}
     words += [f"{key}={value}" for key, value in small.items()]
