@@ -175,10 +175,13 @@ def test_an_interrupted_first_conversion_keeps_its_frames(home, tmp_path, monkey
     (source / "scene.json").write_text('{"metric": false}')
     write_frame = tools.write_frame
 
-    def interrupted(target, name, *more):
-        if name == "003":
+    written = []
+
+    def interrupted(*arguments):
+        if len(written) == 3:
             raise KeyboardInterrupt
-        return write_frame(target, name, *more)
+        written.append(write_frame(*arguments))
+        return written[-1]
 
     monkeypatch.setattr(tools, "write_frame", interrupted)
     with pytest.raises(KeyboardInterrupt):
