@@ -143,7 +143,8 @@ def drift(model, first, data: Path) -> tuple[float, float]:
 
 @pytest.mark.slow
 def test_the_teacher_holds_normals_and_scale(init, lidar, tmp_path):
-    words = ["data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=30", "batch_size=2"]
+    """The scale needs that many steps to drift by more than Adam makes it jitter."""
+    words = ["data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=100", "batch_size=2"]
     words += ["optimizer.params.0.lr=3e-4", "loss.lidar.global.params.align_resolution=8"]
     words += ["loss.lidar.patch_4.params={level: 4, align_resolution: 4, num_patches: 2}"]
     fine_tune(init, lidar, tmp_path / "held", *words)
