@@ -121,13 +121,14 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
     def infer(image, fov_x=None):
         """The left half stays at 2 m, while the right half moves away."""
         depth = np.full(image.shape[:2], 2, np.float32)
-        depth[:, 32:] = 1 + image.mean() / 50
+        depth[:, 128:] = 1 + image.mean() / 50
         return {"depth": depth, "intrinsics": K}
 
+    shape = (192, 256, 3)  # large enough to outweigh the noise of small Python objects
     peaks = []
     for count in (10, 200):
         levels = np.linspace(0, 250, count)
-        make_video(tmp_path / "a.mp4", [np.full((48, 64, 3), x, np.uint8) for x in levels])
+        make_video(tmp_path / "a.mp4", [np.full(shape, x, np.uint8) for x in levels])
         tracemalloc.start()
         video.write_video(tmp_path, tmp_path / "a.mp4", infer, lambda x: x, None, False)
         peaks.append(tracemalloc.get_traced_memory()[1])
@@ -135,7 +136,8 @@ def test_a_video_has_one_colour_range_and_constant_memory(tmp_path):
     assert peaks[1] < 1.5 * peaks[0] and not (tmp_path / "depth").exists()
     assert json.loads((tmp_path / "fov.json").read_text())["fov_x"] == 53.13
     drawn = np.stack(list(read_video(tmp_path / "depth_vis.mp4")))
-    assert np.ptp(drawn[:, 24, 8], axis=0).max() < 12 < 100 < np.ptp(drawn[:, 24, 56], axis=0).max()
+    left, right = drawn[:, 96, 32], drawn[:, 96, 224]
+    assert np.ptp(left, axis=0).max() < 12 < 100 < np.ptp(right, axis=0).max()
 
 
 @pytest.mark.parametrize("name", ["small", "official"])
