@@ -36,6 +36,7 @@ from common.zoo.find import find_weights
 from . import settings
 from .augment import compose
 from .baselines import repeat_input
+from .compiling import compile_regions
 from .dataset import (
     names_of,
     open_data,
@@ -121,8 +122,7 @@ def main() -> None:
     step = run.restore(state)
     run.compare(nn.ModuleDict({"unet": unet, "frozen": frozen}), names_of(cfg, dataset, held_out))
     frozen.to(device).cast(state.dtype)
-    if cfg.compile:
-        unet.compile()
+    compile_regions(state, cfg, log.text)
     net = dist.parallel(unet, device, cfg.bf16_gradients)
 
     # Steps

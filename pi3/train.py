@@ -34,12 +34,13 @@ from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
 
 from . import agreement, earlier, preserve, settings
+from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
+from .compiling import compile_regions, transformer_blocks
 from .dataset import names_of_sets, open_data, plan, prepare, reference_source, sequences_of
 from .dataset import sources_of, with_all_keys, with_replay
 from .draw import draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .model import Pi3
-from .nets import blocks, dinov2
 from .readers import depth_flags
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
 from .weights import file_of, stored_arguments, stored_config
@@ -98,8 +99,7 @@ def main() -> None:
     state.config = stored_config(cfg)
     state.inference = settings.of_run(cfg, run.saved, held_out)
     step = run.restore(state)
-    if cfg.compile:
-        compile_blocks(model)
+    compile_regions(state, cfg, log.text)
     net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
@@ -184,20 +184,6 @@ def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoint
 def build_state(model: Pi3, cfg, log: Logger) -> TrainState:
     """All that a checkpoint holds, at step 0."""
     return new_state(cfg, model, build_optimizer(model, cfg), log)
-
-
-def transformer_blocks(model: Pi3) -> list[nn.Module]:
-    """What is compiled, and split among processes, one by one."""
-    kinds = (dinov2.Block, blocks.Block, blocks.CrossBlock)
-    return [module for module in model.modules() if isinstance(module, kinds)]
-
-
-def compile_blocks(model: Pi3, **options) -> None:
-    """Compile the blocks one by one: those of a kind share graphs. options: of torch.compile."""
-    # Within views or over them, with gradients or without: more graphs than torch keeps by default
-    torch._dynamo.config.cache_size_limit = 64
-    for block in transformer_blocks(model):
-        block.compile(**options)
 
 
 def shard(model: Pi3, cfg) -> bool:

@@ -1,0 +1,68 @@
+"""Failures of torch.compile as lines in a run's log. FOLDER/compiling.py says what is compiled."""
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+
+_LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many graphs begins
+
+
+def report_failures(tell: Callable[[str], None]) -> None:
+    """From now on, a region runs eagerly if it fails to compile or needs too many graphs. `tell`
+    gets one line for each reason, in place of Dynamo's warning with its traceback.
+
+    This does not hold for regions with `fullgraph=True`, which raise an exception.
+    """
+    import torch._dynamo  # takes a second
+    import torch._functorch.config
+
+    torch._dynamo.config.suppress_errors = True
+    # Otherwise a backward graph is compiled in backward(), which has no fall-back
+    if hasattr(torch._functorch.config, "force_non_lazy_backward_lowering"):
+        torch._functorch.config.force_non_lazy_backward_lowering = True
+    logger = logging.getLogger("torch._dynamo.convert_frame")
+    logger.filters = [other for other in logger.filters if not isinstance(other, _Report)]
+    logger.addFilter(_Report(tell))
+
+
+class _Report(logging.Filter):
+    """Takes Dynamo's warnings about falling back out of its log, and tells each reason once."""
+
+    def __init__(self, tell: Callable[[str], None]):
+        super().__init__()
+        self.tell = tell
+        self.told: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno != logging.WARNING or torch._dynamo.config.verbose:
+            return True
+        if record.exc_info and record.exc_info[1] is not None:
+            line = _describe_error(record.exc_info[1])
+        elif record.getMessage().startswith(_LIMIT):
+            line = _describe_limit(record.getMessage())
+        else:
+            return True
+        if line not in self.told:
+            self.told.add(line)
+            self.tell(line)
+        return False
+
+
+def _describe_error(error: BaseException) -> str:
+    cause = getattr(error, "inner_exception", error)  # the back end's own
+    reason = " ".join(str(cause).partition("\n\n")[0].split())
+    return f"compile: not used where it fails, {type(cause).__name__}: {reason[:300]}"
+
+
+def _describe_limit(warning: str) -> str:
+    """warning: "... (8)", then "function: 'forward' (FILE:LINE)", then the last reason."""
+    first, function, *_ = warning.splitlines()
+    limit = first.rpartition("(")[2].rstrip(")")
+    name, _, place = function.partition(": ")[2].partition(" (")
+    region = f"{name} in {Path(place.rstrip(')')).name}"
+    return (
+        f"compile: not used for further inputs of {region}, which has reached the limit of {limit}"
+        " graphs. Use fewer different sizes, or set TORCH_LOGS=recompiles to see what changes"
+    )

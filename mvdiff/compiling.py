@@ -1,0 +1,16 @@
+"""The region that `compile=true` compiles: the UNet."""
+
+from collections.abc import Callable
+
+from common.compiling import report_failures
+from common.config import Config
+from common.state import TrainState
+
+
+def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
+    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    if not cfg.compile:
+        return
+    report_failures(tell)
+    state.model.compile()
+    tell("compile: on, for the UNet")
