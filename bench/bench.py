@@ -3,16 +3,19 @@
 python bench/bench.py                            all of them
 python bench/bench.py lbm data.frames=8 stereo   some; what follows a name are options of train.py
 python bench/bench.py pi3-lowres --ranks 8       as one of eight processes
+python bench/bench.py moge-v2 compile=true --lines   compiled, and which lines launch the most
 
 On a GPU the step is timed, as train.py runs it. Without one it runs on an imagined H100 (see
 imagined_gpu.py): memory, kernels and waits for the device are counted, and the time is the least
-that the card could need. Several processes are always imagined.
+that the card could need. Several processes are always imagined. With compile=true, the count is of
+the code that Inductor generates for that card (see generated.py), which takes minutes.
 """
 
 import json
 import os
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -20,47 +23,91 @@ sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
 import torch
 
+from bench.generated import Code, build, generating
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
 from bench.recipes import RECIPES, configured_step, read_config, recipe_words
 from common import config, dist
 from common.config import Config
 from common.state import TrainState
 from lbm.graphs import capture_step
-from lbm.model import compile_step
 from lbm.nets.deform_attn import describe_kernel
 
 
-def imagine(system: str, cfg: Config, ranks: int = 1) -> tuple[Probe, TrainState]:
-    """What a step needs on an imagined GPU, in the first of `ranks` processes, and what trains."""
+def imagine(
+    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None
+) -> tuple[Probe, TrainState]:
+    """What an eager step needs on an imagined GPU, in the first of `ranks` processes, and what
+    trains. lines: see Probe.
+    """
     with imagined_ranks(ranks), imagined():
         step, state, _ = configured_step(system, cfg, "cuda", to_gpu)
-        for parameter in state.model.parameters():
-            if parameter.requires_grad:
-                parameter.grad = torch.zeros_like(parameter)
-        state.optimizer.step()  # makes its state, as the first step of a run does
-        state.optimizer.zero_grad()
-        probe = Probe()
-        probe.hold(state.model.state_dict().values())
-        for moments in state.optimizer.state.values():
-            probe.hold(moments.values())
-        if state.ema is not None:
-            probe.hold(state.ema.state_dict().values())
-        with probe:
-            step()
-    return probe, state
+        return _probe_step(step, state, lines), state
+
+
+def imagine_compiled(
+    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None, cubins: bool = False
+) -> tuple[Probe, Code]:
+    """The same for a step with the regions of `cfg.compile` compiled, and their code. cubins: also
+    compile every generated kernel for sm_90.
+    """
+    with imagined_ranks(ranks), generating() as code:
+        with imagined():
+            step, state, _ = configured_step(system, cfg, "cuda", to_gpu, compiling=True)
+            probe = _probe_step(step, state, lines)
+        if cubins:
+            build(code)
+    return probe, code
+
+
+def asks_to_compile(cfg: Config) -> bool:
+    """Whether a count should be of compiled code: not for lbm's default, as it takes minutes."""
+    return cfg.compile in (True, "on")
+
+
+def _probe_step(step, state: TrainState, lines: Counter | None) -> Probe:
+    for parameter in state.model.parameters():
+        if parameter.requires_grad:
+            parameter.grad = torch.zeros_like(parameter)
+    state.optimizer.step()  # makes its state, as the first step of a run does
+    state.optimizer.zero_grad()
+    probe = Probe(lines=lines)
+    probe.hold(state.model.state_dict().values())
+    for moments in state.optimizer.state.values():
+        probe.hold(moments.values())
+    if state.ema is not None:
+        probe.hold(state.ema.state_dict().values())
+    with probe:
+        step()
+    return probe
+
+
+def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float], dict[str, int]]:
+    """The figures of a step on the imagined GPU, and its waits."""
+    lines = Counter() if args.lines else None
+    generated = {}
+    if asks_to_compile(cfg):
+        probe, code = imagine_compiled(system, cfg, ranks, lines, args.cubins)
+        generated = {"graphs": code.graphs, "backward_graphs": code.backward_graphs}
+        generated["cubins" if args.cubins else "triton_kernels"] = len(code.kernels)
+    else:
+        if cfg.compile == "auto":
+            print("counted without compile: add compile=true to count the compiled step")
+        probe, _ = imagine(system, cfg, ranks, lines)
+    for line, launches in lines.most_common(40) if lines else []:
+        print(f"{launches:8}  {line}")
+    figures = probe.summary() | {"wait_count": sum(probe.waits.values())} | generated
+    return figures, {f"{line}: {what}": n for (what, line), n in probe.waits.items()}
 
 
 def measure(system: str, cfg: Config) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
     torch.backends.cudnn.benchmark = system in ("lbm", "stereo", "mvdiff")
-    step, state, batch = configured_step(system, cfg, "cuda")
+    step, state, batch = configured_step(system, cfg, "cuda", compiling=True)
     for key, value in batch.items():
         if isinstance(value, torch.Tensor):
             batch[key] = value.pin_memory()
     if system == "lbm":
         print(describe_kernel(cfg.model.msda, torch.device("cuda", torch.cuda.current_device())))
-    if system == "lbm" and cfg.compile in ("on", "auto"):
-        print(compile_step(state.model, cfg.batch_size, cfg.data.points, state.dtype), flush=True)
     if system == "lbm" and cfg.cuda_graphs:
         sizes = cfg.batch_size, cfg.data.frames, cfg.data.points
         print(capture_step(state.model, *sizes, state.dtype), flush=True)
@@ -82,6 +129,10 @@ def main() -> None:
     words = "numbers of processes to measure, such as 1 8"
     parser.add_argument("--ranks", nargs="+", type=int, default=[1], help=words)
     parser.add_argument("--out", type=Path, help="JSON file for the results")
+    words = "in a count: list the lines of code that launch the most kernels"
+    parser.add_argument("--lines", action="store_true", help=words)
+    words = "in a count with compile=true: compile every generated kernel for sm_90"
+    parser.add_argument("--cubins", action="store_true", help=words)
     args = parser.parse_args()
     chosen = []  # recipes and their options
     for word in args.words or RECIPES:
@@ -107,9 +158,7 @@ def main() -> None:
             if real and ranks == 1:
                 figures = measure(system, cfg)
             else:
-                probe, _ = imagine(system, cfg, ranks)
-                figures = probe.summary() | {"wait_count": sum(probe.waits.values())}
-                waits = {f"{line}: {what}": n for (what, line), n in probe.waits.items()}
+                figures, waits = _count(system, cfg, ranks, args)
             text = "  ".join(f"{key} {value:.5g}" for key, value in figures.items())
             print(f"{name:14}{ranks} x  {text}", flush=True)
             rows.append({"recipe": name, "ranks": ranks, **figures, "waits": waits})

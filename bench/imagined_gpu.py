@@ -49,6 +49,7 @@ from torch.utils.flop_counter import flop_registry
 
 ROOT = Path(__file__).resolve().parents[1]
 SOURCES = Path(__file__).with_name("imagined")
+_COUNTING = (__file__, str(Path(__file__).with_name("generated.py")))  # no part of a step
 
 
 class GPU(NamedTuple):
@@ -291,7 +292,7 @@ def running_line() -> str:
     """The innermost line of the project that runs now, or the part of a backward pass."""
     for frame, number in traceback.walk_stack(None):
         name = frame.f_code.co_filename
-        if name.startswith(str(ROOT)) and "site-packages" not in name and name != __file__:
+        if name.startswith(str(ROOT)) and "site-packages" not in name and name not in _COUNTING:
             return f"{name[len(str(ROOT)) + 1 :]}:{number} {frame.f_code.co_name}"
     node = torch._C._current_autograd_node()
     return f"backward of {node.name()}" if node else ""
@@ -304,8 +305,10 @@ class Probe(TorchDispatchMode):
     see SHARES.
     """
 
-    def __init__(self, device: str = "cuda"):
-        """device: type of the device whose tensors and operators count."""
+    def __init__(self, device: str = "cuda", lines: Counter | None = None):
+        """device: type of the device whose tensors and operators count. lines: gets the number of
+        kernels that each line of the project launches.
+        """
         super().__init__()
         self.device = device
         self.now = 0  # bytes alive
@@ -314,6 +317,12 @@ class Probe(TorchDispatchMode):
         self.views = 0
         self.work = []  # (bytes, flops, kind of flops) of each kernel
         self.waits = Counter()  # (what, line)
+        self.lines = lines
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Compiled regions stay compiled: the probe sees what their code launches."""
+        return True
 
     def hold(self, tensors) -> None:
         """Count tensors that exist already: parameters, optimizer state, the batch."""
@@ -419,6 +428,8 @@ class Probe(TorchDispatchMode):
         if dtypes and dtypes[0] in (torch.bfloat16, torch.float16):
             kind = "half"
         self.work.append((moved, flops, kind))
+        if self.lines is not None:
+            self.lines[running_line()] += 1
 
     def summary(self) -> dict[str, float]:
         """Peak memory in GiB, kernels, and the least time of an H100 and its host in ms."""

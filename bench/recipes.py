@@ -8,6 +8,7 @@ data.
 
 import importlib
 import signal
+import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -222,9 +223,12 @@ def recipe_words(name: str) -> list[str]:
 
 
 def configured_step(
-    system: str, cfg: Config, device, move: Move | None = None
+    system: str, cfg: Config, device, move: Move | None = None, compiling: bool = False
 ) -> tuple[Callable[[], object], TrainState, dict]:
-    """(a function that makes a step of a training, what it trains, its batch on the CPU)."""
+    """(a function that makes a step of a training, what it trains, its batch on the CPU).
+
+    compiling: follow `cfg.compile`, as train.py does.
+    """
     train = importlib.import_module(f"{system}.train")
     move = move or (lambda module: module.to(device))
     log = Logger("unused", main=False)
@@ -237,6 +241,8 @@ def configured_step(
         options["frozen"].cast(state.dtype)
     if system == "lbm":  # tries the kernels before the first step, as train.py does
         describe_kernel(cfg.model.msda, next(model.parameters()).device)
+    if compiling:
+        train.compile_regions(state, cfg, partial(print, file=sys.stderr))
     for number in stop_signals():  # nobody reads here that a run should stop
         signal.signal(number, signal.SIG_DFL)
     net = model if sharded else dist.parallel(model, torch.device(device))

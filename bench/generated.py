@@ -1,0 +1,131 @@
+"""Inductor's CUDA code for an H100, generated without a GPU.
+
+    with imagined(), generating() as code:   # torch.compile now runs the generated code
+        with Probe() as probe:
+            step()
+    print(len(probe.work), code.graphs, build(code))
+
+For each graph, Inductor writes Triton kernels and a Python function that allocates buffers and
+launches those kernels and PyTorch's own. Here that function runs on fake tensors, and each launch
+of a Triton kernel is one operator that computes nothing, so a Probe counts it like any other.
+This uses private parts of PyTorch, and was written for 2.14.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import unset_fake_temporarily
+
+from bench.imagined_gpu import replace
+
+
+@dataclass
+class Code:
+    """What was generated: numbers of forward and backward graphs, and the Triton kernels."""
+
+    graphs: int = 0
+    backward_graphs: int = 0
+    kernels: list[Any] = field(default_factory=list)
+
+
+@contextlib.contextmanager
+def generating() -> Iterator[Code]:
+    """Inside the block, whatever is compiled goes through Inductor, and no kernel is loaded."""
+    import triton  # these take seconds to import, and an eager count needs none of them
+    from torch._functorch import config as autograd_config
+    from torch._inductor import compile_fx, config
+    from torch._inductor.runtime import triton_helpers
+    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
+    from triton.backends.compiler import GPUTarget
+
+    code = Code()
+
+    def lower(graph: torch.fx.GraphModule, inputs: list, **options: Any) -> Any:
+        compiled: Any = compile_fx.compile_fx_inner(graph, inputs, **options)
+        if options.get("is_backward"):
+            code.backward_graphs += 1
+        else:
+            code.graphs += 1
+        return compiled
+
+    def backend(graph: torch.fx.GraphModule, inputs: list, **_: Any) -> Callable:
+        with unset_fake_temporarily():
+            return compile_fx.compile_fx(graph, inputs, inner_compile=lower)  # type: ignore
+
+    # All that Inductor asks Triton about the card
+    driver = SimpleNamespace(
+        get_current_target=lambda: GPUTarget("cuda", 90, 32),
+        get_current_device=lambda: 0,
+        get_current_stream=lambda device=None: 0,
+        get_active_torch_device=lambda: torch.device("cuda", 0),
+    )
+    guards = torch._C._dynamo.guards
+    nothing = lambda *args, **options: None
+    replaced = [
+        (triton.runtime.driver, "_active", driver),
+        (triton_helpers, "set_driver_to_gpu", nothing),
+        (CachingAutotuner, "precompile", lambda self, *args, **options: code.kernels.append(self)),
+        (CachingAutotuner, "run", _launch),
+        # The generated functions take these shortcuts around the dispatcher
+        (guards, "_empty_strided_cuda", _allocator("cuda")),
+        (guards, "_empty_strided_cpu", _allocator("cpu")),
+        (guards, "_reinterpret_tensor", _reinterpret),
+        (guards, "assert_alignment", nothing),
+        (guards, "assert_size_stride", nothing),
+        (guards, "assert_size_stride_grouped", nothing),
+        (guards, "copy_if_misaligned", lambda tensor: tensor),
+        (torch._C, "_cuda_getCurrentRawStream", lambda device: 0),
+    ]
+    settings = {
+        "shape_padding": False,  # it times matrix products on the card
+        "joint_graph_constant_folding": False,  # it runs kernels and reads their results
+        "compile_threads": 1,
+        "fx_graph_cache": False,
+        "use_static_cuda_launcher": False,
+    }
+    torch.compiler.reset()
+    with (
+        replace(replaced),
+        config.patch(settings),
+        autograd_config.patch(enable_autograd_cache=False),
+        torch.compiler.set_stance("default", force_backend=backend),
+    ):
+        yield code
+
+
+def build(code: Code) -> int:
+    """Compile each kernel to a cubin for sm_90, inside `generating`. Returns their number."""
+    for kernel in code.kernels:
+        with unset_fake_temporarily():
+            built = kernel._precompile_config(kernel.configs[0]).kernel.asm
+        if ".target sm_90" not in built["ptx"] or not built["cubin"]:
+            raise RuntimeError(f"{kernel.fn.__name__} was not compiled for sm_90")
+    return len(code.kernels)
+
+
+@torch.library.custom_op("bench::triton_kernel", mutates_args=())
+def _triton_kernel(buffers: list[Tensor]) -> None:
+    """Stands for a kernel that reads or writes these buffers once."""
+
+
+_triton_kernel.register_fake(lambda buffers: None)
+
+
+def _launch(kernel: Any, *args: Any, **options: Any) -> None:
+    torch.ops.bench.triton_kernel([value for value in args if isinstance(value, Tensor)])
+
+
+def _allocator(device: str) -> Callable[..., Tensor]:
+    def allocate(size: tuple, stride: tuple, dtype: torch.dtype) -> Tensor:
+        return torch.empty_strided(size, stride, dtype=dtype, device=device)
+
+    return allocate
+
+
+def _reinterpret(tensor: Tensor, size: tuple, stride: tuple, offset: int = 0) -> Tensor:
+    return tensor.detach().as_strided(size, stride, tensor.storage_offset() + offset)
