@@ -3,6 +3,7 @@
 python bench/plan.py lbm --gpu 4090 --gpus 2
 python bench/plan.py moge-v2 --gpu a100-40 amp=fp16
 python bench/plan.py pi3 --config pi3/configs/train_pi3_highres.yaml batch_size=12
+python bench/plan.py stereo compile=true         counts the code that Inductor generates; slow
 python bench/plan.py --table                     writes plans.json and the figures in the docs
 
 A system's name means its first published recipe; options of train.py may follow it. This needs
@@ -18,7 +19,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
-from bench.bench import imagine
+from bench.bench import asks_to_compile, imagine, imagine_compiled
 from bench.imagined_gpu import GPUS, least_seconds, start
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config, dist
@@ -93,6 +94,8 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
         # to count as its clips are: there they are lines over the frames.
         half, whole = (count(system, words, gpus, way == "true", size) for size in (few, 2 * few))
         counted = {key: half[key] + (whole[key] - half[key]) * (samples / few - 1) for key in half}
+        if asks_to_compile(cfg):  # once, at the real size: each size is compiled anew
+            counted = count(system, words, gpus, way == "true", samples, compiled=True)
         memory = counted["memory"]
         step = {key: max(counted[key], counted["host"]) for key in GPUS}
         fixed = max(0.0, 2 * half["memory"] - whole["memory"])  # weights, optimizer and gradients
@@ -122,6 +125,7 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
         "accumulation": cfg.accumulation,
         "total_batch_size": cfg.total_batch_size,
         "steps": steps,
+        "compile": asks_to_compile(cfg),
         "configured": "false" if cfg.checkpointing in (False, "off") else "true",
         "checkpointing": ways,
     }
@@ -133,13 +137,14 @@ def largest_batch(card: float, fixed: float, sample: float, share: float) -> int
 
 
 def count(
-    system: str, words: list[str], gpus: int, checkpointing: bool, size: int
+    system: str, words: list[str], gpus: int, checkpointing: bool, size: int, compiled: bool = False
 ) -> dict[str, float]:
     """{"memory": peak in GB, "launches", "waits", "host": its least seconds, card: those of its
     kernels, ...} of a step with a batch of this size (lbm: clips of this length) and the largest
-    images.
+    images. compiled: with the regions that `words` ask for; adds their number of "graphs".
     """
-    print(f"counting a step of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
+    kind = "a compiled step" if compiled else "a step"
+    print(f"counting {kind} of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
     cfg = read_config(system, words, gpus)
     cfg.checkpointing = checkpointing
     if system == "lbm":
@@ -149,7 +154,12 @@ def count(
     repeats = cfg.accumulation / min(cfg.accumulation, 2)  # further batches are like the second
     cfg.accumulation = min(cfg.accumulation, 2)
     share = take_largest_size(system, cfg)
-    probe, _ = imagine(system, cfg, gpus)
+    if compiled:
+        probe, code = imagine_compiled(system, cfg, gpus)
+        once = {"memory": probe.peak / 2**30, "graphs": code.graphs}
+    else:
+        probe, _ = imagine(system, cfg, gpus)
+        once = {"memory": probe.peak / 2**30}
     figures = {
         "launches": len(probe.work),
         "waits": sum(probe.waits.values()),
@@ -157,7 +167,7 @@ def count(
     }
     for card, gpu in GPUS.items():
         figures[card] = share * sum(least_seconds(gpu, *work) for work in probe.work)
-    return {key: repeats * value for key, value in figures.items()} | {"memory": probe.peak / 2**30}
+    return {key: repeats * value for key, value in figures.items()} | once
 
 
 def take_largest_size(system: str, cfg: Config) -> float:
@@ -212,7 +222,8 @@ def screen(result: dict) -> str:
         lines.append(f"{line}{row['waits']:<6}{mark}".rstrip())
     configured = result["checkpointing"][result["configured"]]
     kernels = f"The kernels of a step take at least {configured['kernels_s']:.2g} s"
-    lines += ["", f"{kernels}. Without compile, the limit is {limit(configured)}."]
+    mode = "With" if result.get("compile") else "Without"
+    lines += ["", f"{kernels}. {mode} compile, the limit is {limit(configured)}."]
     if result["gpu_needs"]:
         lines += ["", f"This card needs {result['gpu_needs']}."]
     return "\n".join([*lines, "", CALIBRATION])
@@ -286,20 +297,33 @@ HEAD = """\
 |---|---|---|---|---|---|---|---|
 """
 SPEED_HEAD = """\
-| recipe | launches | waits | kernels, s | bottleneck | `checkpointing=false` |
-|---|---|---|---|---|---|
+| recipe | launches | with `compile` | waits | kernels, s | bottleneck | `checkpointing=false` |
+|---|---|---|---|---|---|---|
 """
 
 
 def write_plans(names: list[str]) -> None:
     """Count recipes, keep their plans in PLANS, and write the figures of all into PAGE."""
-    plans = read_plans()
     for name in names:
         recipe = RECIPES[name]
-        plans[name] = plan(recipe.system, [*recipe_words(name), *recipe.paper], "h100", recipe.gpus)
+        words = [*recipe_words(name), *recipe.paper]
+        result = plan(recipe.system, words, "h100", recipe.gpus)
+        result["with_compile"] = _count_compiled(recipe.system, words, recipe.gpus)
+        plans = read_plans() | {name: result}  # another process may count other recipes
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
-    PAGE.write_text(document(plans), encoding="utf-8")
+    PAGE.write_text(document(read_plans()), encoding="utf-8")
+
+
+def _count_compiled(system: str, words: list[str], gpus: int) -> dict[str, float]:
+    """The step of a command line with compile=true added, on an H100."""
+    words = [*words, "compile=true"]
+    cfg = read_config(system, words, gpus)
+    size = cfg.data.frames if system == "lbm" else cfg.batch_size
+    checkpointing = cfg.checkpointing not in (False, "off")
+    counted = count(system, words, gpus, checkpointing, size, compiled=True)
+    launches = round(counted["launches"])
+    return {"launches": launches, "graphs": counted["graphs"], "kernels_s": counted["h100"]}
 
 
 def read_plans() -> dict[str, dict]:
@@ -321,7 +345,8 @@ def document(plans: dict[str, dict]) -> str:
     table += f"\n{SPEED_HEAD}"
     for name, result in plans.items():
         way = result["checkpointing"][result["configured"]]
-        cells = [name, f"{way['launches']:,}", str(way["waits"]), f"{way['kernels_s']:.2f}"]
+        cells = [name, f"{way['launches']:,}", f"{result['with_compile']['launches']:,}"]
+        cells += [str(way["waits"]), f"{way['kernels_s']:.2f}"]
         table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
     return f"{before}{BEGIN}\n{table}{END}{rest.split(END)[1]}"
 
