@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -39,6 +40,7 @@ class _Report(logging.Filter):
         if record.levelno != logging.WARNING or torch._dynamo.config.verbose:
             return True
         if record.exc_info and record.exc_info[1] is not None:
+            _keep_earlier_graphs(record.exc_info[1])
             line = _describe_error(record.exc_info[1])
         elif record.getMessage().startswith(_LIMIT):
             line = _describe_limit(record.getMessage())
@@ -48,6 +50,17 @@ class _Report(logging.Filter):
             self.told.add(line)
             self.tell(line)
         return False
+
+
+def _keep_earlier_graphs(error: Any) -> None:
+    """Have Dynamo treat the failed region as it does at the limit of graphs: keep those it has, and
+    compile no more. By default it drops them, so that checkpointing recomputes with other code than
+    the forward pass ran, and it tries every function that the region calls.
+    """
+    if hasattr(error, "frame_exec_strategy"):  # not in older versions of PyTorch
+        from torch._dynamo.types import FrameAction, FrameExecStrategy
+
+        error.frame_exec_strategy = FrameExecStrategy(FrameAction.RUN_ONLY, FrameAction.RUN_ONLY)
 
 
 def _describe_error(error: BaseException) -> str:
