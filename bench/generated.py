@@ -92,6 +92,8 @@ def generating() -> Iterator[Code]:
     with (
         replace(replaced),
         config.patch(settings),
+        # Cutting graphs at DDP's buckets fails on fake inputs. A cut loses few fusions
+        torch._dynamo.config.patch(optimize_ddp=False),
         autograd_config.patch(enable_autograd_cache=False),
         torch.compiler.set_stance("default", force_backend=backend),
     ):

@@ -121,11 +121,11 @@ def test_published_steps(recipe, tmp_path):
         assert row["kernels"] <= launches and row["wait_count"] <= waits
 
 
-def steps(folder, *words) -> list[dict]:
+def steps(folder, *words, timeout: float = 800) -> list[dict]:
     """Figures of steps on an imagined GPU. An error of device, dtype or operator ends them."""
     words = [*words, "--out", folder / "figures.json"]
-    output = run("bench/bench.py", *words, timeout=800)
-    assert "imagined H100" in output
+    output = run("bench/bench.py", *words, timeout=timeout)
+    assert "imagined H100" in output and "compile: not used" not in output
     return json.loads((folder / "figures.json").read_text())["rows"]
 
 
@@ -176,6 +176,28 @@ def test_plan(monkeypatch):
     assert plan.limit(small) == "the host (0.05 to 0.2 s)"
     borderline = {"host_s": [0.1, 0.4], "kernels_s": 0.2, "launches": 20000}
     assert plan.limit(borderline).endswith("(0.1 to 0.4 s), from 10 us a launch")
+
+
+def test_a_plan_with_compile_counts_the_generated_code(monkeypatch):
+    def probe(launches):
+        counts = {"waits": {}, "summary": lambda: {"host_ms": launches}}
+        return SimpleNamespace(peak=2**30, work=[(0, 0, "half")] * launches, **counts)
+
+    sizes = []
+
+    def imagine_compiled(system, cfg, ranks):
+        sizes.append(cfg.batch_size)
+        return probe(40), SimpleNamespace(graphs=2)
+
+    monkeypatch.setattr(plan, "imagine", lambda _, cfg, ranks: (probe(100), None))
+    monkeypatch.setattr(plan, "imagine_compiled", imagine_compiled)
+    monkeypatch.setattr(plan, "largest_batch", lambda *_: 8)
+    words = ["--config", "pi3/configs/tiny.yaml", "batch_size=8"]
+    for option, launches, mode in (("false", 100, "Without"), ("true", 40, "With")):
+        result = plan.plan("pi3", [*words, f"compile={option}"], "h100", 1)
+        assert [way["launches"] for way in result["checkpointing"].values()] == [launches] * 2
+        assert f"{mode} compile, the limit is" in plan.screen(result)
+    assert sizes == [8, 8]
 
 
 @pytest.mark.slow
