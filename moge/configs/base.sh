@@ -2,8 +2,12 @@
 # bash moge/configs/base.sh
 set -e
 
-python -m synth rooms data/base/rooms --for moge --scenes 1000 --val_scenes 40
-python -m synth rooms data/base/streets --for moge --places street land --size 112x336 --scenes 120
+# Blender needs an environment of its own: see docs/generated-scenes.md
+rooms_python=rooms_env/bin/python
+[ -x $rooms_python ] || rooms_python=python
+$rooms_python -m synth rooms data/base/rooms --for moge --scenes 1000 --val_scenes 40
+$rooms_python -m synth rooms data/base/streets --for moge --places street land --size 112x336 --scenes 120
+
 python -m synth moge data/base/toys --scenes 100 --size 168x224
 
 # The decoder; then the last two blocks of the encoder as well, with finer patches; then the decoder alone

@@ -3,8 +3,12 @@
 set -e
 : "${1:?name a folder of images}"
 
+# Blender needs an environment of its own: see docs/generated-scenes.md
+rooms_python=rooms_env/bin/python
+[ -x $rooms_python ] || rooms_python=python
+$rooms_python -m synth rooms data/base/sequences --for pi3 --fov 45 85 --roll 20 --frames 5 --scenes 240 --val_scenes 12
+
 python -m synth pi3 data/base/walks --fov 45 85 --roll 20 --frames 5 --scenes 800 --val_scenes 0 --size 168x224 --photos "$1"
-python -m synth rooms data/base/sequences --for pi3 --fov 45 85 --roll 20 --frames 5 --scenes 240 --val_scenes 12
 
 # The decoder; then LoRA factors in all layers, first with small and then with larger images
 train="python pi3/train.py --config pi3/configs/base.yaml"

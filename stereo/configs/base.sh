@@ -3,13 +3,17 @@
 set -e
 : "${1:?name a folder of images}"
 
+# Blender needs an environment of its own: see docs/generated-scenes.md
+rooms_python=rooms_env/bin/python
+[ -x $rooms_python ] || rooms_python=python
+$rooms_python -m synth rooms data/base/pairs --for stereo --scenes 300 --val_scenes 24
+
 collage=data/base/collage
 if [ ! -e $collage ]; then
     rm -rf $collage.part
     python stereo/tools/collage.py $collage.part --photos "$@" --pairs 1500 --height 176 --width 320
     mv $collage.part $collage
 fi
-python -m synth rooms data/base/pairs --for stereo --scenes 300 --val_scenes 24
 
 python stereo/train.py --config stereo/configs/base.yaml --init small
 # In 16 bits, and marked so that the scripts refine its disparities by OpenCV

@@ -50,6 +50,20 @@ def test_each_step_has_what_it_starts_from(system, tmp_path):
     assert runs[-1] in (calls[-1][1] if calls[-1][0] == "-c" else script.read_text())
 
 
+@pytest.mark.parametrize("system", ["stereo", "moge", "pi3"])
+def test_rooms_are_rendered_first_and_in_their_own_environment(system, tmp_path):
+    for folder, code in (("bin", 3), ("rooms_env/bin", 0)):  # the main Python ends the script
+        python = tmp_path / folder / "python"
+        python.parent.mkdir(parents=True)
+        python.write_text(f'#!/bin/sh\necho "$@" >> {folder}/calls\nexit {code}\n')
+        python.chmod(0o755)
+    environment = os.environ | {"PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}"}
+    script = ROOT / system / "configs" / "base.sh"
+    assert subprocess.call(["bash", script, "photos"], cwd=tmp_path, env=environment) == 3
+    rendered = (tmp_path / "rooms_env" / "bin" / "calls").read_text().count("-m synth rooms")
+    assert rendered == script.read_text().count("-m synth rooms") > 0
+
+
 def data_of(value) -> list[str]:
     """Places under data/base that a configuration names."""
     if isinstance(value, dict):
