@@ -77,8 +77,8 @@ loss:                                # {label type: {name: {function, weight, pa
 optimizer:                           # type: a class of torch.optim; each parameter is in the first group whose patterns match
   type: AdamW
   params:
-    - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 1.0e-4}
-    - {params: {include: ["*backbone.*"]}, lr: 1.0e-5}
+    - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 1.0e-4}  # --lr sets this rate
+    - {params: {include: ["*backbone.*"]}, lr: 1.0e-5}                  # --encoder_lr sets this one
 lr_scheduler:                        # classes of torch.optim.lr_scheduler, see common/schedule.py; epoch: finished steps
   type: SequentialLR
   params:

@@ -71,7 +71,7 @@ optimizer:                           # a class of torch.optim; a parameter goes 
   type: AdamW
   no_decay_1d: true                  # no weight decay of norms and biases
   params:
-    - {params: {include: ["*"]}, lr: 1.0e-4, weight_decay: 0.0}
+    - {params: {include: ["*"]}, lr: 1.0e-4, weight_decay: 0.0}  # --lr and --weight_decay set these
 lr_scheduler:                        # a class of torch.optim.lr_scheduler; epoch: steps so far, steps: all
   type: LambdaLR
   params: {lr_lambda: "min((epoch + 1) / 1000, 1) * Piecewise((1, epoch < 0.8 * steps), (0.1, True))"}

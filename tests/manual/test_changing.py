@@ -140,6 +140,17 @@ def test_every_diff_is_applied_here():
     assert with_diffs == {*CHANGES_OF_LBM, *others, FURTHER_LABEL, FURTHER_INPUT}
 
 
+def test_all_edits_apply_in_order_to_one_copy(tmp_path):
+    for folder in ("lbm", "stereo", "moge"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*tensors"))
+    (source,) = re.findall(r"```python\n(.*?)```", SECTIONS[OWN_DATA], re.DOTALL)
+    (tmp_path / "my_data.py").write_text(source)
+    for title in SECTIONS:
+        apply(title, tmp_path)
+    for name in re.findall(r"In `(\S+\.py)`:", "".join(SECTIONS.values())):
+        compile((tmp_path / name).read_text(), name, "exec")
+
+
 def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):
     copy(tmp_path, "lbm")
     apply(CHANGE_OF_PLAIN, tmp_path)
