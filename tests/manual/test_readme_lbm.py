@@ -83,23 +83,23 @@ def test_every_command_runs(place):
         elif "lbm/train.py" in text:
             extra = [
                 *SMALL,
-                "--movi_f_root",
+                "--data.root",
                 place / "kubric_lbm",
                 "--workspace",
                 place / f"run{number}",
-                "--bs",
+                "--batch_size",
                 "1",
                 "--total_batch_size",
                 "2" if number == first else "null",
             ]
             if "own.yaml" in text:
-                extra += ["--movi_f_root", place / "own" / "kubric"]
-                extra += ["--tapvid_root", place / "own" / "tapvid_davis.pkl"]
+                extra += ["--data.root", place / "own" / "kubric"]
+                extra += ["--val.root", place / "own" / "tapvid_davis.pkl"]
                 extra += ["--val.first", "false"]
             else:  # the check, once
                 extra += ["--data.check", "false"]
             if "tiny.yaml" in text:
-                extra += ["--tapvid_root", place / "tapvid_davis.pkl"]
+                extra += ["--val.root", place / "tapvid_davis.pkl"]
         elif "check data/kubric_lbm" in text:
             extra = ["--T", "6"]
         elif "lbm/eval.py" in text:

@@ -1,0 +1,74 @@
+"""FOLDER/docs/method.md: its links, the names in its table, and what GitHub can render."""
+
+import re
+from functools import reduce
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from runs import ROOT
+
+from common.config import read
+
+pytestmark = pytest.mark.parametrize("folder", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
+
+
+def page_of(folder: str) -> Path:
+    return ROOT / folder / "docs" / "method.md"
+
+
+def table_of(folder: str) -> list[list[str]]:
+    """The rows [term, code, config] of the table from the paper to the code."""
+    section = page_of(folder).read_text("utf-8").split(" to the code\n\n")[1].split("\n\n")[0]
+    return [line.split("|")[1:-1] for line in section.splitlines()[2:]]
+
+
+def keys_of(tree: dict, prefix: str = "") -> set[str]:
+    keys = set()
+    for key, value in tree.items():
+        keys.add(prefix + key)
+        if isinstance(value, dict):
+            keys |= keys_of(value, f"{prefix}{key}.")
+    return keys
+
+
+def test_the_readme_links_the_page(folder: str):
+    readme = (ROOT / folder / "README.md").read_text("utf-8")
+    assert "](docs/method.md)" in readme.split("\n## What it computes\n")[1].split("\n## ")[0]
+
+
+def test_links_lead_to_files_and_headings(folder: str):
+    page = page_of(folder)
+    for link in re.findall(r"\]\((\.[^)]*)\)", page.read_text("utf-8")):
+        file, _, fragment = link.partition("#")
+        titles = re.findall(r"^#+ (.*)", (page.parent / file).read_text("utf-8"), re.M)
+        assert not fragment or fragment in [title.lower().replace(" ", "-") for title in titles]
+
+
+def test_each_name_is_defined_in_the_file_that_it_links(folder: str):
+    for term, code, _ in table_of(folder):
+        links = re.findall(r"\[`([\w.]+)`\]\(\.\./([\w/]+)\.py\)", code)
+        assert 0 < len(links) == code.count("["), term
+        for name, file in links:
+            module = f"{folder}.{file.replace('/', '.')}".removesuffix(".__init__")
+            found = reduce(getattr, name.split("."), import_module(module))
+            assert found.__module__ == module, name
+
+
+def test_config_keys_exist(folder: str):
+    files = ["v1.json", "v2.json"] if folder == "moge" else ["default.yaml"]
+    known = set()
+    for file in files:
+        known |= keys_of(read(ROOT / folder / "configs" / file))
+    named = re.findall(r"`(.+?)`", " ".join(config for _, _, config in table_of(folder)))
+    assert len(named) > 5 and not set(named) - known
+
+
+def test_the_page_has_all_parts_in_a_form_that_github_renders(folder: str):
+    text = page_of(folder).read_text("utf-8")
+    assert set(re.findall(r"^```(\w+)", text, re.M)) == {"mermaid", "math", "bibtex"}
+    assert r"\operatorname" not in text  # GitHub refuses it
+    prose = re.sub(r"^```.*?^```", "", text, flags=re.M | re.S)
+    assert "$" not in re.sub(r"\$`[^`|\n]+`\$", "", prose)
+    paper = re.findall(r"arxiv\.org/abs/([\d.]+)", (ROOT / folder / "README.md").read_text("utf-8"))
+    assert re.findall(r"arXiv:([\d.]+)", text) == paper
