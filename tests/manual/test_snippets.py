@@ -3,14 +3,18 @@ published ones, and the demo's images.
 """
 
 import re
+import shlex
 import shutil
+from collections import defaultdict
 from importlib import import_module
+from itertools import pairwise
 
 import cv2
 import pytest
 from runs import ROOT
 from videos import make_video
 
+from common import config
 from common.images import read_image
 
 PAGES = ("", "lbm", "stereo", "moge", "pi3", "mvdiff")
@@ -68,3 +72,59 @@ def test_every_snippet_and_diff_belongs_to_a_test():
             if blocks(page, language) and not is_tested:
                 found[page.relative_to(ROOT).as_posix(), language] = len(blocks(page, language))
     assert found == ELSEWHERE
+
+
+# ------------------------------------------------------------------------------ training commands
+
+TRAINING = re.compile(r"^(?:python|torchrun|sbatch) (?:.* )?(\w+)/train\.py (.*)", re.M)
+
+
+def trainings(without_section: str = "") -> list[tuple[str, list[str]]]:
+    """(system, arguments) of the manual's training commands, with `key=value` as `--key value`."""
+    found = []
+    for page in (ROOT / "README.md", *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")):
+        for section in page.read_text().replace("\\\n", "").split("\n## "):
+            if section.split("\n")[0] == without_section:
+                continue
+            for system, arguments in TRAINING.findall(section):
+                arguments = re.sub(r"(?<!\S)(?:--)?([\w.]+)=", r"--\1 ", arguments)
+                found.append((system, shlex.split(arguments, comments=True)))
+    return found
+
+
+def aliases(system: str) -> dict:
+    names = config.read(ROOT / system / "configs" / "aliases.yaml")
+    return config.flatten(names) | {"config_path": "config"}
+
+
+def workspace_of(system: str, words: list[str]) -> str:
+    options = config.read(ROOT / system / "configs" / "default.yaml")
+    other_names = aliases(system)
+    for word, value in pairwise(words):
+        name = word.removeprefix("--")
+        name = other_names.get(name, name)
+        if name == "config" and (ROOT / value).exists():
+            options.update(config.read(ROOT / value))
+        elif name in ("workspace", "name"):
+            options[name] = value
+    return options["workspace"] or f"outputs/{options['name']}"
+
+
+def test_different_trainings_have_different_workspaces():
+    """In one workspace, the later command would be refused, or would continue the earlier run."""
+    commands = defaultdict(set)
+    for system, words in trainings():
+        # One process with accumulation=2 is the same training as two processes.
+        command = " ".join([system, *words]).removesuffix(" --accumulation 2")
+        commands[workspace_of(system, words)].add(command)
+    assert len(commands) > 40
+    assert {workspace: found for workspace, found in commands.items() if len(found) > 1} == {}
+
+
+def test_only_the_official_commands_use_aliases():
+    used = []
+    for system, words in trainings(without_section="Official commands"):
+        names = {word[2:] for word in words if word.startswith("--")}
+        names -= {"lr", "encoder_lr"}  # our own short forms in moge and stereo
+        used += [f"{system} --{name}" for name in names & aliases(system).keys()]
+    assert used == []
