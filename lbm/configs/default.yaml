@@ -73,7 +73,7 @@ grad_clip: 1.0                       # global norm of the gradient; 0: no clippi
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: false                 # gradient checkpointing: 4 instead of 14 GiB, for a third more time
+checkpointing: false                 # gradient checkpointing: less memory (docs/planning.md), for a third more time
 compile: auto                        # torch.compile of the work for each frame: on | off | auto: on a GPU
 cuda_graphs: false                   # record the forward and backward pass once, and replay them; not yet run on a real GPU
 

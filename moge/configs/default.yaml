@@ -95,7 +95,7 @@ grad_clip: 1.0                       # global norm of the gradient; 0: no clippi
 amp: "off"                           # fp16, the fastest | bf16, with points decoded in float32 | on (bf16 where the device has it) | off
 allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: "on"                  # gradient checkpointing: 6 instead of 14 GiB, for a quarter more time; off | backbone | head;
+checkpointing: "on"                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time; off | backbone | head;
                                      # features: keep those of a frozen encoder, for `data.samples`
 compile: false                       # torch.compile of the transformer's blocks
 ema: true                            # average the weights; the average is validated, drawn and saved as {step}_ema.pt

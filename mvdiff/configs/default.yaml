@@ -96,7 +96,7 @@ ema_decay: 0.9999                    # at most; (1 + n) / (10 + n) at first
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
 allow_tf32: true                     # a GPU's float32 products in TF32: several times as fast, three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: 23 instead of 66 GiB in all, for a fifth more time
+checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), for a fifth more time
 compile: false                       # torch.compile of the UNet
 
 # Run

@@ -202,7 +202,7 @@ clip_loss: 10.0                      # a batch with a larger loss gives no gradi
 amp: bf16                            # bf16 | fp16 | off
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: 22 instead of 47 GiB, a fifth slower
+checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), a fifth slower
 compile: false                       # torch.compile of the transformer blocks
 parallel: ddp                        # several GPUs: ddp | fsdp, which splits weights, gradients and optimizer among them
 
