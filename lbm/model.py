@@ -532,12 +532,15 @@ def _as_tensor(values: ArrayLike | Tensor, device: torch.device) -> Tensor:
     return values.to(device)
 
 
-def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None) -> str:
+def compile_step(
+    model: LBM, clips: int, points: int, dtype: torch.dtype | None, fullgraph: bool = True
+) -> str:
     """Compile what is done for each frame, and try it on an empty clip. Returns a line for the log:
     where it fails, the network runs as it is.
 
-    clips, points: of a batch; dtype: for autocast. Not compiled, a frame and its gradients take
-    some 1,130 kernels in the published setting. See also graphs.py.
+    clips, points: of a batch; dtype: for autocast. fullgraph: of torch.compile; with it, reaching
+    the limit of graphs later is an exception. Not compiled, a frame and its gradients take some
+    1,130 kernels in the published setting. See also graphs.py.
     """
     device = next(model.parameters()).device
     video = torch.zeros(clips, 2, model.in_channels, *model.input_size, device=device)
@@ -547,7 +550,7 @@ def compile_step(model: LBM, clips: int, points: int, dtype: torch.dtype | None)
     model.train().backbone.eval()  # an empty clip must not count in the batch norms
     with torch.no_grad(), autocast():
         model(video, queries, tracks)  # as it is: an error here is not the compiler's
-    model.transformer.compile(fullgraph=True, dynamic=False)
+    model.transformer.compile(fullgraph=fullgraph, dynamic=False)
     try:
         with autocast():
             out = model(video, queries, tracks)

@@ -35,13 +35,15 @@ from common.zoo.lora import add_lora
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
+from .compiling import compile_regions
 from .dataset import open_data, reference_source, with_replay
 from .dataset import without_replay
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
 from .graphs import capture_step
 from .loss import total_loss
-from .model import LBM, compile_step
+from .model import LBM
+from .model import compile_step as compile_step  # earlier versions had it here too
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
 from .weights import settings_of_run
 
@@ -102,8 +104,7 @@ def main() -> None:
         _score_only(model, cfg, step, log)
         return
     warn_if_short(log, lambda step: rate_at(step, total_steps, cfg.lr), last_step)
-    if cfg.compile == "on" or (cfg.compile == "auto" and device.type == "cuda"):
-        log.text(compile_step(model, cfg.batch_size, cfg.data.points, state.dtype))
+    compile_regions(state, cfg, log.text)
     model.train()
     for part in keeping:
         part.eval()

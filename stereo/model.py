@@ -9,6 +9,7 @@ Images are RGB 0..255, (B, 3, H, W). Left pixel x matches right pixel x - dispar
 quarter of the size, disparities are in pixels of that size.
 """
 
+from collections.abc import Callable
 from typing import TypeVar
 
 import numpy as np
@@ -49,6 +50,7 @@ class FoundationStereo(nn.Module):
     """
 
     inference_settings: dict = {}  # how its weights are run; `load_model` replaces it
+    compiled_iterations: Callable | None = None  # set by compiling.py, used in training
 
     def __init__(
         self,
@@ -195,21 +197,20 @@ class FoundationStereo(nn.Module):
 
         def iterate(hidden, lookup, disparity, enlarge):
             cost, lookup = lookup.read(disparity)
-            inputs = cost.to(dtype), disparity.to(dtype)
-            hidden, mask, change = self.update_block(hidden, context, attention, *inputs)
-            disparity = disparity + change.float()
-            full = None
-            if enlarge:
-                full = convex_upsample(disparity, self.spx_gru(self.spx_2_gru(mask, detail)))
+            fixed = context, attention, detail
+            hidden, disparity, full = refine(self, *fixed, hidden, cost, disparity, enlarge, dtype)
             return hidden, lookup, disparity, full
 
+        steps = [iterate] * iters
+        if self.compiled_iterations and self.training and torch.is_grad_enabled():
+            steps = self.compiled_iterations(self, iters, context, attention, detail)
         disparity = start
         preds = []
-        for i in range(iters):
+        for i, step in enumerate(steps):
             enlarge = every_iteration or i == iters - 1
             if detach:
                 disparity = disparity.detach()
-            hidden, lookup, disparity, full = self.run(iterate, hidden, lookup, disparity, enlarge)
+            hidden, lookup, disparity, full = self.run(step, hidden, lookup, disparity, enlarge)
             if enlarge:
                 preds.append(full)
         return {"init": start, "preds": preds}
@@ -226,6 +227,29 @@ class FoundationStereo(nn.Module):
         correlation = group_correlation(left, right, n_disp, GROUPS)
         both = concatenation(self.proj_cmb(left), self.proj_cmb(right), n_disp)
         return torch.cat([correlation.to(both.dtype), both], 1)
+
+
+def refine(
+    layers: nn.Module,
+    context: list[Tensor],
+    attention: list[Tensor],
+    detail: Tensor,
+    hidden: list[Tensor],
+    cost: Tensor,
+    disparity: Tensor,
+    enlarge: bool,
+    dtype: torch.dtype,
+) -> tuple[list[Tensor], Tensor, Tensor | None]:
+    """An iteration after its lookup: new hidden states, the new disparity, and with `enlarge` that
+    at the size of the images. layers: the network. dtype: of its weights. See `UpdateBlock`.
+    """
+    inputs = cost.to(dtype), disparity.to(dtype)
+    hidden, mask, change = layers.update_block(hidden, context, attention, *inputs)
+    disparity = disparity + change.float()
+    full = None
+    if enlarge:
+        full = convex_upsample(disparity, layers.spx_gru(layers.spx_2_gru(mask, detail)))
+    return hidden, disparity, full
 
 
 class UpsampleStem(nn.Module):

@@ -34,6 +34,7 @@ from common.validation import Validation, warn_if_shared
 
 from . import earlier
 from .baselines import sgbm
+from .compiling import compile_regions
 from .dataset import StereoDataset, names_to_compare, open_data, open_held_out, reference_source
 from .dataset import with_replay as replay_pairs
 from .draw import ERROR_LIMIT, points_of, write_sample
@@ -78,8 +79,7 @@ def main() -> None:
     run.compare(model, names_to_compare(dataset, held_out, cfg))
     last_step = min(last_step, step + (cfg.max_steps_per_run or last_step))
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
-    if cfg.compile:
-        model.update_block.compile(dynamic=False)
+    compile_regions(state, cfg, log.text)
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps

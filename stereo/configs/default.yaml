@@ -85,7 +85,7 @@ amp_dtype: null                      # ... or this one
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
 checkpointing: true                  # gradient checkpointing: 10 instead of 47 GiB, for a quarter more time
-compile: false                       # torch.compile of the recurrent part
+compile: false                       # torch.compile of the iterations, in training
 
 # Run
 workspace: workspace/stereo_train    # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/

@@ -5,6 +5,7 @@ pixel x matches right pixel x - d. Volumes are (B, C, D, h, w); plane d belongs 
 """
 
 import copy
+from itertools import chain
 
 import torch
 import torch.nn.functional as F
@@ -82,15 +83,27 @@ def sample_planes(volume: Tensor, position: Tensor, radius: int) -> Tensor:
 def read_planes(volume: Tensor, position: Tensor, radius: int) -> tuple[Tensor, Tensor]:
     """`sample_planes`, and the volume to pass to the next call: see `GatherPlanes`."""
     floor = position.floor()
+    values, volume = _gather_planes(volume, plane_index(volume, floor, radius))
+    return interpolate_planes(values, position - floor), volume
+
+
+def plane_index(volume: Tensor, floor: Tensor, radius: int) -> Tensor:
+    """The planes around a position that was rounded down: (B, 1, h, w) -> (B, 2r + 2, h, w)."""
     offset = torch.arange(1 - radius, radius + 3, device=volume.device)[:, None, None]
-    index = (floor.long() + offset).clamp(0, volume.shape[2] - 1)  # (B, 2r + 2, h, w)
+    return (floor.long() + offset).clamp(0, volume.shape[2] - 1)
+
+
+def _gather_planes(volume: Tensor, index: Tensor) -> tuple[Tensor, Tensor]:
     index = index.unsqueeze(1).expand(-1, volume.shape[1], -1, -1, -1)
     if torch.is_grad_enabled() and volume.requires_grad:
-        values, volume = GatherPlanes.apply(volume, index)
-    else:
-        values = volume.gather(2, index)
-    fraction = (position - floor).unsqueeze(2)  # the same for all places of a pixel
-    return torch.lerp(values[:, :, :-1], values[:, :, 1:], fraction).flatten(1, 2), volume
+        return GatherPlanes.apply(volume, index)
+    return volume.gather(2, index), volume
+
+
+def interpolate_planes(values: Tensor, fraction: Tensor) -> Tensor:
+    """Between neighbouring planes: (B, C, 2r + 2, h, w) -> (B, C * (2r + 1), h, w)."""
+    fraction = fraction.unsqueeze(2)  # the same for all places of a pixel
+    return torch.lerp(values[:, :, :-1], values[:, :, 1:], fraction).flatten(1, 2)
 
 
 class CostLookup:
@@ -133,6 +146,24 @@ class CostLookup:
             following.volumes.append(volume)
             following.correlations.append(pairs)
         return torch.cat(features, 1), following
+
+    def all_volumes(self) -> list[Tensor]:
+        """The cost volume and the correlation of each level, in the order of `read`."""
+        return list(chain(*zip(self.volumes, self.correlations, strict=True)))
+
+    def gather(self, indices: list[Tensor]) -> tuple[list[Tensor], "CostLookup"]:
+        """The part of `read` that is not compiled: the values at a `plane_index` of each of
+        `all_volumes`, and the lookup for the next iteration.
+        """
+        values, volumes = [], []
+        for volume, index in zip(self.all_volumes(), indices, strict=True):
+            near, volume = _gather_planes(volume, index)
+            values.append(near)
+            volumes.append(volume)
+        following = copy.copy(self)
+        following.volumes = volumes[0::2]
+        following.correlations = volumes[1::2]
+        return values, following
 
 
 def pyramid(volume: Tensor, levels: int) -> list[Tensor]:
