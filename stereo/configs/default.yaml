@@ -84,7 +84,7 @@ amp: "on"                            # bf16 | fp16 | off | on: bf16 if the devic
 amp_dtype: null                      # ... or this one
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: 10 instead of 47 GiB, for a quarter more time
+checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time
 compile: false                       # torch.compile of the iterations, in training
 
 # Run
