@@ -153,6 +153,16 @@ def fit_weights(
     return list(differences.values())
 
 
+def round_layers(parts: Iterable[nn.Module], dtype: torch.dtype) -> None:
+    """Store linear layers and convolutions in the dtype to which autocast rounds them, and freeze
+    them. parts: modules that will only run under that autocast, and never turn it off around such a
+    layer; their results stay the same. Subclasses are left alone: they may compute in float32.
+    """
+    for layer in nn.ModuleList(parts).modules():
+        if type(layer) in (nn.Linear, nn.Conv2d, nn.Conv3d, nn.ConvTranspose2d):
+            layer.to(dtype).requires_grad_(False)
+
+
 def matches(name: str, patterns: Sequence[str]) -> bool:
     """Whether a tensor's name, or that of a module above it, matches one of the patterns."""
     return any(fnmatchcase(name, form) for one in patterns for form in (one, f"{one}.*"))

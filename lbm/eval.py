@@ -37,7 +37,7 @@ from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
 from .readers import MEMORY_SIZE, elements, find_files, make_sample
-from .weights import DEFAULTS, file_of, load_model, stored_settings
+from .weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
 
 # Released versions had these here
 from .readers import list_videos, tapvid_share  # noqa: F401
@@ -214,12 +214,19 @@ def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
     return line
 
 
-def open_model(args: argparse.Namespace, device: torch.device, memory_size: int) -> LBM:
-    """The network that these options mean."""
+def open_model(
+    args: argparse.Namespace,
+    device: torch.device,
+    memory_size: int,
+    dtype: torch.dtype | None = None,
+) -> LBM:
+    """The network that these options mean. dtype: it will only run under autocast to this one."""
     shape = {}
     if args.config:
         shape = config.parse(["--config", args.config], "", DEFAULTS).model | {"msda": "auto"}
-    model = load_model(args.checkpoint, device, **shape)
+    model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
     if device.type == "cuda":
         tell_kernel("auto", device)
@@ -259,10 +266,10 @@ def main() -> None:
         if dist.is_main():
             print(f"{args.data}: {text}")
     chosen = choose_settings(args, MEMORY_SIZE[args.dataset])
-    model = open_model(args, device, args.memory_size)
+    dtype = dist.autocast_dtype(args.amp, device)
+    model = open_model(args, device, args.memory_size, dtype)
     if dist.is_main():
         print(chosen)
-    dtype = dist.autocast_dtype(args.amp, device)
     refined = args.refine
     track = tracker(model, device, dtype, args.chunk, args.spatial_penalty, refined)
     if args.query_mode == "strided":  # frames before the query are scored too

@@ -64,14 +64,19 @@ def main() -> None:
         results = Results(args, video, queries, _origin(args, video))
         tell_unused(_unused_options(args, queries) | unused_amp(args, device))
 
-        model = OnnxLBM(args.onnx) if args.onnx else open_model(args, device, args.memory_size)
+        dtype = None
+        if args.onnx:
+            model = OnnxLBM(args.onnx)
+        else:
+            dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+            model = open_model(args, device, args.memory_size, dtype)
         print(chosen)
         _check_memory(model, len(queries))
 
         # Read, predict and write
         found = Tracks(queries, video.length)
         try:
-            _predict(model, args, video, queries, found, results)
+            _predict(model, dtype, args, video, queries, found, results)
         except BaseException as error:
             results.write_unfinished(found.result())
             if isinstance(error, Exception) and is_exhausted(error):
@@ -196,6 +201,7 @@ def _check_memory(model: LBM | OnnxLBM, points: int) -> None:
 
 def _predict(
     model: LBM | OnnxLBM,
+    dtype: torch.dtype | None,
     args: Namespace,
     video: Video,
     queries: np.ndarray,
@@ -203,9 +209,7 @@ def _predict(
     results: Results,
 ) -> None:
     """Track the queries into `found`, refine them, and track them backwards, as asked for."""
-    device = model.device
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    autocast = torch.autocast(device.type, dtype, enabled=dtype is not None)
+    autocast = torch.autocast(model.device.type, dtype, enabled=dtype is not None)
     if not (args.refine or args.backward or args.no_video):  # no later pass changes the tracks
         with autocast:
             images = progress(ahead(video), "track", video.length, "frame")

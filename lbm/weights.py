@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, unused_weights
+from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
 from common.zoo.pretrained import fitting, start_lines
@@ -53,6 +53,14 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
     fit_weights(model, adapt(model, weights, "input_size" in changes), origin=name)
     model.inference_settings = dict(about.get("inference", {}))
     return model.to(device).eval()
+
+
+def round_weights(model: LBM, dtype: torch.dtype) -> LBM:
+    """Store in `dtype` what autocast would round to it, in place. The model then gives the same
+    results under that autocast, and runs under no other.
+    """
+    round_layers([model.backbone, model.transformer], dtype)
+    return model
 
 
 def stored_settings(name: str | Path) -> dict:

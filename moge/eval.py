@@ -54,7 +54,7 @@ from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .readers import unit_of
-from .weights import file_of, load_model, tell_tokens
+from .weights import file_of, load_model, round_weights, tell_tokens
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PUBLISHED = Path(__file__).parent / "configs" / "eval.json"
@@ -455,9 +455,14 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
         add(flag, dest="amp", action="store_const", const=value, help=f"the same as --amp {value}")
 
 
-def open_model(args: argparse.Namespace, device: torch.device) -> MoGe:
+def open_model(
+    args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
+) -> MoGe:
+    """The network that these options mean. dtype: it will only run in this one."""
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
-    model = load_model(args.checkpoint, device, args.version)
+    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
     return model
 
@@ -549,10 +554,11 @@ def main() -> None:
     files = _image_outputs(args, sets, [*methods, method])
     for outputs, item in chain(*files.values()):
         outputs.check([item])
-    model = open_model(args, device)
+    options = model_options(args, device)
+    model = open_model(args, device, options["dtype"])
     if not benchmark:
         tell_tokens(model, args.num_tokens, args.resolution_level)
-    methods[method] = predictor(model, **model_options(args, device))
+    methods[method] = predictor(model, **options)
 
     def write(about: dict, sample: dict, predictions: dict) -> None:
         with ExitStack() as stack:

@@ -103,12 +103,12 @@ def main() -> None:
     _check_outputs(args, inputs)
     _check_space(args, inputs)
 
-    model = _open_model(args, device, inputs)
+    options = model_options(args, device)
+    model = _open_model(args, device, options["dtype"], inputs)
     tell_unused(_unused_options(args, model) | unused_amp(args, device))
     if any(work.is_video for work in inputs):
         of_images = ("--glb", "--ply", "--labels", "--threshold")
         tell_unused(dict.fromkeys(of_images, "extract its frames as images"), " on a video")
-    options = model_options(args, device)
     most = max(free_memory(device) / MEMORY, 500 * 500)  # pixels
     mine = remaining({work: work.outputs for work in inputs}, "input")
 
@@ -269,8 +269,10 @@ def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
     results.check_space(items, least, likely, remedy, removable=videos.values())
 
 
-def _open_model(args: argparse.Namespace, device: torch.device, inputs: list[_Work]) -> MoGe:
-    model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device)
+def _open_model(
+    args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None, inputs: list[_Work]
+) -> MoGe:
+    model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device, dtype)
     if args.version not in (None, model.version):
         raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
     if not (isinstance(model, OnnxMoGe) and model.file.about["size"]):

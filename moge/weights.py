@@ -11,7 +11,7 @@ from torch import Tensor
 
 from common import config, dist, settings
 from common.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, unused_weights
+from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
@@ -104,6 +104,14 @@ def load_model(name: str | Path, device="cpu", version: str | None = None) -> Mo
     model = build(arguments_of(about, name), version)
     fit_weights(model, weights, origin=name)
     return model.to(device).eval()
+
+
+def round_weights(model: MoGe, dtype: torch.dtype) -> MoGe:
+    """Store in `dtype` what autocast would round to it, in place. The model then gives the same
+    results under that autocast, and runs under no other. The decoder may run in float32, and stays.
+    """
+    round_layers([model.backbone if model.version == "v1" else model.encoder], dtype)
+    return model
 
 
 def tell_tokens(model: MoGe, num_tokens: int | None, resolution_level: float = 9) -> None:

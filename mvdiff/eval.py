@@ -46,7 +46,7 @@ from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
 from .perceptual import Distance, load_lpips
 from .readers import list_objects
-from .weights import Networks, folder_of, load_model
+from .weights import Networks, folder_of, load_model, round_weights
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
@@ -257,14 +257,21 @@ def add_network_options(add: Callable) -> None:
     add("--amp", choices=["off", "on", "bf16", "fp16"], help="default: on, if there is a GPU")
 
 
-def open_networks(args, device: torch.device) -> tuple[Networks, int, torch.dtype | None]:
-    """The networks that these options name, the side of their images, and their precision."""
+def open_networks(
+    args, device: torch.device, rounded: bool = False
+) -> tuple[Networks, int, torch.dtype | None]:
+    """The networks that these options name, the side of their images, and their precision.
+    rounded: the UNet will only run in this precision, and is stored in it.
+    """
     if args.variant:
         print("--variant has no effect: files named .fp16 are found without it")
-    networks = load_model(args.checkpoint, args.unet, device)
+    networks = load_model(args.checkpoint, args.unet, "cpu")
     tell_weights(folder_of(args.unet or args.checkpoint))
     dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
-    networks.frozen.cast(dtype)
+    if rounded and dtype:
+        round_weights(networks.unet, dtype)
+    networks.unet.to(device)
+    networks.frozen.cast(dtype).to(device)
     size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
     return networks, size, dtype
 
@@ -332,7 +339,7 @@ def main() -> None:
 
     device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
-    (unet, frozen), size, dtype = open_networks(args, device)
+    (unet, frozen), size, dtype = open_networks(args, device, rounded=True)
     lpips = open_lpips(device, benchmark) if args.lpips else None
     guidances = args.guidance or sorted({1.0, unet.guidance})
     choose_settings(args, settings.DEFAULTS, unet.inference_settings)

@@ -63,7 +63,7 @@ def main() -> None:
         raise ValueError("no images: name some, or a folder")
     outputs = _check_outputs(args, args.out, {} if args.published else files)
 
-    networks, args.size, dtype = open_networks(args, device)
+    networks, args.size, dtype = open_networks(args, device, rounded=True)
     _complete_options(args, networks.unet)
     if args.published:  # the folder's name depends on the network
         folder = args.out / f"cropsize-{args.crop_size}-cfg{args.guidance:.1f}"

@@ -310,7 +310,8 @@ def sampler(
         rngs = [torch.Generator().manual_seed(seed) for seed in batch["seed"].tolist()]
         noise = lambda: torch.stack([torch.randn(shape, generator=g) for g in rngs]).to(device)
         inputs = (latent, encoded["embedding"], batch["camera"], noise)
-        with torch.autocast(device.type, dtype, enabled=dtype is not None):
+        # Autocast's cache would hold a second copy of the weights
+        with torch.autocast(device.type, dtype, enabled=dtype is not None, cache_enabled=False):
             latents = sample(unet, frozen.diffusion, *inputs, steps, guidance, eta)
         return frozen.decode(latents)
 

@@ -28,7 +28,7 @@ from common.files.outputs import Item, replacing
 from common.log import Logger
 from common.saved import Saved
 from common.settings import choose
-from common.weights import fit_weights, matches, read_weights
+from common.weights import fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
@@ -258,6 +258,14 @@ def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -
     roots = folders_of(name)
     network = load_unet(unet or roots["unet"])
     return Networks(network.to(device), load_frozen(roots, network.prediction_type).to(device))
+
+
+def round_weights(unet: UNet, dtype: torch.dtype) -> UNet:
+    """Store in `dtype` what autocast would round to it, in place. The UNet then gives the same
+    results under that autocast, and runs under no other. For the encoders, see `Frozen.cast`.
+    """
+    round_layers([unet], dtype)
+    return unet
 
 
 def folders_of(name: str | Path | None) -> dict[str, str | Path]:

@@ -60,7 +60,7 @@ from .nets.given import Given, known_views
 from .nets.geometry import inference_size, transform
 from .readers import KINDS, Reader, depth_flags, open_reader
 from .refine import MOST_VIEWS, refine
-from .weights import file_of, load_model
+from .weights import file_of, load_model, round_weights
 from .x.loss import total_loss
 
 # Released versions had this here
@@ -94,7 +94,8 @@ def predict(
     for Pi3X, for a single scene; lengths then have their unit.
     """
     known = [given.conditions(images.device)] if given else []  # in float32
-    with torch.autocast(images.device.type, dtype, enabled=dtype is not None):
+    # Autocast's cache would hold a second copy of the weights
+    with torch.autocast(images.device.type, dtype, enabled=dtype is not None, cache_enabled=False):
         out = model(images, *known)
     return given.rescale(out) if given else out
 
@@ -489,7 +490,9 @@ def main() -> None:
             stem = name.replace("/", "_")
             drawings[item] = sheet_item(args.pictures, f"{stem}_depth.png", f"{stem}_map.png")
         outputs.check(drawings.values())
-    model = load_model(args.checkpoint, device)
+    model = load_model(args.checkpoint, "cpu" if dtype else device)
+    if dtype:
+        model = round_weights(model, dtype, bool(args.conditions)).to(device)
     tell_weights(file_of(args.checkpoint))
     settings.tell(settings.of_model(model), args, "refine")
     is_partial = benchmark or args.limit or args.conditions

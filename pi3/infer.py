@@ -43,7 +43,7 @@ from .nets.given import Given
 from .parts import KEPT_BYTES, memory_of, predict_parts, usable
 from .refine import MOST_VIEWS, refine
 from .results import PICTURES, scene_item, write_scene
-from .weights import NETWORKS, QUALITY, file_of, load_model
+from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights
 
 # Released versions had these here
 from .parts import surest  # noqa: F401
@@ -78,14 +78,15 @@ def main() -> None:
         count = count_inputs(inputs, args.interval)
         results, project = _check_outputs(args, inputs, count)
 
-        model, pixel_limit = _open_model(args, device)
+        dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+        model, pixel_limit = _open_model(args, device, dtype)
         settings.tell(model.inference_settings, args, "refine", "edge")
         tell_unused(_unused_options(args, model) | unused_amp(args, device))
         _check_memory(count, pixel_limit)
 
         scene = _read(args, inputs, count, pixel_limit, _fixed_size(model))
         _refuse_new_damage(args, inputs, scene)
-        out = _predict(args, model, device, inputs, scene)
+        out = _predict(args, model, dtype, inputs, scene)
         _write(args, results, project, inputs, scene, out, model)
 
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], "matched" in out)
@@ -165,13 +166,17 @@ def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
             raise ValueError(f"{path} would be overwritten: choose another folder for --out")
 
 
-def _open_model(args: Namespace, device: torch.device) -> tuple[Pi3 | OnnxPi3, int]:
+def _open_model(
+    args: Namespace, device: torch.device, dtype: torch.dtype | None
+) -> tuple[Pi3 | OnnxPi3, int]:
     """The network, and the most pixels of an image."""
     if args.onnx:
         model = OnnxPi3(args.onnx)
         pixel_limit = model.pixel_limit
     else:
-        model = load_model(args.checkpoint, device)
+        model = load_model(args.checkpoint, "cpu" if dtype else device)
+        if dtype:
+            model = round_weights(model, dtype, bool(args.conditions)).to(device)
         tell_weights(file_of(args.checkpoint))
         pixel_limit = model.pixel_limit
     if args.conditions and not isinstance(model, Pi3X):
@@ -249,12 +254,15 @@ def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> No
 
 
 def _predict(
-    args: Namespace, model: Pi3 | OnnxPi3, device: torch.device, inputs: list[Path], scene: _Scene
+    args: Namespace,
+    model: Pi3 | OnnxPi3,
+    dtype: torch.dtype | None,
+    inputs: list[Path],
+    scene: _Scene,
 ) -> dict[str, np.ndarray]:
     """The network's output for all images, refined if that is wanted."""
     count, height, width, _ = scene.images.shape
     print(f"{count} images of {width}x{height}: finding cameras and points", flush=True)
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     chunk = _choose_chunk(args, model, count, height * width, dtype)
     try:
         out = predict_parts(model, scene.images, chunk, args.overlap, dtype, scene.given, False)

@@ -17,7 +17,8 @@ import torch
 from torch import nn
 
 from common.saved import Saved
-from common.weights import fit_weights, matches, read_named, read_weights, unused_weights
+from common.weights import fit_weights, matches, read_named, read_weights, round_layers
+from common.weights import unused_weights
 from common.zoo import hub
 from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
@@ -73,6 +74,11 @@ _PARTS = {
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
+# The parts of Pi3 and Pi3X that run under autocast and hold nearly all weights
+_TRANSFORMERS = (
+    "encoder", "decoder", "point_decoder", "camera_decoder", "conf_decoder",
+    "global_points_decoder", "metric_decoder", "depth_encoder", "pose_inject_blk",
+)  # fmt: skip
 
 
 def load_model(name: str | Path, device="cpu") -> Pi3:
@@ -101,6 +107,17 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
         model.resolution = stored.get("resolution") and tuple(stored["resolution"])
     model.inference_settings = about.get("inference", {})
     return model.to(device).eval()
+
+
+def round_weights(model: Pi3, dtype: torch.dtype, conditions: bool = False) -> Pi3:
+    """Store in `dtype` what autocast would round to it, in place. The model then gives the same
+    results under that autocast, and runs under no other. The last layers run in float32, and stay.
+    conditions: Pi3X will be given some, so load its part for them first.
+    """
+    if conditions and isinstance(model, Pi3X):
+        model.load_conditions()
+    round_layers([part for name, part in model.named_children() if name in _TRANSFORMERS], dtype)
+    return model
 
 
 def new_network(options: dict) -> Pi3:

@@ -47,7 +47,7 @@ from .formats.layouts import FORMATS, Pair
 from .nets.inputs import further_inputs
 from .readers import check_pairs, check_size, list_pairs
 from .readers import read_further, read_seen, read_truth, read_views
-from .weights import SETTINGS, file_of, load_model
+from .weights import SETTINGS, file_of, load_model, round_weights
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 COLUMNS = ("epe", "bp1", "bp2", "bp3", "d1_kitti", "rmse")
@@ -381,12 +381,14 @@ def main() -> None:
         methods["best constant"] = baselines.constant
         methods["SGBM (OpenCV)"] = baselines.sgbm
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
-    model = load_model(args.checkpoint, device, **changes)
+    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    model = load_model(args.checkpoint, "cpu" if dtype else device, **changes)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
     line = choose_settings(args, model.inference_settings)
     if dist.is_main():
         print(line)
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     run = predictor(model, args.iters, dtype, bool(args.hiera), args.scale, args.refine)
     methods[Path(args.checkpoint).stem] = run
     results = {}

@@ -53,7 +53,7 @@ from .labels import write_labels
 from .model import FoundationStereo
 from .readers import read_views, spread
 from .results import Scene, check_outputs, write_pair
-from .weights import NETWORKS, QUALITY, file_of, load_model, stored_settings
+from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view
 _MATCHED = 3  # pairs of a folder that SIFT checks, where it need not choose each one's scale
@@ -90,10 +90,10 @@ def main() -> None:
     outputs = check_outputs(args, pairs, pixels, _job(args, pairs, weights), weights)
     tell_unused(_unused_options(args) | unused_amp(args, device))
 
-    model = _open_model(args, device)
+    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    model = _open_model(args, device, dtype)
     if dist.is_main() and not args.onnx:
         print(settings)
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     mine = remaining(outputs, "pair")
     matched = _pairs_to_match(args, mine)
 
@@ -231,11 +231,15 @@ def _unused_options(args: argparse.Namespace) -> dict[str, str]:
     return unused
 
 
-def _open_model(args: argparse.Namespace, device: torch.device) -> FoundationStereo | OnnxStereo:
+def _open_model(
+    args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None
+) -> FoundationStereo | OnnxStereo:
     if args.onnx:
         return OnnxStereo(args.onnx)
     changes = {"max_disp": args.max_disp} if args.max_disp else {}
-    model = load_model(args.checkpoint, device, **changes)
+    model = load_model(args.checkpoint, "cpu" if dtype else device, **changes)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
     reach = model.max_disp / (args.scale or 1)
     print(f"disparities are searched up to {reach:.0f} px; for more: a smaller --scale")

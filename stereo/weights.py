@@ -13,7 +13,7 @@ from common import config, dist
 from common.files.mapped import load_torch, read_metadata
 from common.log import Logger
 from common.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, unused_weights
+from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
@@ -70,6 +70,14 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
     load_weights(model, weights, name)
     model.inference_settings = about.get("inference", {})
     return model.to(device).eval()
+
+
+def round_weights(model: FoundationStereo, dtype: torch.dtype) -> FoundationStereo:
+    """Store in `dtype` what autocast would round to it, in place. The model then gives the same
+    results under that autocast, and runs under no other.
+    """
+    round_layers([model.feature, model.cost_agg, model.cnet, model.update_block], dtype)
+    return model
 
 
 def stored_settings(path: Path) -> dict:

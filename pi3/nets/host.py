@@ -67,18 +67,23 @@ def warn_of_cast(fault: str) -> None:
 
 @contextmanager
 def eval_mode(model: object) -> Iterator[None]:
-    """Eval mode inside the block; afterwards every submodule has the mode that it had before."""
+    """Eval mode inside the block; afterwards every submodule has the mode that it had before.
+
+    Autocast's cache is off in it: that would hold a second copy of the weights, and one that gives
+    the caller no gradient if it was made under no_grad.
+    """
     modules = model.modules() if isinstance(model, nn.Module) else []  # or it runs an ONNX file
     training = [module for module in modules if module.training]
     for module in training:
         module.training = False
+    was_caching = torch.is_autocast_cache_enabled()
+    torch.set_autocast_cache_enabled(False)
     try:
         yield
     finally:
         for module in training:
             module.training = True
-        if training:  # weights that autocast cached under no_grad would get no gradient
-            torch.clear_autocast_cache()
+        torch.set_autocast_cache_enabled(was_caching)
 
 
 def image_tensor(

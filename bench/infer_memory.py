@@ -1,0 +1,140 @@
+"""Peak GPU memory and kernel launches of 16-bit inference with the published networks. It needs no
+GPU and no weights: see imagined_gpu.py.
+
+python bench/infer_memory.py                                  all five
+python bench/infer_memory.py pi3 --checkout ../earlier_version
+
+"in Python" is a model from `load_model`, whose weights stay float32; "scripts" is the model of
+infer.py and eval.py, which store most of them in 16 bits. The memory is that of live tensors: the
+allocator and the workspaces of libraries take 10 to 30 % more.
+"""
+
+import argparse
+import sys
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from unittest import mock
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path[0] = str(ROOT)
+
+import numpy as np
+import torch
+from torch import nn
+
+from bench import imagined_gpu
+
+# What is held on the GPU, the network in it, and a function that runs it. The folders are imported
+# by name, as they may be those of another checkout.
+_Parts = tuple[nn.Module, nn.Module, Callable[[], object]]
+
+
+def _lbm(dtype: torch.dtype) -> _Parts:
+    model = import_module("lbm.model").LBM()
+
+    def run() -> None:
+        video = torch.zeros(1, 4, 3, 384, 512, dtype=torch.uint8, device="cuda")
+        with torch.autocast("cuda", dtype):
+            model.inference(video, torch.zeros(1, 256, 3, device="cuda"))
+
+    return model, model, run
+
+
+def _stereo(dtype: torch.dtype) -> _Parts:
+    model = import_module("stereo.model").FoundationStereo()
+    image = torch.zeros(3, 480, 640, dtype=torch.uint8)
+    return model, model, partial(model.infer, image, image, iters=4, dtype=dtype)
+
+
+def _moge(dtype: torch.dtype) -> _Parts:
+    recipe = import_module("common.config").read(ROOT / "moge" / "configs" / "v2.json")
+    model = import_module("moge.weights").build(recipe["model"])
+
+    def run() -> None:
+        one = torch.ones(1, device="cuda")  # the search for the focal length would need values
+        with mock.patch("moge.model.recover_focal_shift", return_value=(one, one)):
+            model.infer(torch.zeros(3, 480, 640, dtype=torch.uint8), dtype=dtype)
+
+    return model, model, run
+
+
+def _pi3(dtype: torch.dtype) -> _Parts:
+    model = import_module("pi3.model").Pi3(train_conf=True)
+    images = torch.zeros(1, 4, 3, 224, 224, device="cuda")
+    return model, model, partial(import_module("pi3.eval").predict, model, images, dtype)
+
+
+def _mvdiff(dtype: torch.dtype) -> _Parts:
+    mvdiff = import_module("mvdiff.model")
+    unet = mvdiff.UNet()
+    diffusion = mvdiff.Diffusion(prediction_type="v_prediction")  # epsilon's check needs values
+    frozen = mvdiff.Frozen(mvdiff.AutoencoderKL(), mvdiff.CLIPVision(), diffusion)
+    generate = mvdiff.sampler(unet, frozen.cast(dtype), steps=2, guidance=3.0, dtype=dtype)
+    batch = {
+        "condition": torch.zeros(1, 3, 256, 256, device="cuda"),
+        "clip": torch.zeros(1, 3, 224, 224, device="cuda"),
+        "camera": torch.zeros(1, 2, 6, 10, device="cuda"),
+        "seed": np.zeros(1, int),  # a fake tensor would have no value
+    }
+    return nn.ModuleList([unet, frozen]), unet, partial(generate, batch)
+
+
+# {system: (its parts, its input)}
+_SYSTEMS = {
+    "lbm": (_lbm, "256 points, 4 frames of 512x384"),
+    "stereo": (_stereo, "a pair of 640x480, 4 iterations"),
+    "moge": (_moge, "MoGe-2, an image of 640x480"),
+    "pi3": (_pi3, "4 images of 224x224"),
+    "mvdiff": (_mvdiff, "12 views of 256x256, 2 steps"),
+}
+
+
+def _count(held: nn.Module, run: Callable[[], object]) -> str:
+    """A cell of the table."""
+    imagined_gpu.to_gpu(held).eval()
+    probe = imagined_gpu.Probe()
+    probe.hold([*held.parameters(), *held.buffers()])
+    with probe:
+        run()
+    summary = probe.summary()
+    return f"{summary['peak_gib']:.2f} GiB, {summary['kernels']:,} launches"
+
+
+def _measure(system: str, dtype: torch.dtype) -> str:
+    """A row of the table."""
+    build, about = _SYSTEMS[system]
+    weights = import_module(f"{system}.weights")
+    with imagined_gpu.imagined():
+        held, network, run = build(dtype)
+        in_python = in_scripts = _count(held, run)
+        if hasattr(weights, "round_weights"):  # earlier versions lack it
+            weights.round_weights(network, dtype)
+            in_scripts = _count(held, run)
+    return f"| {system} | {about} | {in_python} | {in_scripts} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    add = parser.add_argument
+    add("systems", nargs="*", help=f"default: all of {', '.join(_SYSTEMS)}")
+    add("--checkout", type=Path, default=ROOT, help="measure the networks in this folder")
+    add("--amp", choices=["bf16", "fp16"], default="bf16")
+    args = parser.parse_args()
+    for system in set(args.systems) - set(_SYSTEMS):
+        parser.error(f"{system} is none of {', '.join(_SYSTEMS)}")
+    if not (args.checkout / "common").is_dir():
+        parser.error(f"{args.checkout} has no folder common/: name a checkout of this project")
+    imagined_gpu.start()
+    sys.path[0] = str(args.checkout.resolve())
+    dtype = torch.bfloat16 if args.amp == "bf16" else torch.float16
+    print("| | input | in Python | scripts |\n|---|---|---|---|")
+    for system in args.systems or _SYSTEMS:
+        print(_measure(system, dtype), flush=True)
+
+
+if __name__ == "__main__":
+    main()
