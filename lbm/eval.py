@@ -164,7 +164,7 @@ def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
     if isinstance(track, LBM):
         channels = track.in_channels
         memory_size = cfg.val.memory_size or track.inference_settings.get("memory_size")
-        longer = track.with_memory_size(memory_size or MEMORY_SIZE[cfg.val.dataset])
+        longer = track.for_inference(memory_size or MEMORY_SIZE[cfg.val.dataset])
         track = tracker(longer, track.device)
     limit = cfg.val.videos if root == cfg.val.root else None  # the reference needs them all
     held_out.wait_for(root)
@@ -232,7 +232,7 @@ def open_model(
         tell_kernel("auto", device)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold
-    return model.with_memory_size(memory_size)
+    return model.for_inference(memory_size)
 
 
 def main() -> None:

@@ -14,6 +14,7 @@ import copy
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -42,6 +43,8 @@ class _Unset(int):
 
 
 _UNSET_MEMORY = _Unset(MEMORY)
+# Whether `LBM.with_memory_size` shares the weights. No argument: subclasses may override the method
+_SHARES_WEIGHTS = ContextVar("shares_weights", default=False)
 
 
 class LBM(nn.Module):
@@ -198,9 +201,12 @@ class LBM(nn.Module):
         queries = np.array(queries, np.float32, order="C")
         if memory_size is _UNSET_MEMORY:
             memory_size = self.default_memory_size
-        model = self.with_memory_size(memory_size)
+        model = self.for_inference(memory_size)
         follow = partial(track, model, spatial_penalty=spatial_penalty)
-        found = _track_both_ways(follow, frames, queries) if backward else follow(frames, queries)
+        if backward:
+            follow = partial(_track_both_ways, follow)
+        with eval_mode(model):
+            found = follow(frames, queries)
         if isinstance(first, Tensor):
             found["queries"] = queries
             return {name: torch.from_numpy(value).to(self.device) for name, value in found.items()}
@@ -282,12 +288,24 @@ class LBM(nn.Module):
 
     def with_memory_size(self, memory_size: int) -> "LBM":
         """A copy in eval mode that remembers so many frames; this model stays as it is."""
-        model = copy.deepcopy(self).eval()
+        shared = {}
+        if _SHARES_WEIGHTS.get():
+            for weight in self.parameters():
+                shared[id(weight)] = nn.Parameter(weight.detach(), weight.requires_grad)
+        model = copy.deepcopy(self, shared).eval()
         for layer in model.transformer.layers:
             layer.collision_time_emb = resize_time_embedding(layer.collision_time_emb, memory_size)
             layer.stream_time_emb = resize_time_embedding(layer.stream_time_emb, memory_size)
         model.memory_size = memory_size
         return model
+
+    def for_inference(self, memory_size: int) -> "LBM":
+        """`with_memory_size`, but the copy shares this model's weights: do not change them."""
+        before = _SHARES_WEIGHTS.set(True)
+        try:
+            return self.with_memory_size(memory_size)
+        finally:
+            _SHARES_WEIGHTS.reset(before)
 
 
 class Tracks:
@@ -457,7 +475,7 @@ class Tracker:
         as long as in training. as_infer: give the tracks of `LBM.infer`, with its memory size. Call
         `step` with every frame then, the first one too.
         """
-        self.model = model.with_memory_size(model.default_memory_size) if as_infer else model
+        self.model = model.for_inference(model.default_memory_size) if as_infer else model
         self.spatial_penalty = spatial_penalty
         self._at_queries = as_infer
         image = self._image(first_frame)

@@ -16,6 +16,7 @@ from test_pi3_model import X_SIZES, tiny_x
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lbm.model import Tracker
 from pi3.eval import predict
 from pi3.nets.host import eval_mode
 from pi3.weights import load_model, round_weights
@@ -42,7 +43,7 @@ class Copies(TorchDispatchMode):
         return out
 
 
-@pytest.mark.parametrize("name", [name for name in NETWORKS if name != "lbm"])
+@pytest.mark.parametrize("name", NETWORKS)
 def test_infer_holds_one_layer_twice_and_changes_none(name):
     subject = Subject(name, "cpu")
     before = {key: value.clone() for key, value in subject.model.state_dict().items()}
@@ -57,6 +58,16 @@ def test_pi3s_predict_holds_one_layer_twice():
     with Copies(model) as copies:
         predict(model, torch.rand(1, 2, 3, 28, 28), torch.bfloat16)
     assert 0 < copies.most <= 3
+
+
+def test_lbms_tracker_shares_the_weights_and_a_plain_copy_does_not():
+    subject = Subject("lbm", "cpu")
+    model = subject.model.train()
+    tracker = Tracker(model, [[9, 9]], subject.images[0], as_infer=True)
+    place = lambda network: network.transformer.offset_norm.weight.data_ptr()
+    assert place(tracker.model) == place(model) != place(model.with_memory_size(3))
+    tracker.model.half()
+    assert model.training and all(weight.dtype == torch.float32 for weight in model.parameters())
 
 
 @pytest.mark.parametrize("caches", [True, False])
