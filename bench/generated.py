@@ -64,7 +64,7 @@ def generating() -> Iterator[Code]:
         get_current_stream=lambda device=None: 0,
         get_active_torch_device=lambda: torch.device("cuda", 0),
     )
-    guards = torch._C._dynamo.guards
+    guards = torch._C._dynamo.guards  # type: ignore
     nothing = lambda *args, **options: None
     replaced = [
         (triton.runtime.driver, "_active", driver),
