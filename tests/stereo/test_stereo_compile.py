@@ -1,0 +1,128 @@
+"""stereo/compiling.py: few graphs, and the results of eager code."""
+
+import copy
+import logging
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch._dynamo
+import torch._functorch.config
+
+from stereo.compiling import compile_regions
+from stereo.loss import foundation_stereo_loss
+from stereo.model import FoundationStereo
+from stereo.train import parse
+
+TINY = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
+TINY |= {"volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "cnn_depths": (1, 1, 1, 1)}
+AREAS = ["data.image_sizes=null", "data.area_range=[4096,30000]", "data.aspect_ratio_range=[0.5,2]"]
+ON = "compile: on, for the iterations"
+
+
+@pytest.fixture(autouse=True)
+def fresh_compiler():
+    """Dynamo starts without graphs, and has its earlier settings afterwards."""
+    logger = logging.getLogger("torch._dynamo.convert_frame")
+    filters = list(logger.filters)
+    torch.compiler.reset()
+    with torch._dynamo.config.patch(suppress_errors=False, cache_size_limit=8):
+        with torch._functorch.config.patch(force_non_lazy_backward_lowering=False):
+            yield
+    logger.filters = filters
+    torch.compiler.reset()
+
+
+@contextmanager
+def counting():
+    """Yields the list of the graphs that are traced inside the block. They run eagerly."""
+    graphs = []
+
+    def backend(graph, inputs, **options):
+        graphs.append(graph)
+        return graph.forward
+
+    with torch.compiler.set_stance(force_backend=backend):
+        yield graphs
+
+
+def assert_agree(found: dict, expected: dict) -> None:
+    """Each tensor by its norm. Some gradients are zero but for rounding."""
+    assert found.keys() == expected.keys()
+    for name, value in expected.items():
+        assert (found[name] - value).norm() <= 1e-3 * value.norm() + 1e-5, name
+
+
+def tiny(**options) -> FoundationStereo:
+    torch.manual_seed(0)
+    model = FoundationStereo(**(TINY | options)).train()
+    model.cost_agg.atts.eval()  # no dropout
+    return model
+
+
+def compiled(model: FoundationStereo, *words: str) -> list[str]:
+    """Compile as train.py does. Returns the log, which goes on growing."""
+    lines = []
+    compile_regions(SimpleNamespace(model=model), parse(["compile=true", *words]), lines.append)
+    return lines
+
+
+def step(model: FoundationStereo, height: int = 64, width: int = 96, batch: int = 1) -> dict:
+    """The loss and the gradients of three iterations."""
+    left = 255 * torch.rand(batch, 3, height, width, generator=torch.Generator().manual_seed(1))
+    out = model(left, left.roll(-4, -1), iters=3)
+    truth = torch.full((batch, height, width), 4.0)
+    loss = foundation_stereo_loss(out, truth, truth > 0)
+    model.zero_grad()
+    loss.backward()
+    gradients = {name: p.grad for name, p in model.named_parameters() if p.requires_grad}
+    return gradients | {"loss": loss.detach()}
+
+
+def test_two_graphs_serve_all_iterations_and_change_nothing():
+    model = tiny(checkpointing=True)
+    expected = step(model)
+    names = list(model.state_dict())
+    with counting() as graphs:
+        lines = compiled(model)
+        assert_agree(step(model), expected)
+        assert len(graphs) == 2
+        assert_agree(step(copy.deepcopy(model)), expected)
+        model.infer(torch.rand(3, 40, 70), torch.rand(3, 40, 70), iters=2)  # as in validation
+    assert len(graphs) == 2
+    assert lines == [ON]
+    assert list(model.state_dict()) == names
+
+
+@pytest.mark.slow
+def test_no_new_graph_for_other_sizes():
+    """The first size is square, and its maps are as wide as some have channels. Two pairs, as for a
+    single one the CPU chooses its convolution by the size, which takes another graph.
+    """
+    model = tiny(n_gru_layers=3, checkpointing=True)
+    expected = step(model, 96, 160, batch=2)
+    with counting() as graphs:
+        lines = compiled(model, *AREAS)
+        step(model, 64, 64, batch=2)
+        assert len(graphs) == 2
+        for size in (64, 96), (128, 64), (128, 128), (64, 224):
+            step(model, *size, batch=2)
+        assert_agree(step(model, 96, 160, batch=2), expected)
+    assert len(graphs) == 2
+    assert lines == [ON]
+
+
+def test_nothing_is_compiled_by_default():
+    model = tiny()
+    assert compiled(model, "compile=false") == []
+    assert model.compiled_iterations is None
+
+
+@pytest.mark.slow
+def test_inductor_agrees_with_eager_code():
+    model = tiny(checkpointing=True)
+    expected = step(model)
+    lines = compiled(model)
+    assert_agree(step(model), expected)
+    assert lines == [ON]
