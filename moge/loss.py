@@ -4,7 +4,8 @@ Each function below takes what the network has found, `out`, and `truth`, as `pl
 a batch, and its parameters from the config's table. It returns "loss" (B,) and what else there is
 to log (B,), NaN where nothing could be measured. Without valid pixels a loss is 0, with a graph.
 
-Maps of vectors are kept as planes: (3, B, H, W), B images of H x W pixels.
+Maps of vectors are kept as planes: (3, B, H, W), B images of H x W pixels. `@region` marks what
+`compile=true` compiles, and changes nothing otherwise.
 """
 
 import math
@@ -18,6 +19,7 @@ from torch import Tensor
 from .nets.alignment import align_scale_shift
 from .nets.geometry import cross, depth_to_points, length, masked_nearest_resize
 from .nets.host import in_float32
+from .nets.regions import region, specialize
 
 MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
@@ -149,6 +151,21 @@ def affine_invariant_global_loss(
     weight = sampled / goals[..., 2].clamp(min=0.01)
     samples = take(points, index).movedim(0, -1)
     scale, shift = align_scale_shift(samples, goals, weight, trunc, shifted=1)
+    return _global_error(out, truth, scale, shift, sampled, beta, sparsity_aware)
+
+
+@region
+def _global_error(
+    out: dict,
+    truth: dict,
+    scale: Tensor,
+    shift: Tensor,
+    sampled: Tensor,
+    beta: float,
+    sparsity_aware: bool,
+) -> dict[str, Tensor]:
+    """The global loss after its alignment: scale (B,), shift (B, 3)."""
+    points, target, valid = out["points"], truth["points"], truth["valid"]
     sensible = scale > 0
     scale = torch.where(sensible, scale, 0.0)
     shift = torch.where(sensible[:, None], shift, 0.0)
@@ -184,22 +201,48 @@ def affine_invariant_local_loss(
     anchors: the pixels (B, num_patches), row * W + column, in place of random ones. The rest: see
     `affine_invariant_global_loss`.
     """
-    points, target, valid = out["points"], truth["points"], truth["valid"]
+    target, valid = truth["points"], truth["valid"]
     half = 0.5 / level
     radius = math.ceil(half * math.hypot(*valid.shape[1:]))  # in pixels
     reach = half / truth["focal"][:, None, None] * target[2]  # (B, H, W): the same in space
     if anchors is None:
         anchors = draw_anchors(truth, reach, radius, num_patches, anchor_sampling)
+    balls = _cut_balls(out["points"], truth, anchors, reach, radius)
+    scale, shift, sampled = align_balls(*balls, align_resolution, trunc)
+    return _local_error(out, truth, balls, scale, shift, sampled, beta, sparsity_aware)
 
+
+@region
+def _cut_balls(
+    points: Tensor, truth: dict, anchors: Tensor, reach: Tensor, radius: int
+) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Predicted and true points (3, B, P, pixels) in a square around each anchor (B, P), which of
+    them (B, P, pixels) lie in its ball, and that ball's reach (B, P, 1).
+    """
+    target, valid = truth["points"], truth["valid"]
     pixels, inside = squares(anchors, radius, valid.shape[1:])  # (B, P, pixels of a square)
     goals = take(target, pixels)  # (3, B, P, pixels)
     reach = take(reach[None], anchors)[0, ..., None]  # (B, P, 1)
     distance = length(goals - take(target, anchors)[..., None])
     ball = inside & take(valid[None], pixels)[0] & (distance <= reach)
     ball = ball & (ball.sum(-1, keepdim=True) >= MIN_PIXELS)
+    return take(points, pixels), goals, ball, reach
 
-    points = take(points, pixels)
-    scale, shift, sampled = align_balls(points, goals, ball, reach, align_resolution, trunc)
+
+@region
+def _local_error(
+    out: dict,
+    truth: dict,
+    balls: tuple[Tensor, Tensor, Tensor, Tensor],
+    scale: Tensor,
+    shift: Tensor,
+    sampled: Tensor,
+    beta: float,
+    sparsity_aware: bool,
+) -> dict[str, Tensor]:
+    """The local loss after the alignment of its balls: scale (B, P), shift (3, B, P)."""
+    points, goals, ball, reach = balls
+    specialize(reach.shape[2])
     sensible = scale > 0
     if "scale" in out:
         ratio = scale / out["scale"][:, None]  # not finite where the image has no scale
@@ -209,7 +252,7 @@ def affine_invariant_local_loss(
     ball = ball & sensible[..., None]
 
     error = scale[..., None] * points + shift[..., None] - goals
-    nearest = 0.1 * harmonic_mean(target[2], valid)[:, None, None]
+    nearest = 0.1 * harmonic_mean(truth["points"][2], truth["valid"])[:, None, None]
     weight = ball / torch.maximum(goals[2], nearest)
     loss = smooth(error.abs() * weight, beta).mean((0, 3))  # (B, P)
     if sparsity_aware:
@@ -264,6 +307,7 @@ def draw_anchors(truth: dict, reach: Tensor, radius: int, count: int, sampling: 
     return pixels.gather(1, torch.multinomial(weight, count, replacement=True))
 
 
+@region
 def count_near(truth: dict, reach: Tensor, pixels: Tensor, steps: Tensor, radius: int) -> Tensor:
     """Count (B, n) the valid points within reach (B, H, W) of those of the pixels (B, n), row * W +
     column, among K others each: `steps` (2, B, n, K) down and right, of up to `radius`.
@@ -298,6 +342,7 @@ def angle_loss(error: Tensor, lowest: float) -> Tensor:
 
 
 @in_float32
+@region
 def normal_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between predicted and true normals, of the four triangles in each 2 x 2 pixels."""
     valid = torch.stack(corners(truth["valid"]))  # (4, B, H - 1, W - 1)
@@ -319,6 +364,7 @@ def corners(x: Tensor) -> list[Tensor]:
 
 
 @in_float32
+@region
 def edge_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Angles between the predicted and the true way from each point to the next, right and down."""
     valid = truth["valid"]
@@ -332,6 +378,7 @@ def edge_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 
 
 @in_float32
+@region
 def normal_map_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared angle in radians between the normals of the network and the true ones."""
     target = truth["normal"].float().movedim(-1, 0)
@@ -345,6 +392,7 @@ def normal_map_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 
 
 @in_float32
+@region
 def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared error of the raw mask of version 1: 1 where there is depth, 0 in the sky."""
     mask = output(out, "mask")
@@ -353,6 +401,7 @@ def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 
 
 @in_float32
+@region
 def mask_bce_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Binary cross-entropy of the mask of version 2, where there is depth and in the sky."""
     target = truth["depth_mask_fin"]
@@ -362,6 +411,7 @@ def mask_bce_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 
 
 @in_float32
+@region
 def metric_scale_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared error of the logarithm of metres per unit, for metric depth; needs a global loss."""
     known = truth["is_metric"] & (output(out, "scale") > 0)

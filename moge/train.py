@@ -36,6 +36,7 @@ from common.zoo.lora import add_lora
 
 from . import earlier, official
 from .baselines import constant_plane
+from .compiling import compile_regions
 from .dataset import completed, further_keys, open_data, with_replay
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, reference_source, validate
@@ -44,6 +45,7 @@ from .inputs import further_inputs, warn_of_unlisted
 from .loss import check_table, preserving_losses, sample_losses, total_loss
 from .loss_table import losses_for
 from .model import MoGe
+from .nets.regions import running
 from .preserve import choose_preserved, losses_in_use, open_teacher, preserved_heads
 from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
@@ -97,9 +99,7 @@ def main() -> None:
     step = run.restore(state)
     read = with_replay(dataset, cfg, log)
     run.compare(model, _names_of_sets(dataset, held_out, cfg))
-    if cfg.compile:
-        for block in model.backbone.blocks:
-            block.compile(dynamic=True)
+    compile_regions(state, cfg, log.text)
     net = dist.parallel(model, device, cfg.bf16_gradients)
 
     # Steps
@@ -270,7 +270,8 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
                 first = teacher(image, tokens, **inputs) if teacher else None
                 out = net(image, tokens, **inputs)
-            losses = total_loss(out, batch, table)
+            with running(getattr(state, "run_region", None)):  # see compiling.py
+                losses = total_loss(out, batch, table)
             if first:
                 terms = preserving_losses(out, first, cfg.preserve)
                 losses |= terms | {"loss": losses["loss"] + sum(terms.values()).mean()}

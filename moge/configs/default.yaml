@@ -97,7 +97,7 @@ allow_tf32: true                     # a GPU's float32 products in TF32: 3 times
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
 checkpointing: "on"                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time; off | backbone | head;
                                      # features: keep those of a frozen encoder, for `data.samples`
-compile: false                       # torch.compile of the transformer's blocks
+compile: false                       # torch.compile of the encoder's blocks and the losses
 ema: true                            # average the weights; the average is validated, drawn and saved as {step}_ema.pt
 ema_decay: 0.999
 ema_warmup: false                    # true: average over at most a tenth of the steps so far, as short runs need it

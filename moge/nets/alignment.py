@@ -24,6 +24,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from .convex import possible_anchors
+from .regions import region, specialize
 
 TINY = 1e-30
 # The first scales that are looked at: around that of a good anchor, in units of the change that
@@ -72,6 +73,14 @@ def align_scale_shift(
     target = target.mT
     with torch.no_grad():
         anchor, term = find_anchor(points, target, weight, trunc, shifted)
+    return _fit_through(points, target, weight, shifted, anchor, term)
+
+
+@region
+def _fit_through(
+    points: Tensor, target: Tensor, weight: Tensor, shifted: int, anchor: Tensor, term: Tensor
+) -> tuple[Tensor, Tensor]:
+    """The scale and shift that map the anchor (M,) exactly and make the term (M,) zero."""
     start = anchor_of(points, anchor, shifted)
     goal = anchor_of(target, anchor, shifted)
     axis = term // points.shape[2]
@@ -126,13 +135,7 @@ def candidates(
 
     Dropping pairs makes the host wait for the device, so a GPU does it before and after all rounds.
     """
-    problems = torch.arange(len(points), device=points.device)
-    first = first_anchor(points, target, weight, shifted)
-    x, y = terms(points, target, weight, shifted, problems, first)
-    term, value = solve_scale(x, y, trunc)
-    scale = ratio(pick(y, term), pick(x, term))
-    # Where all points are the same, as in a constant depth map, every scale fits equally well
-    unit = ratio(value.float(), x.abs().sum(1).float())
+    first, scale, unit = _first_fit(points, target, weight, trunc, shifted)
     if trunc is None:
         reach = FIRST_SCALES[-1] * unit + scale.abs() / 100 + TINY
         possible = possible_anchors(points, target, weight, shifted, scale, reach)
@@ -141,10 +144,7 @@ def candidates(
 
     # From here on the scale is relative to this one, and the target is what this fit leaves of it:
     # numbers so small that 32 bits can tell the anchors apart.
-    start = anchor_of(points, first, shifted)[..., None]
-    goal = anchor_of(target, first, shifted)[..., None]
-    fit = goal + scale[:, None, None] * (points - start).double()
-    target = (target - fit).float().contiguous()
+    target = _residual(points, target, shifted, first, scale)
     fits = points.float().contiguous(), target, weight.float(), shifted
     problem, anchor = (weight > 0).nonzero(as_tuple=True)
     steps = torch.tensor(FIRST_SCALES, device="cpu").to(unit.device, non_blocking=True)
@@ -155,13 +155,7 @@ def candidates(
     for number in range(1, rounds + 1):
         bounds = partial(bound_between, trunc=trunc)
         value, bound = in_parts(bounds, AT_ONCE_BOUNDS, fits, problem, anchor, scales)
-        value = value.amin(1).nan_to_num(math.inf, math.inf)  # NaN: a pair without scales left
-        best.scatter_reduce_(0, problem, value, "amin")
-        promising = bound <= best[problem, None] * (1 + 1e-6)
-        hopeless = ~promising
-        low = scales[:, :-1].masked_fill(hopeless, math.inf).amin(1, keepdim=True)
-        high = scales[:, 1:].masked_fill(hopeless, -math.inf).amax(1, keepdim=True)
-        scales = torch.lerp(low, high, fractions)
+        best, promising, scales = _narrow(best, problem, scales, value, bound, fractions)
         if points.is_cuda and number < rounds:
             continue
         kept = survivors(promising)
@@ -173,6 +167,47 @@ def candidates(
     return fits, problem, anchor
 
 
+@region
+def _first_fit(
+    points: Tensor, target: Tensor, weight: Tensor, trunc: float | None, shifted: int
+) -> tuple[Tensor, Tensor, Tensor]:
+    """A good anchor (M,), its best scale, and the change of scale that doubles its objective."""
+    problems = torch.arange(points.shape[0], device=points.device)
+    first = first_anchor(points, target, weight, shifted)
+    x, y = terms(points, target, weight, shifted, problems, first)
+    term, value = solve_scale(x, y, trunc)
+    scale = ratio(pick(y, term), pick(x, term))
+    # Where all points are the same, as in a constant depth map, every scale fits equally well
+    return first, scale, ratio(value.float(), x.abs().sum(1).float())
+
+
+@region
+def _residual(
+    points: Tensor, target: Tensor, shifted: int, anchor: Tensor, scale: Tensor
+) -> Tensor:
+    """What the fit with this anchor and scale (M,) leaves of the target, in float32."""
+    start = anchor_of(points, anchor, shifted)[..., None]
+    goal = anchor_of(target, anchor, shifted)[..., None]
+    fit = goal + scale[:, None, None] * (points - start).double()
+    return (target - fit).float().contiguous()
+
+
+@region
+def _narrow(
+    best: Tensor, problem: Tensor, scales: Tensor, value: Tensor, bound: Tensor, fractions: Tensor
+) -> tuple[Tensor, Tensor, Tensor]:
+    """After a round of `bound_between`: the least objectives (M,), which intervals of each pair
+    can still reach them, and the next scales, at `fractions` of the span of those intervals.
+    """
+    value = value.amin(1).nan_to_num(math.inf, math.inf)  # NaN: a pair without scales left
+    best = best.scatter_reduce(0, problem, value, "amin")
+    promising = bound <= best[problem, None] * (1 + 1e-6)
+    hopeless = ~promising
+    low = scales[:, :-1].masked_fill(hopeless, math.inf).amin(1, keepdim=True)
+    high = scales[:, 1:].masked_fill(hopeless, -math.inf).amax(1, keepdim=True)
+    return best, promising, torch.lerp(low, high, fractions)
+
+
 def survivors(promising: Tensor) -> Tensor:
     """The numbers of the pairs with any promising interval (pairs, intervals)."""
     return promising.any(1).nonzero()[:, 0]
@@ -181,10 +216,8 @@ def survivors(promising: Tensor) -> Tensor:
 def first_anchor(points: Tensor, target: Tensor, weight: Tensor, shifted: int) -> Tensor:
     """The point (M,) that a weighted least-squares fit maps best: a good anchor to begin with."""
     share = (weight / weight.sum(1, keepdim=True).clamp(min=TINY))[:, None]
-    x = points.clone()
-    y = target.clone()
-    x[:, -shifted:] -= (share * points).sum(2, keepdim=True)[:, -shifted:]
-    y[:, -shifted:] -= (share * target).sum(2, keepdim=True)[:, -shifted:]
+    x = points - _shifted_axes((share * points).sum(2), shifted)[..., None]
+    y = target - _shifted_axes((share * target).sum(2), shifted)[..., None]
     scale = ratio((share * x * y).sum((1, 2)), (share * x * x).sum((1, 2)))
     error = (scale[:, None, None] * x - y).abs().sum(1)
     return torch.where(weight > 0, error, torch.inf).argmin(1)
@@ -193,10 +226,16 @@ def first_anchor(points: Tensor, target: Tensor, weight: Tensor, shifted: int) -
 def anchor_of(points: Tensor, anchor: Tensor, shifted: int) -> Tensor:
     """The anchors (M,) among the points, with zeros on the axes that have no shift: (M, C)."""
     index = anchor[:, None, None].expand(-1, points.shape[1], 1)
-    point = points.gather(2, index)[..., 0]
-    if shifted < point.shape[1]:
-        point[:, :-shifted] = 0
-    return point
+    return _shifted_axes(points.gather(2, index)[..., 0], shifted)
+
+
+def _shifted_axes(point: Tensor, shifted: int) -> Tensor:
+    """Points (M, C) with zeros on the axes that have no shift."""
+    specialize(point.shape[1])
+    specialize(shifted)
+    if shifted >= point.shape[1]:
+        return point
+    return F.pad(point[:, -shifted:], (point.shape[1] - shifted, 0))
 
 
 def terms(
@@ -217,10 +256,15 @@ def in_parts(function, at_once: int, fits: tuple, problem: Tensor, anchor: Tenso
     size = (at_once if problem.is_cuda else AT_ONCE_CPU) // math.prod(fits[0].shape[1:]) or 1
     parts = [values.split(size) for values in (problem, anchor, *more)]
     for problems, anchors, *rest in zip(*parts, strict=True):
-        results.append(function(*terms(*fits, problems, anchors), *rest))
+        results.append(_on_terms(function, fits, problems, anchors, *rest))
     if len(results) == 1:
         return results[0]
     return [torch.cat(parts) for parts in zip(*results, strict=True)]
+
+
+@region
+def _on_terms(function, fits: tuple, problem: Tensor, anchor: Tensor, *more: Tensor):
+    return function(*terms(*fits, problem, anchor), *more)
 
 
 def bound_between(

@@ -13,6 +13,8 @@ import torch.nn.functional as F
 from scipy.optimize import least_squares
 from torch import Tensor
 
+from .regions import region, specialize
+
 
 def view_plane_uv(width: int, height: int, aspect: float, device=None) -> Tensor:
     """Coordinates (height, width, 2) on a view plane (MoGe, section 3.1): the outer corners of the
@@ -103,6 +105,7 @@ def cross(a: Tensor, b: Tensor) -> Tensor:
 
 def length(a: Tensor) -> Tensor:
     """Lengths (...) of vectors (3, ...), with a gradient of zero at zero."""
+    specialize(a.shape[0])
     return a.square().sum(0).clamp(min=1e-30).sqrt()
 
 
@@ -165,6 +168,13 @@ def masked_nearest_resize(mask: Tensor, size: tuple[int, int]) -> tuple[Tensor, 
     """
     rows, row_distance = windows(mask.shape[-2], size[0], mask.device)
     columns, column_distance = windows(mask.shape[-1], size[1], mask.device)
+    return _nearest_valid(mask, rows, columns, row_distance, column_distance)
+
+
+@region  # without `windows`, where another rounding would choose other pixels
+def _nearest_valid(
+    mask: Tensor, rows: Tensor, columns: Tensor, row_distance: Tensor, column_distance: Tensor
+) -> tuple[Tensor, Tensor]:
     index = rows[:, None, :, None] * mask.shape[-1] + columns[:, None, :]
     distance = row_distance[:, None, :, None] + column_distance[:, None, :]
     index = index.flatten(2)  # (h, w, pixels of a window)

@@ -1,0 +1,55 @@
+"""Marks the parts of the losses that can be compiled. See moge/compiling.py.
+
+A loss cannot be compiled whole: its alignment waits for the device, and its random draws must be
+those of an eager run. A region is a function that does neither. It runs as it is written, except
+inside `with running(...)`.
+"""
+
+import operator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import update_wrapper
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+_runner: ContextVar[Callable[..., Any] | None] = ContextVar("runner", default=None)
+
+
+def region(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Decorator for a function of tensors that changes none of its arguments."""
+
+    def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+        runner = None if torch.compiler.is_compiling() else _runner.get()
+        if runner is None:
+            return function(*args, **kwargs)
+        with running(None):  # a region inside another is part of it
+            return runner(function, *args, **kwargs)
+
+    # torch.compile limits the graphs of a code object, so each region needs its own
+    wrapper.__code__ = wrapper.__code__.replace(co_name=function.__name__)
+    update_wrapper(wrapper, function)
+    vars(wrapper)["__prepare_scriptable__"] = lambda: function  # what torch.jit.script compiles
+    return wrapper
+
+
+@contextmanager
+def running(runner: Callable[..., Any] | None) -> Iterator[None]:
+    """Inside the block, a call of a region becomes `runner(function, *args, **kwargs)`."""
+    token = _runner.set(runner)
+    try:
+        yield
+    finally:
+        _runner.reset(token)
+
+
+def specialize(number: int) -> None:
+    """Make a size a constant of the compiled graph, where it would be a variable. An axis of
+    length 1 can then be broadcast, and a sum over x, y, z needs no kernel of its own.
+    """
+    if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
+        if torch.compiler.is_compiling():
+            operator.index(number)

@@ -1,0 +1,169 @@
+"""`compile=true` in moge: the regions need no further graphs, and compute what eager code does."""
+
+import copy
+import random
+
+import pytest
+import torch
+from test_moge_loss import TABLE, make_batch
+from torch._dynamo.testing import CompileCounter
+
+from common.log import Logger
+from moge import train
+from moge.compiling import compile_regions
+from moge.loss import total_loss
+from moge.loss_table import CONFIGS
+from moge.nets.regions import region, running
+from moge.weights import build_model
+
+ENCODER = "{embed_dim: 32, depth: 2, num_heads: 2, img_size: 56}"
+STACK = "{dim_in: [%d, %d], dim_res_blocks: [8, 8], dim_out: %s, resamplers: bilinear,"
+STACK += " num_res_blocks: 0}"
+SMALL = {
+    "v1": [
+        f"model.encoder_options={ENCODER}",
+        "model.intermediate_layers=1",
+        "model.dim_proj=8",
+        "model.dim_upsample=[8]",
+        "model.num_res_blocks=0",
+    ],
+    "v2": [
+        f"model.encoder.encoder_options={ENCODER}",
+        "model.encoder.intermediate_layers=1",
+        "model.encoder.dim_out=8",
+        "model.scale_head.dims=[32,1]",
+        "model.neck=" + STACK % (10, 2, "null"),
+        "model.points_head=" + STACK % (8, 8, "[null, 3]"),
+        "model.normal_head=" + STACK % (8, 8, "[null, 3]"),
+        "model.mask_head=" + STACK % (8, 8, "[null, 1]"),
+    ],
+}
+
+
+@pytest.fixture(autouse=True)
+def fresh_compiler():
+    """compile_regions changes these settings for the rest of the process."""
+    import torch._functorch.config
+
+    torch.compiler.reset()
+    with (
+        torch._dynamo.config.patch(suppress_errors=False, cache_size_limit=8),
+        torch._functorch.config.patch(force_non_lazy_backward_lowering=False),
+    ):
+        yield
+    torch.compiler.reset()
+
+
+def small_run(version: str, *words: str):
+    """(state, cfg) of a published recipe, with a tiny network and few patches."""
+    small = [*SMALL[version], "model.num_tokens_range=[12,40]", "allow_random_backbone=true"]
+    cfg = train.parse(["--config", str(CONFIGS / f"{version}.json"), *small, *words])
+    cfg.low_resolution_training_steps = 10  # token counts begin to vary after the ten steps
+    for row in cfg.loss.values():
+        for term in row.values():
+            params = term.get("params") or {}
+            if "level" in params:  # of 4, 16 and 64: balls of enough pixels in small images
+                params["level"] = params["level"].bit_length()
+                params["num_patches"] = params["level"]
+            if "align_resolution" in params:
+                params["align_resolution"] = 2 + params["align_resolution"] // 4
+    torch.manual_seed(0)
+    return train.build_state(build_model(cfg), cfg, Logger("unused", main=False)), cfg
+
+
+def micro_batch(labels: list[str], height: int, width: int) -> dict:
+    _, batch = make_batch(labels, height, width)
+    batch["image"] = torch.randint(256, (len(labels), height, width, 3), dtype=torch.uint8)
+    return batch | {"position": torch.arange(len(labels)), "bad": []}
+
+
+def test_a_region_is_handed_to_the_runner_only_inside_the_block():
+    inner = region(lambda x: x + 1)
+    outer = region(lambda x, *, factor: factor * inner(x))
+    calls = []
+
+    def runner(function, *args, **kwargs):
+        calls.append(args)
+        return function(*args, **kwargs)
+
+    with running(runner):
+        assert outer(1, factor=3) == 6
+        assert inner(5) == 6
+    with pytest.raises(TypeError), running(runner):
+        inner(None)
+    assert outer(2, factor=3) == 9
+    assert calls == [(1,), (5,), (None,)]
+
+
+def test_nothing_is_compiled_by_default():
+    state, cfg = small_run("v1")
+    told = []
+    compile_regions(state, cfg, told.append)
+    counter = CompileCounter()
+    with torch.compiler.set_stance(force_backend=counter):
+        train.train_step(state.model, [micro_batch(["lidar"], 40, 52)], state, cfg, 0)
+    assert (counter.frame_count, told) == (0, [])
+
+
+@pytest.mark.slow
+def test_no_new_graph_after_ten_steps():
+    """Both versions in one process: they share most graphs."""
+    counter = CompileCounter()
+    draw = random.Random(0)
+    for version in ("v1", "v2"):
+        state, cfg = small_run(version, "compile=true")
+        told = []
+        compile_regions(state, cfg, told.append)
+        kinds = [label for label, row in cfg.loss.items() if row]
+        graphs = [counter.frame_count]
+        with torch.compiler.set_stance(force_backend=counter):
+            for step in range(24):
+                labels = draw.choices(kinds, k=cfg.batch_size)
+                height = draw.randint(40, 80)
+                width = height if step in (0, 20) else round(height * draw.uniform(0.5, 2))
+                batch = micro_batch(labels, height, width)
+                if step == 22:
+                    batch["depth"][:] = torch.nan
+                train.train_step(state.model, [batch], state, cfg, step)
+                graphs.append(counter.frame_count)
+            for model in (state.ema, copy.deepcopy(state.model)):  # validation, and a teacher
+                model.infer(torch.rand(3, 30, 50))
+        assert graphs[0] < graphs[10] == counter.frame_count
+        assert told == ["compile: on, for the encoder's blocks and the losses"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_inductor_agrees_with_eager():
+    """The graphs are made for one image, and then serve other batches and sizes."""
+    state, cfg = small_run("v2", "compile=true")
+    eager = copy.deepcopy(state.model)
+    told = []
+    compile_regions(state, cfg, told.append)
+
+    def losses_and_gradients(runner, labels, *size):
+        out, batch = make_batch(labels, *size)
+        torch.manual_seed(0)
+        with running(runner):
+            losses = total_loss(out, batch, TABLE)
+        return losses, torch.autograd.grad(losses["loss"], list(out.values()))
+
+    for case in ((["synthetic"], 40, 52), (["synthetic", "lidar", *2 * ["synthetic"]], 77, 45)):
+        losses, gradients = losses_and_gradients(state.run_region, *case)
+        expected, expected_gradients = losses_and_gradients(None, *case)
+        assert losses["patch_4"].min() > 0
+        torch.testing.assert_close(losses, expected, rtol=1e-4, atol=1e-7)
+        for found, wanted in zip(gradients, expected_gradients, strict=True):
+            assert (found - wanted).norm() <= 1e-4 * wanted.norm()
+
+    def points_and_gradient(model, image, tokens):
+        points = model(image, tokens)["points"]
+        gradients = torch.autograd.grad(points.sum(), list(model.backbone.blocks.parameters()))
+        return points, torch.cat([gradient.flatten() for gradient in gradients])
+
+    for tokens in (12, 30):
+        image = torch.rand(2, 3, 40, 52)
+        results = [points_and_gradient(model, image, tokens) for model in (state.model, eager)]
+        for found, wanted in zip(*results, strict=True):
+            assert (found - wanted).norm() <= 1e-4 * wanted.norm()
+    assert told == ["compile: on, for the encoder's blocks and the losses"]
