@@ -120,9 +120,13 @@ def test_nothing_is_compiled_by_default():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 def test_inductor_agrees_with_eager_code():
+    """The code that is generated for the first size also runs the second."""
     model = tiny(checkpointing=True)
-    expected = step(model)
-    lines = compiled(model)
-    assert_agree(step(model), expected)
+    sizes = (64, 96), (128, 64)
+    expected = [step(model, *size, batch=2) for size in sizes]
+    lines = compiled(model, *AREAS)
+    for size, wanted in zip(sizes, expected, strict=True):
+        assert_agree(step(model, *size, batch=2), wanted)
     assert lines == [ON]
