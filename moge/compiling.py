@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from common.compiling import report_failures
 from common.config import Config
@@ -28,21 +29,24 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
 
 
 def _run_compiled(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a region so that one graph serves all sizes."""
+    """Call a region so that one graph serves all sizes; with gradients, one more for one image."""
     from torch._functorch import config as autograd
     from torch.fx.experimental import _config as shapes
 
-    # Sizes that are equal or 1 in the first call need not stay so
+    tensors = [value for value in tree_leaves(args) if isinstance(value, Tensor)]
+    if not all(tensor.numel() for tensor in tensors):
+        return function(*args, **kwargs)  # an alignment without any valid point
+    has_backward = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors)
+
+    # Sizes that are equal or 1 in the first call need not stay so. But with the second setting,
+    # PyTorch 2.14 fixes the strides of a backward graph at those of the first call
     settings = {"use_duck_shape": False}
     if hasattr(shapes, "backed_size_oblivious"):  # not in older versions of PyTorch
-        settings["backed_size_oblivious"] = True
-    if any(isinstance(value, Tensor) and not value.numel() for value in args):
-        return function(*args, **kwargs)  # an alignment without any valid point
+        settings["backed_size_oblivious"] = not has_backward
     with (
         shapes.patch(settings),  # type: ignore
         torch._dynamo.config.patch(specialize_float=True),  # type: ignore
-        # Keep only the inputs for the backward pass. If Inductor changes the layout of anything
-        # else that is kept, PyTorch 2.14 fixes its strides at those of the first size
+        # It does the same if Inductor changes the layout of a saved tensor, so save only inputs
         autograd.patch(activation_memory_budget=0),  # type: ignore
     ):
         return _compiled(function)(*_uniform(args), **kwargs)

@@ -19,7 +19,7 @@ from torch import Tensor
 from .nets.alignment import align_scale_shift
 from .nets.geometry import cross, depth_to_points, length, masked_nearest_resize
 from .nets.host import in_float32
-from .nets.regions import region, specialize
+from .nets.regions import region
 
 MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
@@ -242,7 +242,6 @@ def _local_error(
 ) -> dict[str, Tensor]:
     """The local loss after the alignment of its balls: scale (B, P), shift (3, B, P)."""
     points, goals, ball, reach = balls
-    specialize(reach.shape[2])
     sensible = scale > 0
     if "scale" in out:
         ratio = scale / out["scale"][:, None]  # not finite where the image has no scale

@@ -117,14 +117,15 @@ def test_no_new_graph_after_ten_steps():
         kinds = [label for label, row in cfg.loss.items() if row]
         graphs = [counter.frame_count]
         with torch.compiler.set_stance(force_backend=counter):
-            for step in range(24):
-                labels = draw.choices(kinds, k=cfg.batch_size)
-                height = draw.randint(40, 80)
-                width = height if step in (0, 20) else round(height * draw.uniform(0.5, 2))
-                batch = micro_batch(labels, height, width)
-                if step == 22:
-                    batch["depth"][:] = torch.nan
-                train.train_step(state.model, [batch], state, cfg, step)
+            for step in range(14):
+                batches = []
+                for i in range(8):  # the accumulation of v2.json on eight GPUs
+                    height = draw.randint(40, 80)
+                    width = round(height * draw.uniform(0.5, 2)) if i else height
+                    batches.append(micro_batch(draw.choices(kinds, k=2), height, width))
+                if step == 12:
+                    batches[0]["depth"][:] = torch.nan
+                train.train_step(state.model, batches, state, cfg, step)
                 graphs.append(counter.frame_count)
             for model in (state.ema, copy.deepcopy(state.model)):  # validation, and a teacher
                 model.infer(torch.rand(3, 30, 50))
@@ -135,7 +136,7 @@ def test_no_new_graph_after_ten_steps():
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_inductor_agrees_with_eager():
-    """The graphs are made for one image, and then serve other batches and sizes."""
+    """The graphs of the first batch also serve the second, which has other sizes."""
     state, cfg = small_run("v2", "compile=true")
     eager = copy.deepcopy(state.model)
     told = []
@@ -148,13 +149,17 @@ def test_inductor_agrees_with_eager():
             losses = total_loss(out, batch, TABLE)
         return losses, torch.autograd.grad(losses["loss"], list(out.values()))
 
-    for case in ((["synthetic"], 40, 52), (["synthetic", "lidar", *2 * ["synthetic"]], 77, 45)):
+    labels = ["synthetic", "lidar", "synthetic"]
+    graphs = set()
+    for case in ((labels, 40, 52), ([*labels, "synthetic"], 77, 45)):
         losses, gradients = losses_and_gradients(state.run_region, *case)
         expected, expected_gradients = losses_and_gradients(None, *case)
         assert losses["patch_4"].min() > 0
         torch.testing.assert_close(losses, expected, rtol=1e-4, atol=1e-7)
         for found, wanted in zip(gradients, expected_gradients, strict=True):
             assert (found - wanted).norm() <= 1e-4 * wanted.norm()
+        graphs.add(torch._dynamo.utils.counters["stats"]["unique_graphs"])
+    assert len(graphs) == 1
 
     def points_and_gradient(model, image, tokens):
         points = model(image, tokens)["points"]
