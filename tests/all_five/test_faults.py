@@ -214,9 +214,9 @@ def test_a_rank_without_data_has_all_save_first(name, lab, straight):
     faults = {"unreadable": {"step": 0, "rank": 1}, "patience": 0}
     output = lab.run("run", {"save_every": 100}, faults=faults, code=None)
     assert "error: its disk is gone; the run is saved at step 3" in output, output[-3000:]
-    assert "resumed at step 3" in lab.run("run")
+    assert "resumed at step 3" in lab.run("run", lab.system.validate)
     mine, whole = (checkpoint(folder, STEPS) for folder in (lab.folder / "run", straight))
-    assert set(difference(mine, whole)) <= {".inference"}  # only `straight` has a validation
+    assert difference(mine, whole) == []
 
 
 @each("pi3")
