@@ -47,11 +47,11 @@ def counting():
         yield graphs
 
 
-def assert_agree(found: dict, expected: dict) -> None:
+def assert_agree(found: dict, expected: dict, tolerance: float = 1e-3) -> None:
     """Each tensor by its norm. Some gradients are zero but for rounding."""
     assert found.keys() == expected.keys()
     for name, value in expected.items():
-        assert (found[name] - value).norm() <= 1e-3 * value.norm() + 1e-5, name
+        assert (found[name] - value).norm() <= tolerance * (value.norm() + 0.01), name
 
 
 def tiny(**options) -> FoundationStereo:
@@ -71,6 +71,7 @@ def compiled(model: FoundationStereo, *words: str) -> list[str]:
 def step(model: FoundationStereo, height: int = 64, width: int = 96, batch: int = 1) -> dict:
     """The loss and the gradients of three iterations."""
     left = 255 * torch.rand(batch, 3, height, width, generator=torch.Generator().manual_seed(1))
+    left = left.to(model.mean.dtype)
     out = model(left, left.roll(-4, -1), iters=3)
     truth = torch.full((batch, height, width), 4.0)
     loss = foundation_stereo_loss(out, truth, truth > 0)
@@ -122,11 +123,13 @@ def test_nothing_is_compiled_by_default():
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_inductor_agrees_with_eager_code():
-    """The code that is generated for the first size also runs the second."""
-    model = tiny(checkpointing=True)
+    """The code that is generated for the first size also runs the second. In float64, as float32
+    rounding alone changes some gradients of this untrained network by several percent.
+    """
+    model = tiny(checkpointing=True).double()
     sizes = (64, 96), (128, 64)
     expected = [step(model, *size, batch=2) for size in sizes]
     lines = compiled(model, *AREAS)
     for size, wanted in zip(sizes, expected, strict=True):
-        assert_agree(step(model, *size, batch=2), wanted)
+        assert_agree(step(model, *size, batch=2), wanted, tolerance=1e-6)
     assert lines == [ON]
