@@ -48,6 +48,8 @@ def test_the_count_of_a_layer_is_that_by_hand(tmp_path):
 def test_every_generated_kernel_compiles_for_sm_90(recipe, tmp_path):
     """Of the forward and the backward pass. Compiling adds no wait and saves launches."""
     options = [recipe, *TINY[recipe][0].split()]
+    if recipe == "stereo":  # one iteration saves less than the conversion of the weights costs
+        options.append("train_iters=3")
     words = [*options, "compile=false", *options, "compile=true", "--cubins"]
     eager, compiled = steps(tmp_path, *words, timeout=1700)
     assert compiled["graphs"] >= compiled["backward_graphs"] > 0
