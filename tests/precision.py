@@ -70,6 +70,17 @@ def gradients_of(train, arguments: dict, dtype: torch.dtype | None) -> dict[str,
     return {name: gradient(scale * loss) / scale for name, loss in losses.items()}
 
 
+def keep_first_choice(relu: torch.nn.ReLU) -> None:
+    """In every later pass, let through the units that were positive in the first."""
+    positive = []
+
+    def hook(module, inputs, output):
+        positive.append(inputs[0] > 0)
+        return inputs[0] * positive[0]
+
+    relu.register_forward_hook(hook)
+
+
 # The gradient through moge's alignments goes to two points of each, and jumps whenever a small
 # change selects two others. That says nothing about rounding, so it is left out.
 @mock.patch("moge.loss.align_scale_shift", torch.no_grad()(align_scale_shift))
@@ -77,6 +88,11 @@ def main() -> None:
     train = import_module(f"{sys.argv.pop(1)}.train")
     arguments = first_step(train)
     assert next(arguments["state"].model.parameters()).is_cuda
+    # The same holds for the ReLUs behind the pooling in Pi3's camera head, which see one vector per
+    # view: a single unit that crossed zero took the cosine of `rotation` from 1.000 to 0.762.
+    for name, layer in arguments["state"].model.named_modules():
+        if name.startswith("camera_head.more_mlps") and isinstance(layer, torch.nn.ReLU):
+            keep_first_choice(layer)
     exact = gradients_of(train, arguments, None)
     found = {"bf16": {}, "fp16": {}}
     for precision, dtype in zip(found, (torch.bfloat16, torch.float16), strict=True):
