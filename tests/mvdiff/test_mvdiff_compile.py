@@ -1,0 +1,44 @@
+"""`compile=true` in mvdiff computes what eager code does."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch._functorch.config
+from test_mvdiff_model import inputs, small_unet
+
+from mvdiff.compiling import compile_regions
+
+
+@pytest.fixture(autouse=True)
+def fresh_compiler():
+    """compile_regions changes these settings for the rest of the process."""
+    torch.compiler.reset()
+    with (
+        torch._dynamo.config.patch(suppress_errors=False),
+        torch._functorch.config.patch(force_non_lazy_backward_lowering=False),
+    ):
+        yield
+    torch.compiler.reset()
+
+
+def step(unet) -> dict:
+    """The loss and the gradients."""
+    given = inputs()
+    loss = (unet(**given)["prediction"] - given["noisy"]).square().mean()
+    unet.zero_grad()
+    loss.backward()
+    return {name: p.grad for name, p in unet.named_parameters()} | {"loss": loss.detach()}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_inductor_agrees_with_eager_code():
+    unet = small_unet(block_out_channels=(16, 32)).train()
+    expected = step(unet)
+    lines = []
+    compile_regions(SimpleNamespace(model=unet), SimpleNamespace(compile=True), lines.append)
+    found = step(unet)
+    for name, value in expected.items():
+        assert (found[name] - value).norm() <= 1e-4 * value.norm() + 1e-6, name
+    assert lines == ["compile: on, for the UNet"]
