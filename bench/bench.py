@@ -76,7 +76,11 @@ def _probe_step(step, state: TrainState, lines: Counter | None) -> Probe:
         probe.hold(moments.values())
     if state.ema is not None:
         probe.hold(state.ema.state_dict().values())
-    with probe:
+
+    def before_update(*_) -> None:
+        probe.peak_of_passes = probe.peak
+
+    with probe, state.optimizer.register_step_pre_hook(before_update):
         step()
     return probe
 

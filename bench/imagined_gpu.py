@@ -313,6 +313,7 @@ class Probe(TorchDispatchMode):
         self.device = device
         self.now = 0  # bytes alive
         self.peak = 0
+        self.peak_of_passes = 0  # before the optimizer's step, see bench.py
         self.storages = weakref.WeakSet()
         self.views = 0
         self.work = []  # (bytes, flops, kind of flops) of each kernel

@@ -98,8 +98,9 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
             counted = count(system, words, gpus, way == "true", samples, compiled=True)
         memory = counted["memory"]
         step = {key: max(counted[key], counted["host"]) for key in GPUS}
-        fixed = max(0.0, 2 * half["memory"] - whole["memory"])  # weights, optimizer and gradients
-        sample = (memory - fixed) / cfg.batch_size
+        fixed = max(0.0, 2 * half["passes"] - whole["passes"])  # weights, optimizer and gradients
+        sample = (counted["passes"] - fixed) / cfg.batch_size
+        fixed += memory - counted["passes"]  # a small batch may have its peak in the update
         ways[way] = {
             "memory_gb": [share * memory for share in MEMORY],
             "largest_batch": {
@@ -142,6 +143,7 @@ def count(
     """{"memory": peak in GB, "launches", "waits", "host": its least seconds, card: those of its
     kernels, ...} of a step with a batch of this size (lbm: clips of this length) and the largest
     images. compiled: with the regions that `words` ask for; adds their number of "graphs".
+    "passes" is the peak before the update of the weights.
     """
     kind = "a compiled step" if compiled else "a step"
     print(f"counting {kind} of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
@@ -160,6 +162,7 @@ def count(
     else:
         probe, _ = imagine(system, cfg, gpus)
         once = {"memory": probe.peak / 2**30}
+    once["passes"] = probe.peak_of_passes / 2**30
     figures = {
         "launches": len(probe.work),
         "waits": sum(probe.waits.values()),

@@ -145,6 +145,25 @@ def test_figures_in_the_manual_are_those_of_the_plans():
     assert plan.PAGE.read_text() == plan.document(plans), "run python bench/plan.py --table"
 
 
+def counted(gigabytes: float, update: float = 0, **more) -> SimpleNamespace:
+    """A probe whose passes, and whose update of the weights, peak at so many GB."""
+    peak = max(gigabytes, update) * 2**30
+    return SimpleNamespace(peak=peak, peak_of_passes=gigabytes * 2**30, **more)
+
+
+@pytest.mark.parametrize("update", [17, 16.9, 16.5])
+def test_the_largest_batch_where_small_ones_peak_in_the_update(update, monkeypatch):
+    """As in mvdiff's own.yaml. The update needs the same for any batch, which hides a sample's."""
+    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
+    probe = lambda cfg: counted(16 + 0.4 * cfg.batch_size, update, **counts)
+    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    result = plan.plan("mvdiff", ["--config", "mvdiff/configs/own.yaml"], "h100", 1)
+    way = result["checkpointing"]["true"]
+    assert way["memory_gb"][0] == pytest.approx(plan.MEMORY[0] * max(16.8, update))
+    fitting = int(((80 - plan.CONTEXT) / plan.MEMORY[1] - 16) / 0.4)
+    assert fitting - 1 <= way["largest_batch"]["80"][0] <= fitting
+
+
 def test_plan(monkeypatch):
     """Counts of two small batches are continued to the configured one, here of 8 images."""
 
@@ -152,7 +171,7 @@ def test_plan(monkeypatch):
         gigabytes = 1 + cfg.batch_size * (0.5 if cfg.checkpointing else 2)
         work = [(0.01 * cfg.batch_size * GPUS["h100"].bandwidth, 0, "half")]
         counts = {"waits": {"here": 3}, "summary": lambda: {"host_ms": 50}}
-        return SimpleNamespace(peak=gigabytes * 2**30, work=work, **counts), None
+        return counted(gigabytes, work=work, **counts), None
 
     monkeypatch.setattr(plan, "imagine", imagine)
     words = ["--config", "pi3/configs/tiny.yaml", "batch_size=8"]
@@ -181,7 +200,7 @@ def test_plan(monkeypatch):
 def test_a_plan_with_compile_counts_the_generated_code(monkeypatch):
     def probe(launches):
         counts = {"waits": {}, "summary": lambda: {"host_ms": launches}}
-        return SimpleNamespace(peak=2**30, work=[(0, 0, "half")] * launches, **counts)
+        return counted(1, work=[(0, 0, "half")] * launches, **counts)
 
     sizes = []
 
@@ -214,7 +233,7 @@ def test_plan_of_a_command_line():
 
 def test_a_plan_has_the_total_batch_size_on_any_number_of_gpus(monkeypatch):
     counts = {"waits": {}, "summary": lambda: {"host_ms": 50}}
-    probe = lambda cfg: SimpleNamespace(peak=cfg.data.frames * 2**30, work=[], **counts)
+    probe = lambda cfg: counted(cfg.data.frames, work=[], **counts)
     monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
     for gpus, accumulation in ((1, 4), (2, 2), (4, 1)):
         result = plan.plan("lbm", ["total_batch_size=16"], "h100", gpus)
