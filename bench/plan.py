@@ -115,6 +115,11 @@ def plan(system: str, words: list[str], card: str, gpus: int) -> dict:
             "kernels_s": counted[card],
             "host_s": [share * counted["host"] for share in HOST],
         }
+        if way == "true" and cfg.accumulation == 1 and MEMORY[1] * memory > gpu.memory - CONTEXT:
+            # The advice is to accumulate, which keeps the gradients in memory during the passes
+            split = count(system, words, gpus, True, 2 * few, accumulation=2)
+            fixed += split["passes"] - whole["passes"]
+            ways[way]["largest_micro_batch"] = largest_batch(gpu.memory, fixed, sample, MEMORY[1])
     return {
         "system": system,
         "command": shlex.join([f"{system}/train.py", *words]).replace(f"{ROOT}/", ""),
@@ -138,17 +143,24 @@ def largest_batch(card: float, fixed: float, sample: float, share: float) -> int
 
 
 def count(
-    system: str, words: list[str], gpus: int, checkpointing: bool, size: int, compiled: bool = False
+    system: str,
+    words: list[str],
+    gpus: int,
+    checkpointing: bool,
+    size: int,
+    compiled: bool = False,
+    accumulation: int | None = None,
 ) -> dict[str, float]:
     """{"memory": peak in GB, "launches", "waits", "host": its least seconds, card: those of its
     kernels, ...} of a step with a batch of this size (lbm: clips of this length) and the largest
     images. compiled: with the regions that `words` ask for; adds their number of "graphs".
-    "passes" is the peak before the update of the weights.
+    "passes" is the peak before the update of the weights. accumulation: replaces that of `words`.
     """
     kind = "a compiled step" if compiled else "a step"
     print(f"counting {kind} of size {size}, checkpointing={checkpointing} ...", file=sys.stderr)
     cfg = read_config(system, words, gpus)
     cfg.checkpointing = checkpointing
+    cfg.accumulation = accumulation or cfg.accumulation
     if system == "lbm":
         cfg.data.frames = size
     else:
@@ -246,12 +258,13 @@ def advice(result: dict) -> str:
     answer = "It does not fit." if configured["memory_gb"][0] > room else "It may fit, or not."
     if configured is kept and again["memory_gb"][1] <= room:
         return f"{answer} Set checkpointing=true."
-    smaller = again["largest_batch"][str(result["gpu_gb"])][0]
+    smaller = again.get("largest_micro_batch", again["largest_batch"][str(result["gpu_gb"])][0])
     while smaller > 1 and batch % smaller:
         smaller -= 1
     answer += " Set checkpointing=true"
-    if smaller < 1 or (result["system"] == "pi3" and smaller < 2):
-        return f"{answer} and batch_size=1; then {SMALLER[result['system']]}."
+    least = 2 if result["system"] == "pi3" else 1  # pi3 counts images, and a sample has two or more
+    if smaller < least:
+        return f"{answer} and batch_size={least}; then {SMALLER[result['system']]}."
     answer += f" batch_size={smaller}"
     if not result.get("total_batch_size"):  # from which it would follow
         answer += f" accumulation={result['accumulation'] * batch // smaller}"

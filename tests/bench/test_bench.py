@@ -164,6 +164,27 @@ def test_the_largest_batch_where_small_ones_peak_in_the_update(update, monkeypat
     assert fitting - 1 <= way["largest_batch"]["80"][0] <= fitting
 
 
+@pytest.mark.parametrize("total", [[], ["total_batch_size=24"]])
+def test_the_advised_batch_fits_with_the_gradients_that_accumulation_keeps(total, monkeypatch):
+    """As in pi3's own.yaml. From the second micro-batch on, the gradients are in memory too."""
+    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
+    probe = lambda cfg: counted(8 + cfg.batch_size + 2.5 * (cfg.accumulation > 1), **counts)
+    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    words = ["--config", "pi3/configs/own.yaml", *total]
+    result = plan.plan("pi3", words, "4090", 1)
+    assert result["checkpointing"]["true"]["largest_batch"]["24"][0] == 6
+    advised = re.findall(r"\w+=\w+", plan.advice(result))
+    assert "batch_size=3" in advised
+    followed = plan.plan("pi3", [*words, *advised], "4090", 1)
+    assert followed["accumulation"] == 8 and plan.advice(followed).startswith("It fits.")
+
+
+def test_the_smallest_advised_batch_of_pi3_holds_a_sample():
+    views = read_config("pi3", []).data.image_num_range[0]
+    assert f"batch_size={views};" in plan.advice(planned("pi3", 200, 100))
+    assert "batch_size=1;" in plan.advice(planned("lbm", 200, 100))
+
+
 def test_plan(monkeypatch):
     """Counts of two small batches are continued to the configured one, here of 8 images."""
 
