@@ -67,7 +67,7 @@ class Run:
         self._then = self._record_of(self.saved)
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
         self._now = self._ask(self.saved)
-        self._resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
+        self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
         self.checkpoints.run = self._now
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
@@ -296,7 +296,7 @@ class Run:
             self.checkpoints.save(self._step, state, interim=True)
 
     def _tell_changed_code(self, code: source.Code) -> None:
-        folder = self._resumed_folder
+        folder = self.resumed_folder
         line = folder and source.describe_change(code, folder.parent, self._step)
         if line:
             self.log.text(line)

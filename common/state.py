@@ -150,7 +150,7 @@ def _on_ranks(steps: list[str | None]) -> str:
 
 @dataclass
 class TrainState:
-    """Everything that is saved, so that a run goes on exactly; and the precision."""
+    """Everything that is saved, so that a run goes on exactly; and what else a step needs."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
@@ -161,6 +161,8 @@ class TrainState:
     dtype: torch.dtype | None  # for torch.autocast; None: float32
     config: dict  # the arguments of the model, which evaluation needs
     inference: dict = field(default_factory=dict)  # how the weights are to be run, see settings.py
+    teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
+    run_region: Callable | None = None  # runs compiled losses, see a folder's compiling.py
 
     @property
     def about(self) -> dict:

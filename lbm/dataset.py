@@ -9,7 +9,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
         runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +21,8 @@ from common.files.packed import address_of
 from common.log import Logger
 from common.sets import survey, verdict
 from common.sets.further import with_all_keys
-from common.sets.user_set import is_class
+from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.user_set import UserSet, is_class
 
 from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, photometric
@@ -90,6 +91,10 @@ class KubricDataset(EpochDataset):
         self.min_points = min_points
         self.resize = resize
         self.report = self.check() if check else ""
+
+    @property
+    def user_set(self) -> UserSet | None:
+        return self._class_clips.items if self._class_clips else None
 
     def __len__(self) -> int:
         return len(self.names)
@@ -226,7 +231,7 @@ class KubricDataset(EpochDataset):
 
 def clips_of(dataset: KubricDataset) -> ClassClips | FolderClips:
     """What a data set's samples are cut from."""
-    return getattr(dataset, "_class_clips", None) or FolderClips(dataset.root)
+    return dataset._class_clips if user_set_of(dataset) else FolderClips(dataset.root)
 
 
 def open_data(cfg, **changed) -> KubricDataset:
@@ -237,35 +242,38 @@ def open_data(cfg, **changed) -> KubricDataset:
     return KubricDataset(seed=cfg.seed, size=cfg.model.input_size, **options | changed)
 
 
-def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives clips of `data.replay_from`."""
-    if not cfg.data.replay:
-        return dataset.read
-    mixed = [dataset]
+def training_data(dataset: KubricDataset, cfg) -> RunData:
+    """The record of a run's data, with the clips to train on and to replay."""
 
-    def other(folder: Path, generated: bool) -> KubricDataset:
+    def open_other(folder: Path, generated: bool) -> KubricDataset:
         root = folder / "movi_f" if generated else folder
-        mixed.append(open_data(cfg, root=root, check=False, exclude=None))
-        return mixed[-1]
+        return open_data(cfg, root=root, check=False, exclude=None)
 
-    scenes = f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}"
-    read = replay.with_named_replay(dataset, cfg, log, "lbm", scenes, other)
-    return _with_all_keys(read, mixed, log)
-
-
-def without_replay(dataset: KubricDataset, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, with the names that the log calls its samples by."""
-    return _with_all_keys(replay.named(dataset), [dataset], log)
+    scenes = "lbm", f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}", open_other
+    sets = RunData(cfg)
+    sets.train_on(dataset, replay.named(dataset), partial(_sets_of, cfg), scenes, _sizes_of)
+    return sets
 
 
-def _with_all_keys(read: Callable[..., dict], datasets: list, log: Logger) -> Callable[..., dict]:
-    """`read` of a mixture, whose samples all have the further keys of its classes."""
-    sets = []
-    for dataset in datasets:
-        clips = getattr(dataset, "_class_clips", None)  # a fork may have a class of its own
-        sets.append(clips.items if clips else None)
-    sizes_of = lambda sample: dict(zip("TN", sample["visible"].shape, strict=True))
-    return with_all_keys(read, sets, sizes_of, log.text)
+def _sets_of(cfg, dataset: KubricDataset) -> list[Opened]:
+    videos = lambda: videos_in(dataset, cfg.val.root)
+    return [Opened("data.root", dataset, partial(_names_of, dataset), videos)]
+
+
+def _names_of(dataset: KubricDataset) -> list[str]:
+    return getattr(dataset, "names", [])  # a caller's own data set may have only `read`
+
+
+def videos_in(dataset: KubricDataset, held_out: str) -> Iterator[str]:
+    """The names that the videos of a training set would have in the validation set `held_out`."""
+    if Path(held_out).resolve() == Path(getattr(dataset, "root", "")).resolve():
+        yield from _names_of(dataset)
+    elif not is_class(held_out):  # `tools/data.py convert` names a clip after its video
+        yield from (str(name).rpartition("_")[0] for name in _names_of(dataset))
+
+
+def _sizes_of(sample: dict) -> dict[str, int]:
+    return dict(zip("TN", sample["visible"].shape, strict=True))
 
 
 def reference_source() -> tuple[str, str, replay.Open]:
@@ -277,11 +285,6 @@ def reference_source() -> tuple[str, str, replay.Open]:
     return "lbm", "--scenes 0 --val_scenes 32 --val_frames 8", reference
 
 
-def reference_set(cfg, log: Logger) -> str | None:
-    """The set that `val.keep` names."""
-    return replay.reference_set(cfg, log, *reference_source())
-
-
 def sample_queries(tracks: np.ndarray, visible: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Queries (N, 3) as (t, x, y): a quarter in any visible frame, the others in the first."""
     times = visible.argmax(axis=0)
@@ -289,3 +292,19 @@ def sample_queries(tracks: np.ndarray, visible: np.ndarray, rng: np.random.Gener
     keys = np.where(visible[:, :quarter], rng.random((len(visible), quarter)), -1)
     times[:quarter] = keys.argmax(axis=0)
     return np.column_stack([times, tracks[times, np.arange(len(times))]]).astype(np.float32)
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:
+    return training_data(dataset, cfg).reader(log) if cfg.data.replay else dataset.read
+
+
+def without_replay(dataset: KubricDataset, log: Logger) -> Callable[..., dict]:
+    return with_all_keys(replay.named(dataset), [user_set_of(dataset)], _sizes_of, log.text)
+
+
+def reference_set(cfg, log: Logger) -> str | None:
+    """The set that `val.keep` names."""
+    return replay.reference_set(cfg, log, *reference_source())

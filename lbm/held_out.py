@@ -4,7 +4,9 @@ a folder of Kubric sequences or FILE.py:NAME.
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,18 +14,54 @@ import numpy as np
 from common import dist
 from common.files import storage
 from common.files.disk import tell_once
+from common.sets.opened import Opened, RunData
 from common.sets.user_set import is_class
 
 from .clips import Clip
-from .dataset import KubricDataset, clips_of
+from .dataset import KubricDataset, clips_of, reference_source
 from .readers import FILES, find_files, list_videos, make_sample, resize_video
 from .readers import sample_first, sample_strided, tapvid_share
 
 _Samples = Iterator[tuple[str, dict[str, Any]]]
 
 
+class _OpenRoot(str):
+    """The root of a set with its clips, which `open_clips` then does not open again. It remains a
+    path, as all functions that score take one.
+    """
+
+    clips: KubricDataset | None
+
+
+def open_held_out(cfg: Any, root: str | None = None) -> str | None:
+    """The videos of `val.root`, or of another root in that layout, opened; None without any."""
+    if not (root or cfg.val.root):
+        return None
+    opened = _OpenRoot(root or cfg.val.root)
+    opened.clips = open_clips(str(opened), cfg.val.dataset, cfg.model.in_channels)
+    return opened
+
+
+def with_held_out(sets: RunData, held_out: str | None) -> RunData:
+    """Add the videos to score to the record of a run's data."""
+    system, options, root_of = reference_source()
+
+    def open_reference(folder: Path, generated: bool) -> str | None:
+        return open_held_out(sets.cfg, root_of(folder, generated))
+
+    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), (system, options, open_reference))
+    return sets
+
+
+def _scored_sets(cfg: Any, root: str) -> list[Opened]:
+    names = partial(video_names, root, cfg.val.dataset)
+    return [Opened("val.root", open_clips(root, cfg.val.dataset), names, names)]
+
+
 def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
     """The clips that `root` names; None for a TAP-Vid set. An error if it is neither."""
+    if isinstance(root, _OpenRoot):
+        return root.clips
     if dataset not in FILES:
         raise ValueError(f"eval_dataset is '{dataset}', it must be one of {', '.join(FILES)}")
     if is_class(root):
@@ -58,7 +96,7 @@ def rank_share(
         return tapvid_share(root, dataset, query_mode, rank, world, limit)
     count = min(limit or len(clips), len(clips))
     numbers = range(count * rank // world, count * (rank + 1) // world)
-    return numbers.start, _read(clips, numbers, query_mode)
+    return numbers.start, _read(clips, numbers, query_mode, channels)
 
 
 def wait_for(root: str) -> None:
@@ -67,21 +105,21 @@ def wait_for(root: str) -> None:
         storage.wait_for(root)
 
 
-def _read(dataset: KubricDataset, numbers: range, query_mode: str) -> _Samples:
+def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int) -> _Samples:
     clips = clips_of(dataset)
     for number in numbers:
         name = dataset.names[number]
         try:
-            sample = _sample_of(clips.open(name), query_mode)
+            sample = _sample_of(clips.open(name), query_mode, channels)
         except (OSError, ValueError) as error:  # a training must not end at a validation
             tell_once(f"WARNING: clip {name} is not scored: {error}")
             continue
         yield name, sample
 
 
-def _sample_of(clip: Clip, query_mode: str) -> dict[str, Any]:
+def _sample_of(clip: Clip, query_mode: str, channels: int) -> dict[str, Any]:
     """A clip as if `tools/data.py convert` had put it into a TAP-Vid file."""
-    video: Any = clip.frames(0, clip.coords.shape[1])
+    video: Any = clip.frames(0, clip.coords.shape[1])[..., :channels]
     points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
     element = {"video": video, "points": points, "occluded": clip.hidden, "known": clip.known}
     sample = make_sample(element, query_mode)

@@ -8,7 +8,6 @@ resume         the same command again
 
 import math
 import sys
-from collections.abc import Sequence
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -27,8 +26,8 @@ from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
 from common.saved import Saved
-from common.sets.user_set import is_class
-from common.state import NoValidation, TrainState, begins_trained, new_state
+from common.sets.opened import RunData
+from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
 from common.zoo.lora import add_lora
@@ -36,16 +35,21 @@ from common.zoo.lora import add_lora
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
 from .compiling import compile_regions
-from .dataset import open_data, reference_source, with_replay
-from .dataset import without_replay
+from .dataset import open_data, training_data, videos_in
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
 from .graphs import capture_step
+from .held_out import open_held_out, with_held_out
 from .loss import total_loss
 from .model import LBM
 from .model import compile_step as compile_step  # earlier versions had it here too
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
 from .weights import settings_of_run
+
+# Released versions had these here
+from common.sets.user_set import is_class  # noqa: F401
+from common.state import begins_trained  # noqa: F401
+from .dataset import reference_source, with_replay, without_replay  # noqa: F401
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")
 _KINDS = OptionKinds(
@@ -54,6 +58,7 @@ _KINDS = OptionKinds(
 
 
 def main() -> None:
+    # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
@@ -61,48 +66,33 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    if cfg.validation and _names_other_weights(cfg, run.saved):
-        run.saved = None  # `init` is scored
-    earlier.keep_random_backbone(cfg, run.saved, log)
-    earlier.keep_batch_statistics(cfg, run.saved)
+    _complete_options(cfg, run)
 
     # Data
-    if cfg.init:
-        about = run.saved.about if run.saved and run.saved.folder else read_network(cfg.init)[1]
-        config.adopt(cfg.model, cfg.defaults.model, about.get("config", {}) | {"msda": "auto"})
-    check_data = cfg.data.check and run.is_new
-    dataset = open_data(cfg, check=check_data)
-    log.text(f"data: {dataset}")
-    visibility.choose(cfg, run.saved, dataset, log)
-    if cfg.val.root:
-        held_out.open_clips(cfg.val.root, cfg.val.dataset, cfg.model.in_channels)  # errors come now
-        if check_data:
-            check_held_out(dataset, cfg, log)
-    steps_per_epoch = run.steps_per_epoch(max(1, len(dataset) // run.samples_a_step))
+    sets = _open_run_data(cfg, run)
+    samples = len(sets.train)
+    steps_per_epoch = _epoch_length(cfg, run, samples)
     total_steps = cfg.epochs * steps_per_epoch
-    for key in ("save_every", "validate_every"):
-        if cfg[key] is None:
-            cfg[key] = steps_per_epoch
 
-    # Network and optimizer, with the state of a run that goes on
-    model = LBM(**cfg.model, checkpointing=cfg.checkpointing)
-    model.inference_settings = settings_of_run(cfg, run.saved)
-    if run.saved and not run.saved.folder:  # weights, or an official training file
-        run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
-    last_step = 0 if cfg.validation else run.decide(total_steps, len(dataset))
-    if run.saved is None:
-        initial_weights(model, cfg, dataset, log.text)
-    if cfg.lora:
-        idle = [model.transformer.layers[-1].reference_rho]
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, cfg.bn == "train"))
+    # Model
+    model = _build_model(cfg, run, steps_per_epoch)
+    cfg.train_visibility = visibility.is_trained(cfg, run.saved, sets.train, log)
+    last_step = 0 if cfg.validation else run.decide(total_steps, samples)
+    _initialise(model, cfg, run, sets.train)
     keeping = _freeze(model, cfg)
-    state = build_state(model.to(device), cfg, log)
     tell_kernel(cfg.model.msda, device, log.text)
+
+    # Optimizer
+    state = build_state(model.to(device), cfg, log)
+
+    # Resume
     step = run.restore(state)
-    run.compare(model, _sample_names(dataset, cfg) if dist.world_size() > 1 else {})
+    run.compare(model, sets.names())
     if cfg.validation:
-        _score_only(model, cfg, step, log)
+        _score_only(model, sets, cfg, step, log)
         return
+
+    # Loop
     warn_if_short(log, lambda step: rate_at(step, total_steps, cfg.lr), last_step)
     compile_regions(state, cfg, log.text)
     model.train()
@@ -111,15 +101,13 @@ def main() -> None:
     if cfg.cuda_graphs:
         log.text(capture_step(model, cfg.batch_size, cfg.data.frames, cfg.data.points, state.dtype))
     net = dist.parallel(model, device, cfg.bf16_gradients)
-
-    # Steps
-    read = with_replay(dataset, cfg, log) if cfg.data.replay else without_replay(dataset, log)
+    read = sets.reader(log)
     if cfg.train_visibility is False:
         read = visibility.untrained(read)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
-    validation = open_validation(cfg, state, checkpoints)
+    validation = _build_validation(sets, cfg, state, checkpoints)
     idle_heads = ["*.vis_head."] if cfg.train_visibility is False else []
     unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
@@ -160,6 +148,65 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that a resumed run or the initial weights decide."""
+    if cfg.validation:  # it needs no other data, and stores no option
+        cfg.data.replay = 0
+        cfg.val.keep = "off"
+    if cfg.validation and _names_other_weights(cfg, run.saved):
+        run.saved = None  # `init` is scored
+    earlier.keep_random_backbone(cfg, run.saved, run.log)
+    earlier.keep_batch_statistics(cfg, run.saved)
+    if cfg.init:
+        about = run.saved.about if run.saved and run.saved.folder else read_network(cfg.init)[1]
+        config.adopt(cfg.model, cfg.defaults.model, about.get("config", {}) | {"msda": "auto"})
+
+
+def _open_run_data(cfg, run: Run) -> RunData:
+    """Open all data sets. A new run also checks them."""
+    check_data = cfg.data.check and run.is_new
+    dataset = open_data(cfg, check=check_data)
+    run.log.text(f"data: {dataset}")
+    scored = open_held_out(cfg)
+    if scored and check_data:
+        _check_videos(scored, cfg, run.log)
+    sets = with_held_out(training_data(dataset, cfg), scored)
+    sets.describe(run.log)
+    return sets
+
+
+def _check_videos(root: str, cfg, log: Logger) -> None:
+    text = check(root, cfg.val.dataset, "data.check false uses them anyway")
+    log.text(f"validation: {root}, {text}")
+
+
+def _epoch_length(cfg, run: Run, clips: int) -> int:
+    """The steps of an epoch. Sets `save_every` and `validate_every` where they are null."""
+    steps_per_epoch = run.steps_per_epoch(max(1, clips // run.samples_a_step))
+    for key in ("save_every", "validate_every"):
+        if cfg[key] is None:
+            cfg[key] = steps_per_epoch
+    return steps_per_epoch
+
+
+def _build_model(cfg, run: Run, steps_per_epoch: int) -> LBM:
+    """The network. If `checkpoint` is a file, `run.saved` is read again to fit it."""
+    model = LBM(**cfg.model, checkpointing=cfg.checkpointing)
+    model.inference_settings = settings_of_run(cfg, run.saved)
+    if run.saved and not run.saved.folder:  # weights, or an official training file
+        run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
+    return model
+
+
+def _initialise(model: LBM, cfg, run: Run, dataset) -> None:
+    """Load the initial weights of a new run, and add LoRA."""
+    if run.saved is None:
+        initial_weights(model, cfg, dataset, run.log.text)
+    if cfg.lora:
+        idle = [model.transformer.layers[-1].reference_rho]
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, cfg.bn == "train"))
+
+
 def _freeze(model: LBM, cfg) -> list[nn.Module]:
     """Freeze what is not to train. Returns the parts that keep their batch statistics."""
     keeping = []
@@ -184,43 +231,18 @@ def _names_other_weights(cfg, saved: Saved | None) -> bool:
     return cfg.init != saved.record.options.get("init")
 
 
-def _score_only(model: LBM, cfg, step: int, log: Logger) -> None:
+def _score_only(model: LBM, sets: RunData, cfg, step: int, log: Logger) -> None:
     """What `validation: true` asks for in place of a training."""
     named = cfg.init or cfg.checkpoint not in (None, "latest", "none")
     if not cfg.val.root or not (step or named):
         raise ValueError("validation needs val.root, and a checkpoint or init to score")
-    result = validate(model, cfg.val.root, cfg)
+    result = validate(model, sets.held_out, cfg)
     log.text(table({cfg.val.dataset: result.means}))
 
 
-def check_held_out(dataset, cfg, log: Logger) -> None:
-    """See whether the videos for validation are sound, and none of them is trained on."""
-    text = check(cfg.val.root, cfg.val.dataset, "data.check false uses them anyway")
-    log.text(f"validation: {cfg.val.root}, {text}")
-    trained = getattr(dataset, "names", [])
-    scored = held_out.video_names(cfg.val.root, cfg.val.dataset)
-    if Path(cfg.val.root).resolve() == Path(getattr(dataset, "root", "")).resolve():
-        warn_if_shared(log, trained, scored)
-    elif not is_class(cfg.val.root):  # `tools/data.py convert` names a clip after its video
-        warn_if_shared(log, (name.rpartition("_")[0] for name in trained), scored)
-
-
-def _sample_names(dataset, cfg) -> dict[str, Sequence[str]]:
-    """Those of every data set that the config names, for the ranks to compare."""
-    names = {"data.root": getattr(dataset, "names", [])}
-    if cfg.data.replay and cfg.data.replay_from != "generated":
-        other = open_data(cfg, root=cfg.data.replay_from, check=False, exclude=None)
-        names["data.replay_from"] = other.names
-    if cfg.val.root:
-        names["val.root"] = held_out.video_names(cfg.val.root, cfg.val.dataset)
-        if cfg.val.keep not in ("auto", "generated", "off") and begins_trained(cfg):
-            names["val.keep"] = held_out.video_names(cfg.val.keep, cfg.val.dataset)
-    return names
-
-
-def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the videos of `val.root`."""
-    if not cfg.val.root:
+    if not sets.held_out:
         return NoValidation(cfg, state.log)
     measures = [
         Measure("aj", "AJ", higher_is_better=True),
@@ -232,9 +254,9 @@ def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
         state,
         checkpoints,
         measures,
-        own=cfg.val.root,
+        own=sets.held_out,
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
-        reference=reference_source(),
+        reference=sets.reference_source(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
         columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
         note=_validation_note(cfg, state.inference),
@@ -313,6 +335,20 @@ def train_step(
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
     return out
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def check_held_out(dataset, cfg, log: Logger) -> None:
+    _check_videos(cfg.val.root, cfg, log)
+    scored = held_out.video_names(cfg.val.root, cfg.val.dataset)
+    warn_if_shared(log, videos_in(dataset, cfg.val.root), scored)
+
+
+def open_validation(cfg, state: TrainState, checkpoints: Checkpoints):
+    sets = with_held_out(RunData(cfg), open_held_out(cfg))
+    return _build_validation(sets, cfg, state, checkpoints)
 
 
 if __name__ == "__main__":

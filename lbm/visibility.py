@@ -21,23 +21,24 @@ _PROBED = 16  # clips in which a hidden point is looked for
 _Read = Callable[..., dict[str, Any]]
 
 
-def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
-    """Set `train_visibility` to false where it is open, and the data cannot judge the visibility of
+def is_trained(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> bool | None:
+    """`train_visibility`; False where that is open, and the data cannot supervise the visibility of
     the weights that a run starts from. A resumed run goes on as it began.
     """
     if cfg.train_visibility is not None or cfg.validation:
-        return
+        return cfg.train_visibility
     if saved and saved.folder and saved.resumes:
         if saved.record.options.get("train_visibility") is False:
-            cfg.train_visibility = False
             log.text("train_visibility stays false, as in the run so far")
+            return False
     elif (cfg.init or saved) and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
-        cfg.train_visibility = False
         log.text(
             f"no point is marked as hidden in {min(len(dataset.names), _PROBED)} clips of"
             f" {cfg.data.root}, so these data do not train visibility and uncertainty;"
             " train_visibility=true does"
         )
+        return False
+    return None
 
 
 def untrained(read: _Read) -> _Read:
@@ -64,3 +65,10 @@ def _lacks_hidden(dataset: KubricDataset) -> bool:
                     return False
             has_read = True
     return has_read
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
+    cfg.train_visibility = is_trained(cfg, saved, dataset, log)

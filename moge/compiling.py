@@ -24,7 +24,7 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
     torch._dynamo.config.cache_size_limit = 64
     for block in state.model.backbone.blocks:  # type: ignore
         block.compile(dynamic=True)
-    vars(state)["run_region"] = _run_compiled  # train_step runs the losses with it
+    state.run_region = _run_compiled  # train_step runs the losses with it
     tell("compile: on, for the encoder's blocks and the losses")
 
 

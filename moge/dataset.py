@@ -10,20 +10,23 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 import difflib
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from common import config, data, replay
+from common import config, data
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
 from common.sets import verdict
 from common.sets.further import with_all_keys
+from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
 from common.sets.user_set import UserSet, is_class
 
@@ -31,6 +34,9 @@ from .agreement import check_set
 from .augment import AUGMENTATIONS, INTERPOLATIONS, training_sample
 from .instances import Instances, open_instances
 from .readers import unit_of
+
+# Released versions had these here
+from common import replay  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
@@ -121,7 +127,7 @@ class MoGeDataset(EpochDataset):
     the path of one set, a folder or FILE.py:NAME, with options: see `section_of`.
     """
 
-    replayed: Sequence[Source] = ()  # what `with_replay` mixes in
+    replayed: Sequence[Source] = ()  # only for copies of the train.py of 0.10
 
     def __init__(self, section: dict | str | Path, seed: int = 0, normals: bool = True, **options):
         if isinstance(section, str | Path):
@@ -151,7 +157,8 @@ class MoGeDataset(EpochDataset):
         for _ in range(TRIES):
             sample = self.view(self.sources[part], item, size, rng)
             if sample:
-                sample = completed(dict, self, tell_once)(sample)
+                user_sets = map(user_set_of, self.sources)
+                sample = with_all_keys(dict, user_sets, _sizes_of, tell_once)(sample)
                 sample = as_tensors(sample, channels_first=("image",))
                 return sample | {"image": sample["image"] / 255}
         where = self.sources[part].where(item)
@@ -259,29 +266,6 @@ def open_data(cfg) -> MoGeDataset:
     return MoGeDataset(cfg.data, cfg.seed, normals="normal_map_loss" in functions)
 
 
-def _user_sets(dataset: MoGeDataset) -> list[UserSet | None]:
-    """The class behind each source, also of the replay; None for a folder."""
-    sources = [*getattr(dataset, "sources", ()), *getattr(dataset, "replayed", ())]
-    return [getattr(source, "user_set", None) for source in sources]
-
-
-def further_keys(dataset: MoGeDataset) -> set[str]:
-    """The keys that the user's classes add to the samples."""
-    return {key for user_set in filter(None, _user_sets(dataset)) for key in user_set.further}
-
-
-def completed(
-    read: Callable[..., dict], dataset: MoGeDataset, warn: Callable[[str], None]
-) -> Callable[..., dict]:
-    """`read`, whose samples have all `further_keys` of the data set: see `with_all_keys`."""
-
-    def sizes_of(sample: dict) -> dict[str, int]:
-        height, width = sample["depth"].shape
-        return {"H": height, "W": width}
-
-    return with_all_keys(read, _user_sets(dataset), sizes_of, warn)
-
-
 def open_replay(dataset: MoGeDataset, cfg, path: Path) -> MoGeDataset:
     """The images that `data.replay` mixes into a data set."""
     label = "synthetic" if "synthetic" in cfg.loss else cfg.data.datasets[0].label_type
@@ -289,16 +273,57 @@ def open_replay(dataset: MoGeDataset, cfg, path: Path) -> MoGeDataset:
     return MoGeDataset(cfg.data | {"datasets": [entry]}, cfg.seed, dataset.normals)
 
 
+def training_data(dataset: MoGeDataset, cfg) -> RunData:
+    """The record of a run's data, with the images to train on and to replay."""
+
+    def open_other(folder: Path, generated: bool) -> MoGeDataset:
+        return open_replay(dataset, cfg, folder)
+
+    scenes = "moge", "--scenes 200 --val_scenes 0", open_other
+    sets = RunData(cfg)
+    sets.train_on(dataset, dataset.read, partial(_sets_of, cfg), scenes, _sizes_of)
+    return sets
+
+
+def _sets_of(cfg, dataset: MoGeDataset) -> list[Opened]:
+    entries = cfg.data.datasets or []
+    unused = [i for i, entry in enumerate(entries) if entry.get("weight", 1) <= 0]
+    numbers = (i for i in itertools.count() if i not in unused)
+    sources = getattr(dataset, "sources", ())  # a caller's own data set may have only `read`
+    return [_opened(f"data.datasets.{next(numbers)}", source) for source in sources]
+
+
+def _opened(option: str, source: Source) -> Opened:
+    paths = lambda: (f"{source.root}/{name.decode()}" for name in source.names)
+    return Opened(option, source, lambda: source.names, paths)
+
+
+def _sizes_of(sample: dict) -> dict[str, int]:
+    height, width = sample["depth"].shape
+    return {"H": height, "W": width}
+
+
+# ------------------------------------------------------------------------------ released names
+
+
 def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives images of `data.replay_from`."""
+    sets = training_data(dataset, cfg)
+    read = sets.reader(log)
+    if sets.replay is not None:
+        dataset.replayed = sets.replay.sources
+    return read
 
-    def other(folder: Path, generated: bool) -> MoGeDataset:
-        replayed = open_replay(dataset, cfg, folder)
-        dataset.replayed = replayed.sources
-        return replayed
 
-    read = dataset.read
-    if cfg.data.replay:
-        scenes = "--scenes 200 --val_scenes 0"
-        read = replay.with_named_replay(dataset, cfg, log, "moge", scenes, other)
-    return completed(read, dataset, log.text)
+def further_keys(dataset: MoGeDataset) -> set[str]:
+    return {key for user_set in filter(None, _user_sets(dataset)) for key in user_set.further}
+
+
+def completed(
+    read: Callable[..., dict], dataset: MoGeDataset, warn: Callable[[str], None]
+) -> Callable[..., dict]:
+    return with_all_keys(read, _user_sets(dataset), _sizes_of, warn)
+
+
+def _user_sets(dataset: MoGeDataset) -> list[UserSet | None]:
+    sources = [*getattr(dataset, "sources", ()), *getattr(dataset, "replayed", ())]
+    return [user_set_of(source) for source in sources]

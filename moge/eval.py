@@ -39,6 +39,7 @@ from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
 from common.progress import Measure, Result
+from common.sets.opened import Opened, RunData
 from common.sets.user_set import is_class
 from common.state import TrainState
 from common.validation import chosen
@@ -49,7 +50,7 @@ from .agreement import check_set
 from .augment import evaluation_sample
 from .baselines import constant_plane, load_baseline
 from .draw import held_out_row
-from .inputs import further_inputs
+from .inputs import further_inputs, input_keys_of
 from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
@@ -134,7 +135,7 @@ def reference_set(cfg, log: Logger) -> list[dict]:
 def open_held_out(cfg, check: bool) -> list[dict]:
     """The sets of `val.datasets`; a null path means the first training set, with its unit."""
     sets = []
-    for entry in cfg.val.datasets:
+    for entry in cfg.val.datasets or []:
         if "path" in entry and entry["path"] is None:
             trained = cfg.data.datasets[0]
             entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
@@ -142,6 +143,23 @@ def open_held_out(cfg, check: bool) -> list[dict]:
     if len({entry["name"] for entry in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
     return sets
+
+
+def with_held_out(sets: RunData, held_out: list[dict]) -> RunData:
+    """Add the images to score to the record of a run's data."""
+    sets.hold_out(held_out, _scored_sets, reference_source())
+    return sets
+
+
+def _scored_sets(entries: list[dict]) -> list[Opened]:
+    return [_opened(f"val.datasets.{i}", entry) for i, entry in enumerate(entries)]
+
+
+def _opened(option: str, entry: dict) -> Opened:
+    root = Path(entry["path"])
+    names = lambda: [name for _, name in entry["images"]]
+    paths = lambda: (f"{root}/{name}" for name in names())
+    return Opened(option, instances_of(entry), names, paths)
 
 
 def open_benchmark(benchmark: Benchmark) -> list[dict]:
@@ -204,16 +222,21 @@ def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None)
 
 def predictor(model: MoGe, **options) -> Method:
     """The method that a model is. options: further arguments of `MoGe.infer`."""
+    return _Predictor(model, options)
 
-    def predict(image: np.ndarray, intrinsics: Tensor | None, **inputs) -> dict[str, Tensor]:
+
+class _Predictor:
+    def __init__(self, model: MoGe, options: dict):
+        self.infer = partial(model.infer_image, apply_mask=False, **options)
+        self.input_keys = input_keys_of(model)
+        is_metric = getattr(model, "scale_head", None) is not None
+        self.kind = "metric" if is_metric else "scale_invariant"
+
+    def __call__(self, image: np.ndarray, intrinsics: Tensor | None, **inputs) -> dict[str, Tensor]:
         fov = None if intrinsics is None else fov_x(intrinsics)
-        out = model.infer_image(image, fov_x=fov, apply_mask=False, **options, **inputs)
-        kind = "metric" if getattr(model, "scale_head", None) is not None else "scale_invariant"
-        named = {f"points_{kind}": out.pop("points"), f"depth_{kind}": out.pop("depth")}
+        out = self.infer(image, fov_x=fov, **inputs)
+        named = {f"points_{self.kind}": out.pop("points"), f"depth_{self.kind}": out.pop("depth")}
         return {name: torch.from_numpy(value) for name, value in (named | out).items()}
-
-    predict.input_keys = getattr(model, "input_keys", ())
-    return predict
 
 
 def score(

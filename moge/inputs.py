@@ -11,10 +11,15 @@ from torch import nn
 from common.files.disk import tell_once
 
 
+def input_keys_of(network: object) -> tuple[str, ...]:
+    """Empty for a baseline, or for a caller's own network."""
+    return getattr(network, "input_keys", ())
+
+
 def further_inputs(network: object, sample: dict[str, Any]) -> dict[str, Any]:
     """Keyword arguments of `forward` from a batch, or of `infer` from a sample."""
     inputs = {}
-    for key in getattr(network, "input_keys", ()):
+    for key in input_keys_of(network):
         if key in sample:
             inputs[key] = sample[key]
         else:
@@ -25,6 +30,6 @@ def further_inputs(network: object, sample: dict[str, Any]) -> dict[str, Any]:
 def warn_of_unlisted(model: nn.Module, keys: Iterable[str], say: Callable[[str], None]) -> None:
     """Warn of further keys of the data that `forward` takes, but would not be given."""
     taken = signature(model.forward).parameters.keys() & set(keys)
-    for key in sorted(taken.difference(getattr(model, "input_keys", ()))):
+    for key in sorted(taken.difference(input_keys_of(model))):
         remedy = "add it to the network's `input_keys`, so that training and validation pass it"
         say(f"WARNING: both the data and the network's `forward` have '{key}': {remedy}")

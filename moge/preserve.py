@@ -16,13 +16,17 @@ import numpy as np
 from common.checkpoint import Checkpoints
 from common.config import Config
 from common.saved import Saved
+from common.sets.opened import RunData
 from common.state import TrainState
 from common.validation import write_weights
 from common.weights import fit_weights, matches, read_tensors
 
-from .dataset import MoGeDataset, Source, open_replay
+from .dataset import MoGeDataset, Source, training_data
 from .model import MoGe
 from .readers import unit_of
+
+# Released versions had these here
+from .dataset import open_replay  # noqa: F401
 
 _LOSSES_OF = {
     "mask": ("mask_l2_loss", "mask_bce_loss"),
@@ -38,28 +42,32 @@ _LOOKED_AT = 32  # instances of each data set
 _DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
 
 
-def choose_preserved(
-    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
-) -> None:
-    """Fill in `cfg.preserve`, unless it is given: as the resumed run began, or else with the
-    outputs of the initial weights that no data set of the mixture can judge.
+def outputs_to_preserve(
+    model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> list[str] | None:
+    """`cfg.preserve` if it is given; else as the resumed run began, or the outputs of the initial
+    weights that no data set of the mixture can supervise.
     """
-    outputs = [name for name in _HEAD_OF if _has_output(model, name)]
+    outputs = [name for name in _HEAD_OF if has_output(model, name)]
     if cfg.preserve is not None:
-        cfg.preserve = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
-        if not isinstance(cfg.preserve, list) or any(it not in outputs for it in cfg.preserve):
+        given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+        if not isinstance(given, list) or any(it not in outputs for it in given):
             remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
-            raise ValueError(f"preserve is {cfg.preserve}: {remedy}")
-    elif saved and saved.resumes:
-        cfg.preserve = saved.record.options.get("preserve")
-    elif (saved or cfg.init) and type(dataset) is MoGeDataset:  # a subclass may read other data
-        loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
-        cfg.preserve = _unjudged(loaded, dataset, cfg) or None
-        for name in cfg.preserve or ():
-            say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
+            raise ValueError(f"preserve is {given}: {remedy}")
+        return given
+    if saved and saved.resumes:
+        return saved.record.options.get("preserve")
+    if not (saved or cfg.init) or type(sets.train) is not MoGeDataset:  # it may read other data
+        return None
+    loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
+    preserved = _unjudged(loaded, sets, cfg)
+    for name in preserved:
+        say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
+    return preserved or None
 
 
-def _has_output(model: MoGe, name: str) -> bool:
+def has_output(model: MoGe, name: str) -> bool:
+    """name: mask, normal or metric_scale."""
     if model.version == "v1":
         return name == "mask"
     return getattr(model, _HEAD_OF[name], None) is not None
@@ -72,13 +80,11 @@ def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
     return not any(matches(name, allow) for name in names)
 
 
-def _unjudged(outputs: list[str], dataset: MoGeDataset, cfg: Config) -> list[str]:
-    sources = list(dataset.sources)
+def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
+    sources = [it.source for it in sets.trained]
     judged = set()
     if cfg.data.replay and cfg.data.replay_from == "generated":  # with sky, and without a unit
         judged = {"mask", "normal"} & _trained_by(cfg.loss.get("synthetic", {}))
-    elif cfg.data.replay:
-        sources += open_replay(dataset, cfg, Path(cfg.data.replay_from)).sources
     for source in sources:
         row = cfg.loss[source.label_type]
         if any(term["function"] not in _PUBLISHED for term in row.values()):
@@ -146,3 +152,12 @@ def open_teacher(
     if not step or path.parent.resolve() != checkpoints.folder.resolve():
         write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
     return teacher
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def choose_preserved(
+    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    cfg.preserve = outputs_to_preserve(model, training_data(dataset, cfg), cfg, saved, say)

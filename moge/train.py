@@ -29,25 +29,32 @@ from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
-from common.state import NoValidation, TrainState, begins_trained, new_state
+from common.sets.opened import RunData
+from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation
 from common.zoo.lora import add_lora
 
 from . import earlier, official
 from .baselines import constant_plane
 from .compiling import compile_regions
-from .dataset import completed, further_keys, open_data, with_replay
+from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
-from .eval import changing_first, open_held_out, predictor, reference_source, validate
-from .eval import validation_note
+from .eval import changing_first, open_held_out, predictor, validate, validation_note, with_held_out
 from .inputs import further_inputs, warn_of_unlisted
 from .loss import check_table, preserving_losses, sample_losses, total_loss
 from .loss_table import losses_for
 from .model import MoGe
 from .nets.regions import running
-from .preserve import choose_preserved, losses_in_use, open_teacher, preserved_heads
+from .preserve import has_output, losses_in_use, open_teacher, outputs_to_preserve, preserved_heads
 from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
+
+# Released versions had these here
+from common.state import begins_trained  # noqa: F401
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import completed, further_keys, with_replay  # noqa: F401
+from .eval import reference_source  # noqa: F401
+from .preserve import choose_preserved  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
@@ -57,58 +64,45 @@ _KINDS = OptionKinds(
 
 
 def main() -> None:
+    # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    earlier.keep_zoom(cfg, run.saved, log)
-    if cfg.init:
-        adopt_arguments(cfg, run.saved)
-    else:
-        adopt_encoder(cfg, run.saved, log.text)
-    model = build_model(cfg)
+    _complete_options(cfg, run)
+    model = build_model(cfg)  # its heads decide the losses, and those the labels to read
     cfg.loss = losses_for(model, cfg)
 
     # Data
-    dataset = open_data(cfg)
-    check_table(cfg.loss, dataset.label_types)
-    if getattr(model, "scale_head", None) is not None:
-        for source in dataset.sources:
-            log.text(source.describe_unit())
-    warn_of_unlisted(model, further_keys(dataset), log.text)
-    check = cfg.data.check and run.is_new
-    for source in dataset.sources if check else []:
-        log.text(source.check())
-    held_out = []
-    if cfg.val.datasets:
-        held_out = open_held_out(cfg, check)
-    choose_preserved(model, dataset, cfg, run.saved, log.text)
-    last_step = run.decide(cfg.steps, sum(len(source.names) for source in dataset.sources))
-    warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
+    sets = _open_run_data(cfg, run)
+    samples = sum(len(source.names) for source in sets.train.sources)
 
-    # Weights and optimizer, with the state of a run that goes on
-    if run.saved is None:
-        initial_weights(model, cfg, log.text)
-    if cfg.lora:
-        unread = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread))
+    # Model
+    _describe_inputs(model, sets, log)
+    cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, log.text)
+    last_step = run.decide(cfg.steps, samples)
+    _initialise(model, cfg, run)
+
+    # Optimizer
     state = build_state(model.to(device), cfg, log)
-    resumed = run.saved.folder if run.saved else None
+
+    # Resume
     step = run.restore(state)
-    read = with_replay(dataset, cfg, log)
-    run.compare(model, _names_of_sets(dataset, held_out, cfg))
+    run.compare(model, sets.names())
+
+    # Loop
+    warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
     compile_regions(state, cfg, log.text)
     net = dist.parallel(model, device, cfg.bf16_gradients)
-
-    # Steps
-    keys = dataset.plan(cfg, *run.data_steps(last_step))
+    read = sets.reader(log)
+    keys = sets.train.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
-    state.teacher = open_teacher(cfg, state, checkpoints, step, resumed)
-    validation = open_validation(dataset, held_out, cfg, state, checkpoints)
-    shown = _samples_to_show(dataset, cfg, log)
+    state.teacher = open_teacher(cfg, state, checkpoints, step, run.resumed_folder)
+    validation = _build_validation(sets, cfg, state, checkpoints)
+    shown = _samples_to_show(sets, cfg, log)
     model.train()
     unused = UnusedHeads(model, log.text, preserved_heads(cfg))
     validation.start(step, last_step)
@@ -148,34 +142,57 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that a resumed run or the initial weights decide."""
+    earlier.keep_zoom(cfg, run.saved, run.log)
+    if cfg.init:
+        adopt_arguments(cfg, run.saved)
+    else:
+        adopt_encoder(cfg, run.saved, run.log.text)
+
+
+def _open_run_data(cfg, run: Run) -> RunData:
+    """Open all data sets. A new run also checks them."""
+    check_data = cfg.data.check and run.is_new
+    dataset = open_data(cfg)
+    check_table(cfg.loss, dataset.label_types)
+    for source in dataset.sources if check_data else []:
+        run.log.text(source.check())
+    held_out = open_held_out(cfg, check_data)
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(run.log)
+    return sets
+
+
+def _describe_inputs(model: MoGe, sets: RunData, log: Logger) -> None:
+    """Log which data sets train the metric scale, and extra keys that miss the network."""
+    if has_output(model, "metric_scale"):
+        for source in sets.train.sources:
+            log.text(source.describe_unit())
+    warn_of_unlisted(model, sets.extra_keys(), log.text)
+
+
+def _initialise(model: MoGe, cfg, run: Run) -> None:
+    """Load the initial weights of a new run, and set which parameters train."""
+    if run.saved is None:
+        initial_weights(model, cfg, run.log.text)
+    if cfg.lora:
+        unread = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread))
+
+
 def _unread_blocks(model: MoGe) -> list[nn.Module]:
     """The encoder's blocks after the last one that is read. They never run."""
     layers = (model if model.version == "v1" else model.encoder).intermediate_layers
     return [] if isinstance(layers, int) else list(model.backbone.blocks[max(layers) + 1 :])
 
 
-def _names_of_sets(dataset, held_out: list[dict], cfg) -> dict:
-    """{option: names of the instances}, which must be the same on all ranks."""
-    used = [i for i, entry in enumerate(cfg.data.datasets) if entry.get("weight", 1) > 0]
-    sets = {}
-    for i, source in zip(used, dataset.sources, strict=False):
-        sets[f"data.datasets.{i}"] = source.names
-    for source in getattr(dataset, "replayed", ()):
-        sets["data.replay_from"] = source.names
-    scored = {f"val.datasets.{i}": entry for i, entry in enumerate(held_out)}
-    is_named = cfg.val.keep not in ("auto", "off", "generated")
-    if is_named and held_out and begins_trained(cfg) and dist.world_size() > 1:
-        _, _, open_reference = reference_source()
-        (scored["val.keep"],) = open_reference(Path(cfg.val.keep), False)
-    return sets | {key: [name for _, name in entry["images"]] for key, entry in scored.items()}
-
-
-def _samples_to_show(dataset, cfg, log: Logger) -> list[dict]:
+def _samples_to_show(sets: RunData, cfg, log: Logger) -> list[dict]:
     """The training samples that are drawn every `vis_every` steps. Writes their ground truth."""
     if not cfg.vis_every or not dist.is_main():
         return []
-    samples = data.Guarded(completed(dataset.read, dataset, lambda line: None))  # said before
-    size = dataset.size_of(range(cfg.num_vis_images), 0)
+    samples = data.Guarded(sets.completed(sets.train.read, lambda line: None))  # said before
+    size = sets.train.size_of(range(cfg.num_vis_images), 0)
     shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
     with log.writing():
         draw_truth(shown, log.folder / "vis" / "gt")
@@ -196,13 +213,10 @@ def _tell_size(cfg, log: Logger) -> None:
         )
 
 
-def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the sets that are held out."""
-    if not held_out:
+    if not sets.held_out:
         return NoValidation(cfg, state.log)
-    trained = (f"{it.root}/{name.decode()}" for it in dataset.sources for name in it.names)
-    scored = (f"{Path(it['path'])}/{name}" for it in held_out for _, name in it["images"])
-    warn_if_shared(state.log, trained, scored)
     model = state.ema or state.model
     device = next(model.parameters()).device
     method = predictor(model, num_tokens=state.model.num_tokens_range[1])
@@ -211,7 +225,7 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         Measure("points_affine_invariant.rel", "error of the points", "%", 100),
         Measure("depth_metric.rel", "error of the depth in metres", "%", 100),
     ]
-    if getattr(model, "normal_head", None) is not None:
+    if has_output(model, "normal"):
         measures.append(Measure("normal.mae", "error of the normals", "degrees"))
     measures = changing_first(measures, state)
     if not measures:
@@ -222,13 +236,13 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         state,
         checkpoints,
         measures,
-        own=held_out,
-        score=lambda sets, drawn: validate(method, sets, cfg, device, drawn),
-        reference=reference_source(),
-        baseline=("constant plane", lambda sets: validate(constant_plane, sets, cfg, device)),
+        own=sets.held_out,
+        score=lambda scored, drawn: validate(method, scored, cfg, device, drawn),
+        reference=sets.reference_source(),
+        baseline=("constant plane", lambda scored: validate(constant_plane, scored, cfg, device)),
         columns=["image", "ground truth", "depth", "error"],
         error_limit=ERROR_LIMIT,
-        note=validation_note(held_out, cfg, device),
+        note=validation_note(sets.held_out, cfg, device),
     )
 
 
@@ -256,7 +270,6 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     device = next(state.model.parameters()).device
     count = len(micro_batches)
     table = losses_in_use(cfg)
-    teacher = getattr(state, "teacher", None)  # see preserve.py
     loss = 0.0
     state.optimizer.zero_grad()
     for i, batch in enumerate(micro_batches):
@@ -268,9 +281,9 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
         inputs = further_inputs(state.model, batch)
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                first = teacher(image, tokens, **inputs) if teacher else None
+                first = state.teacher(image, tokens, **inputs) if state.teacher else None
                 out = net(image, tokens, **inputs)
-            with running(getattr(state, "run_region", None)):  # see compiling.py
+            with running(state.run_region):  # see compiling.py
                 losses = total_loss(out, batch, table)
             if first:
                 terms = preserving_losses(out, first, cfg.preserve)
@@ -293,6 +306,15 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     if state.ema is not None:
         decay = optim.ema_decay(step, cfg.ema_decay, cfg.ema_warmup)
         optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(state.log)
+    return _build_validation(sets, cfg, state, checkpoints)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -25,9 +26,9 @@ from common.files.packed import address_of
 from common.log import Logger
 from common.sets import verdict
 from common.sets.further import with_all_keys
-from common.sets.user_set import is_class
+from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
-from common.state import begins_trained
 
 from . import agreement
 from .augment import background_color, compose
@@ -37,7 +38,10 @@ from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
 from .readers import Renderings, list_objects, list_pictures, mesh_of, read_input
-from .user_objects import BATCH_KEYS, UserObjects
+from .user_objects import BATCH_KEYS, UserObjects, Views
+
+# Released versions had these here
+from common.state import begins_trained  # noqa: F401
 
 PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
 
@@ -82,6 +86,10 @@ class MultiViewDataset(EpochDataset):
             raise ValueError(f"condition_view {self.condition_view!r} {known}")
         background_color(self.background, np.random.default_rng(0))  # a wrong one: an error now
 
+    @property
+    def user_set(self) -> UserSet | None:
+        return None if self.cache else user_set_of(self.source)
+
     def __len__(self) -> int:
         return len(self.names)
 
@@ -99,7 +107,7 @@ class MultiViewDataset(EpochDataset):
     def path_of(self, position: int, attempt: int = 0) -> str:
         """The folder or file that `read` takes this sample from; with a cache, only its name."""
         name, _ = self._choose(position, attempt)
-        if not self.cache and isinstance(self.source, UserObjects):
+        if self.user_set:
             return self.source.where(name)
         if self.cache or not isinstance(self.source, Renderings):
             return name
@@ -157,7 +165,7 @@ class MultiViewDataset(EpochDataset):
             "clip": clip.square(canvas, self.clip_size),
             "background": background,
             "rotation": normal_rotations(condition_view, self.views),
-            **getattr(pictures, "further", {}),
+            **(pictures.further if isinstance(pictures, Views) else {}),
         }
 
     def check(self, count: int = 8, override: str = "data.check false trains anyway") -> str:
@@ -301,7 +309,11 @@ def open_objects(
 
 def open_scored(cfg, frozen: Frozen, root: str, names: Sequence[str]) -> MultiViewDataset:
     """Objects to sample and score: on white, and in both domains where a training mixes them."""
-    objects = open_objects(cfg, frozen.image_encoder.image_size, root, names)
+    return _open_scored(cfg, frozen.image_encoder.image_size, root, names)
+
+
+def _open_scored(cfg, clip_size: int, root: str, names: Sequence[str]) -> MultiViewDataset:
+    objects = open_objects(cfg, clip_size, root, names)
     objects.augment, objects.background = False, "white"
     if objects.pred_type == "mix":
         objects.pred_type = "joint"
@@ -340,21 +352,6 @@ class _FirstNames(Subset):
         return islice(self.dataset, len(self))
 
 
-def names_of(
-    cfg, dataset: MultiViewDataset, held_out: MultiViewDataset | None
-) -> dict[str, Sequence[str]]:
-    """For `Run.compare`: the objects of each set of a run, by the option that names it."""
-    sets = {"data.root": getattr(dataset, "names", ())}
-    if cfg.data.replay and cfg.data.replay_from != "generated" and not cfg.debug:
-        sets["data.replay_from"] = list_objects(cfg.data.replay_from)
-    if held_out:
-        sets["val.root" if cfg.val.root else "val.objects"] = held_out.names
-        has_reference = cfg.validate_every and begins_trained(cfg)
-        if has_reference and cfg.val.keep not in ("auto", "off", "generated"):
-            sets["val.keep"] = list_objects(cfg.val.keep)
-    return sets
-
-
 def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
     """{name: what `sampler` takes} of the folder of pictures that validation samples from."""
     if not cfg.val.pictures:
@@ -369,42 +366,73 @@ def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
     return pictures
 
 
-def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives objects of `data.replay_from`."""
-    if not cfg.data.replay or cfg.debug:
-        return dataset.read
-    if cfg.data.cache:
+def training_data(dataset: MultiViewDataset, cfg) -> RunData:
+    """The record of a run's data, with the objects to train on and to replay."""
+    if cfg.data.replay and cfg.data.cache and not cfg.debug:
         raise ValueError("data.replay needs images, data.cache has none: set only one of them")
 
-    mixed = [dataset]
-
-    def other(folder: Path, generated: bool) -> MultiViewDataset:
-        mixed.append(open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder))))
-        return mixed[-1]
+    def open_other(folder: Path, generated: bool) -> MultiViewDataset:
+        return open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder)))
 
     size = cfg.data.resolution
-    scenes = f"--scenes 100 --size {size}x{size}"
-    read = replay.with_named_replay(dataset, cfg, log, "mvdiff", scenes, other)
-    return with_further_keys(read, mixed, log)
+    scenes = None if cfg.debug else ("mvdiff", f"--scenes 100 --size {size}x{size}", open_other)
+    sets = RunData(cfg)
+    sets.train_on(dataset, replay.named(dataset), partial(_sets_of, "data.root"), scenes)
+    return sets
+
+
+def with_held_out(sets: RunData, held_out: MultiViewDataset | None) -> RunData:
+    """Add the objects to score to the record of a run's data."""
+    cfg = sets.cfg
+    if held_out:
+        sets_of = partial(_sets_of, "val.root" if cfg.val.root else "val.objects")
+        scenes = _reference_scenes(cfg, held_out.clip_size)
+        sets.hold_out(held_out, sets_of, scenes, is_scored=bool(cfg.validate_every))
+    return sets
+
+
+def _sets_of(option: str, dataset: MultiViewDataset) -> list[Opened]:
+    # A caller's own data set may have only `read`
+    names = getattr(dataset, "names", ())
+    root = getattr(dataset, "root", option)
+    paths = lambda: (f"{root}/{name}" for name in names)
+    return [Opened(option, dataset, lambda: names, paths)]
+
+
+def _reference_scenes(cfg, clip_size: int) -> tuple[str, str, replay.Open]:
+    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
+
+    def reference(folder: Path, generated: bool) -> MultiViewDataset:
+        return _open_scored(cfg, clip_size, str(folder), list_objects(str(folder)))
+
+    size = cfg.data.resolution
+    return "mvdiff", f"--scenes 32 --seed 1 --size {size}x{size}", reference
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
+    if not cfg.data.replay or cfg.debug:
+        return dataset.read
+    return training_data(dataset, cfg).reader(log)
 
 
 def with_further_keys(
     read: Callable[..., dict], mixed: list[MultiViewDataset], log: Logger
 ) -> Callable[..., dict]:
-    """`read` of these data sets, with a user's further keys in every sample, if only as zeros."""
-    sources = [getattr(dataset, "source", None) for dataset in mixed]
-    sets = [it.items if isinstance(it, UserObjects) else it for it in sources]
-    return with_all_keys(read, sets, lambda sample: {}, log.text)
+    return with_all_keys(read, map(user_set_of, mixed), lambda sample: {}, log.text)
+
+
+def names_of(
+    cfg, dataset: MultiViewDataset, held_out: MultiViewDataset | None
+) -> dict[str, Sequence[str]]:
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    return {it.option: it.names() for it in sets.opened}
 
 
 def reference_source(cfg, frozen: Frozen) -> tuple[str, str, replay.Open]:
-    """For `val.keep`: which scenes to generate, and how to open them or another folder."""
-
-    def reference(folder: Path, generated: bool) -> MultiViewDataset:
-        return open_scored(cfg, frozen, str(folder), list_objects(str(folder)))
-
-    size = cfg.data.resolution
-    return "mvdiff", f"--scenes 32 --seed 1 --size {size}x{size}", reference
+    return _reference_scenes(cfg, frozen.image_encoder.image_size)
 
 
 def reference_set(cfg, frozen: Frozen, log: Logger) -> MultiViewDataset | None:

@@ -9,6 +9,7 @@ resume         the same command again
 
 import math
 import sys
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -25,11 +26,11 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
-from common.replay import named
 from common.run import Run
+from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation
 from common.weights import fit_weights, read_tensors
 from common.zoo.find import find_weights
 
@@ -37,14 +38,7 @@ from . import settings
 from .augment import compose
 from .baselines import repeat_input
 from .compiling import compile_regions
-from .dataset import (
-    names_of,
-    open_data,
-    read_pictures,
-    reference_source,
-    with_further_keys,
-    with_replay,
-)
+from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import sample_others, sampler, validate
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
@@ -61,6 +55,11 @@ from .weights import (
     weights_folders,
     write_part,
 )
+
+# Released versions had these here
+from common.replay import named  # noqa: F401
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Sections of other trainers' files that mean nothing here, whatever is in them
@@ -82,6 +81,7 @@ _KINDS = OptionKinds(weights=["parts.unet", "from_scratch"], locate=folder_of)
 
 
 def main() -> None:
+    # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
@@ -89,62 +89,51 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-
-    # Data, which the frozen networks are needed for
     roots = weights_folders(cfg)
-    frozen = load_frozen(roots, cfg.prediction_type)
-    if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
-        raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
-    dataset, held_out, others = open_data(cfg, frozen)
-    if cfg.data.check and run.is_new:
-        if not cfg.debug and not cfg.data.cache:
-            log.text(dataset.check())
-        if held_out:
-            log.text(f"for validation: {held_out.check()}")
-    pictures = read_pictures(cfg, frozen)
-    if cfg.val.root and held_out:
-        trained = (f"{cfg.data.root}/{name}" for name in dataset.names)
-        warn_if_shared(log, trained, (f"{cfg.val.root}/{name}" for name in held_out.names))
-    total_steps = _schedule_length(run, len(dataset))
-    last_step = run.decide(total_steps, len(dataset) + (0 if cfg.val.root else len(held_out or [])))
-    factor = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
-    warn_if_short(log, factor, last_step)
+    frozen = _load_frozen(cfg, roots)  # the data is prepared for these networks
 
-    # Network and optimizer, with the state of a run that goes on
+    # Data
+    sets, others = _open_run_data(cfg, run, frozen)
+    pictures = read_pictures(cfg, frozen)
+    samples = len(sets.train) + (0 if cfg.val.root else len(sets.held_out or []))
+    total_steps = _schedule_length(run, len(sets.train))
+
+    # Model
+    last_step = run.decide(total_steps, samples)
     unet_config = build_unet_config(cfg, roots, frozen)
-    unet = build_unet(unet_config, cfg, roots, log, run.saved).to(device)
-    tell_start(unet, cfg, roots, run.saved, log)
-    state = build_state(unet, cfg, log)
-    state.inference = _choose_settings(run, roots, dataset, held_out)
+    model = build_unet(unet_config, cfg, roots, log, run.saved)
+    tell_start(model, cfg, roots, run.saved, log)
+
+    # Optimizer
+    state = build_state(model.to(device), cfg, log)
+    state.inference = _choose_settings(run, roots, sets)
     state.config = stored_config(unet_config, cfg, frozen) | settings.for_config(state.inference)
     if state.inference:
         unet_config = state.config
-    step = run.restore(state)
-    run.compare(nn.ModuleDict({"unet": unet, "frozen": frozen}), names_of(cfg, dataset, held_out))
-    frozen.to(device).cast(state.dtype)
-    compile_regions(state, cfg, log.text)
-    net = dist.parallel(unet, device, cfg.bf16_gradients)
+    if state.inference and _is_validated(sets, cfg):
+        settings.validate_as_trained(cfg, state.inference, log)
 
-    # Steps
-    if cfg.data.replay:
-        read = with_replay(dataset, cfg, log)
-    else:
-        read = with_further_keys(named(dataset), [dataset], log)
+    # Resume
+    step = run.restore(state)
+    run.compare(nn.ModuleDict({"unet": model, "frozen": frozen}), sets.names())
+    frozen.to(device).cast(state.dtype)
+
+    # Loop
+    factor = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
+    warn_if_short(log, factor, last_step)
+    compile_regions(state, cfg, log.text)
+    net = dist.parallel(model, device, cfg.bf16_gradients)
+    read = sets.reader(log)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
     if dist.is_main():
         _keep_pipeline(log.folder / "pipeline", run)
         start_pipeline(log.folder / "pipeline", roots, frozen, unet_config)
-    validation = open_validation(held_out, cfg, state, frozen, checkpoints)
-
-    def show(step: int, scores: bool = True) -> None:
-        if held_out or others or pictures:
-            with log.timed("validation" if scores else "drawing"):
-                sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
-
-    unet.train()
-    unused = UnusedHeads(unet, log.text)
+    validation = _build_validation(sets, cfg, state, checkpoints, frozen)
+    show = partial(_show, state, frozen, sets.held_out, others, pictures, cfg)
+    model.train()
+    unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, frozen, cfg, step, total_steps)
@@ -169,7 +158,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     if dist.is_main():
-        _write_unet(log.folder, unet_config, state.ema or unet, state.inference)
+        _write_unet(log.folder, unet_config, state.ema or model, state.inference)
 
 
 def parse(words: list[str]) -> config.Config:
@@ -190,6 +179,30 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
+def _load_frozen(cfg, roots: dict[str, str]) -> Frozen:
+    frozen = load_frozen(roots, cfg.prediction_type)
+    if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
+        raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
+    return frozen
+
+
+def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDataset | None]:
+    """Open all data sets, and the objects of `val.train_objects`. A new run also checks them."""
+    dataset, held_out, others = open_data(cfg, frozen)
+    if cfg.data.check and run.is_new:
+        if not cfg.debug and not cfg.data.cache:
+            run.log.text(dataset.check())
+        if held_out:
+            run.log.text(f"for validation: {held_out.check()}")
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(run.log)
+    return sets, others
+
+
+def _is_validated(sets: RunData, cfg) -> bool:
+    return bool(sets.held_out and cfg.validate_every)
+
+
 def _schedule_length(run: Run, objects: int) -> int:
     """The steps of the schedule. Sets `warmup_steps` where it is a share of them."""
     cfg = run.cfg
@@ -199,10 +212,10 @@ def _schedule_length(run: Run, objects: int) -> int:
     return steps
 
 
-def _choose_settings(run: Run, roots: dict[str, str], dataset, held_out) -> dict:
+def _choose_settings(run: Run, roots: dict[str, str], sets: RunData) -> dict:
     """How the run's weights are to be sampled. Empty if an earlier version has begun the run."""
     cfg, saved = run.cfg, run.saved
-    is_validated = bool(held_out and cfg.validate_every)
+    is_validated = _is_validated(sets, cfg)
     inherited = saved.about.get("inference", {}) if saved else {}
     is_resumed = saved is not None and saved.resumes and not run.is_new
     if is_resumed and not inherited:
@@ -210,15 +223,13 @@ def _choose_settings(run: Run, roots: dict[str, str], dataset, held_out) -> dict
 
     sizes = []
     if not is_resumed and not cfg.debug:
-        sizes = settings.measure_objects(held_out if cfg.data.cache and held_out else dataset)
+        with_images = sets.held_out if cfg.data.cache and sets.held_out else sets.train
+        sizes = settings.measure_objects(with_images)
     if saved:
         inherited = settings.from_config(saved.config) | inherited
     elif not cfg.from_scratch and not (is_validated and sizes):  # otherwise nothing is inherited
         *_, inherited = read_trained(roots["unet"])
-    chosen = settings.settings_of_run(cfg, inherited, is_validated, sizes)
-    if is_validated:
-        settings.validate_as_trained(cfg, chosen, run.log)
-    return chosen
+    return settings.settings_of_run(cfg, inherited, is_validated, sizes)
 
 
 def _keep_pipeline(pipeline: Path, run: Run) -> None:
@@ -242,10 +253,20 @@ def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict)
     write_part(workspace / "pipeline", "unet", unet_config, unet, inference)
 
 
-def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):
+def _show(
+    state: TrainState, frozen: Frozen, held_out, others, pictures, cfg, step: int, scores=True
+) -> None:
+    """`sample_others`, timed, if there is anything to sample."""
+    if held_out or others or pictures:
+        with state.log.timed("validation" if scores else "drawing"):
+            sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
+
+
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen):
     """What scores the objects that are held out."""
-    if not (held_out and cfg.validate_every):
+    if not _is_validated(sets, cfg):
         return NoValidation(cfg, state.log)
+    held_out = sets.held_out
     device = next(state.model.parameters()).device
     options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
     generate = sampler(state.ema or state.model, frozen, *options)
@@ -262,7 +283,7 @@ def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoint
         measures[1:] if cfg.data.pred_type == "color" else measures,
         own=held_out,
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
-        reference=reference_source(cfg, frozen),
+        reference=sets.reference_source(),
         baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
         columns=["input, samples; ground truth below"],
         given=0,
@@ -356,6 +377,13 @@ def train_step(
     if state.ema is not None:
         decay = optim.ema_decay(done, cfg.ema_decay, warmup=True)
         optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):
+    return _build_validation(with_held_out(RunData(cfg), held_out), cfg, state, checkpoints, frozen)
 
 
 if __name__ == "__main__":

@@ -62,6 +62,10 @@ class UserObjects:
         if len(names):
             self.items.probe(probe)
 
+    @property
+    def user_set(self) -> UserSet:
+        return self.items
+
     def read(
         self, name: str, needed: dict[str, tuple[str, ...]], place: tuple[float, float] = (0.5, 0.5)
     ) -> Views:

@@ -29,18 +29,22 @@ from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
 from common.sets import further
+from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
-from common.sets.user_set import is_class
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
 from .formats import sampling
-from .formats.user_class import BATCH_KEYS, LabelledFrame, UserClass, check_same_keys
+from .formats.user_class import BATCH_KEYS, LabelledFrame, check_same_keys
 from .model import PATCH
 from .nets.geometry import unproject
 from .nets.segformer import SegFormer
 from .readers import Reader, find_reader, lengths_of, open_reader
 from .weights import missing_weights
 from .x.conditions import given
+
+# Released versions had these here
+from common.sets.user_set import is_class  # noqa: F401
+from .formats.user_class import UserClass  # noqa: F401
 
 REFERENCE = 32  # samples of the reference set
 STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more than any has
@@ -135,7 +139,7 @@ class Mixture(EpochDataset):
         rng.shuffle(frames)
         masked = reader.mask_prob > 0 and rng.random() < reader.mask_prob
         parts = [self.view(reader, item, number, size, masked, rng) for number in frames]
-        if isinstance(reader, UserClass):
+        if user_set_of(reader):
             check_same_keys(reader.sequences[item], parts)
         sample = {name: _joined([part[name] for part in parts]) for name in parts[0]}
         sample["poses"] = to_float32(sample["poses"])
@@ -271,15 +275,6 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     return Mixture(readers, weights, cfg.seed, *options, names=names), held_out
 
 
-def sequences_of(samples: Iterable[Mixture]) -> Iterator[str]:
-    """Places of the sequences that samples are drawn from."""
-    for mixture in samples:
-        for reader in mixture.readers:
-            root = str(reader.root)
-            for item in range(len(reader)):
-                yield f"{root}/{reader.name(item)}"
-
-
 def open_split(name: str, section: dict, split: str) -> Reader:
     """The reader of a data set's section in the config."""
     options = dict(section)
@@ -309,46 +304,46 @@ def prepare(batch: dict, cfg, segformer: SegFormer | None = None) -> dict[str, T
     return batch
 
 
-def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives sequences of `data.replay_from`."""
-    if not cfg.data.replay:
-        return dataset.read
+def training_data(dataset: Mixture, cfg) -> RunData:
+    """The record of a run's data, with the sequences to train on and to replay."""
 
-    def other(folder: Path, generated: bool) -> Mixture:
+    def open_other(folder: Path, generated: bool) -> Mixture:
         reader = open_reader("tartanair" if generated else "folder", folder)
         return replace(dataset, readers=[reader], weights=[1.0], names=None)
 
-    scenes = "--scenes 32 --val_scenes 0 --size 120x160"
-    return replay.with_named_replay(dataset, cfg, log, "pi3", scenes, other)
+    scenes = "pi3", "--scenes 32 --val_scenes 0 --size 120x160", open_other
+    sets = RunData(cfg)
+    sets.train_on(dataset, dataset.read, _sets_of, scenes, _sizes_of, lead=("N",))
+    return sets
 
 
-def sources_of(dataset: Mixture, cfg) -> list[object]:
-    """The sets that a training draws from, replay included, as `with_all_keys` takes them."""
-    sources = [_source_of(reader) for reader in dataset.readers]
-    if cfg.data.replay:
-        other = cfg.data.replay_from
-        sources.append(UserClass(other).source if is_class(other) else other)
-    return sources
+def with_held_out(sets: RunData, held_out: dict[str, Mixture]) -> RunData:
+    """Add the sequences to score to the record of a run's data."""
+    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), reference_source())
+    return sets
 
 
-def _source_of(reader: Reader) -> object:
-    return reader.source if isinstance(reader, UserClass) else reader
+def _sets_of(dataset: Mixture) -> list[Opened]:
+    names = dict(enumerate(dataset.names or ())) if isinstance(dataset, Mixture) else {}
+    readers = enumerate(dataset.readers)
+    return [_opened(f"data.{names.get(i, i)}.root", reader) for i, reader in readers]
 
 
-def names_of_sets(dataset: Mixture, held_out: dict[str, Mixture], cfg) -> dict[str, list[str]]:
-    """{option: the names of its sequences} of all data of a run, which its ranks compare."""
-    if dist.world_size() == 1:
-        return {}
-    keys = [f"data.{name}.root" for name in dataset.names or range(len(dataset.readers))]
-    readers = dict(zip(keys, dataset.readers, strict=True))
+def _scored_sets(cfg, held_out: dict[str, Mixture]) -> list[Opened]:
+    sets = []
     for name, samples in held_out.items():
-        key = "test_root" if cfg.data[name].get("test_root") else "root, held out"
-        readers[f"data.{name}.{key}"] = samples.readers[0]
-    if cfg.data.replay and cfg.data.replay_from != "generated":
-        readers["data.replay_from"] = open_reader("folder", cfg.data.replay_from)
-    if held_out and cfg.val.keep not in ("auto", "off", "generated"):
-        readers["val.keep"] = open_reader("folder", cfg.val.keep)
-    return {key: _names_with_lengths(reader) for key, reader in readers.items()}
+        key = "test_root" if cfg.data.get(name, {}).get("test_root") else "root, held out"
+        sets += [_opened(f"data.{name}.{key}", reader) for reader in samples.readers]
+    return sets
+
+
+def _opened(option: str, reader: Reader) -> Opened:
+    return Opened(option, reader, partial(_names_with_lengths, reader), partial(_paths_of, reader))
+
+
+def _paths_of(reader: Reader) -> Iterator[str]:
+    root = str(reader.root)
+    return (f"{root}/{reader.name(item)}" for item in range(len(reader)))
 
 
 def _names_with_lengths(reader: Reader) -> list[str]:
@@ -356,25 +351,28 @@ def _names_with_lengths(reader: Reader) -> list[str]:
     return [f"{reader.name(item)} ({frames} frames)" for item, frames in lengths]
 
 
+def _sizes_of(sample: dict) -> dict[str, int]:
+    return dict(zip("NHW", sample["depth"].shape, strict=True))
+
+
 def with_all_keys(
     read: Callable[..., dict], sources: list[object], warn: Callable[[str], None]
 ) -> Callable[..., dict]:
-    """`read`, whose samples have the further keys of all sources: see common/sets/further.py."""
-    sizes_of = lambda sample: dict(zip("NHW", sample["depth"].shape, strict=True))
-    return further.with_all_keys(read, sources, sizes_of, warn, lead=("N",))
+    """`read`, whose samples have the extra keys of all sources: see common/sets/further.py."""
+    return further.with_all_keys(read, sources, _sizes_of, warn, lead=("N",))
 
 
 def held_out_read(samples: Mixture, sources: list[object]) -> Callable[..., dict]:
-    """`read` of a validation set, with the keys of the training that draws from `sources`."""
+    """`read` of a validation set, with the keys of the training samples. sources: the `user_set`
+    of each set that is trained on.
+    """
     reader = samples.readers[0]
-    read = with_all_keys(samples.read, [*sources, _source_of(reader)], lambda line: None)
-    trained = {key for source in sources for key in getattr(source, "further", ())}
-    for key in sorted(trained.difference(getattr(_source_of(reader), "further", ()))):
+    own = user_set_of(reader)
+    read = with_all_keys(samples.read, [*sources, own], lambda line: None)
+    for key in sorted(further.keys_of(sources) - further.keys_of([own])):
         if dist.is_main():
             tell_once(f"WARNING: {reader.root} has no '{key}': in validation 'has_{key}' is false")
-    if isinstance(reader, UserClass):
-        return read
-    return partial(storage.read_patiently, reader.root, read)
+    return read if own else partial(storage.read_patiently, reader.root, read)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:
@@ -385,6 +383,27 @@ def reference_source() -> tuple[str, str, replay.Open]:
         return {"reference": Mixture([open_reader(kind, root)], [1.0], augment=False)}
 
     return "pi3", f"--scenes 0 --val_scenes {REFERENCE} --size 120x160", reference
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
+    return training_data(dataset, cfg).mixed(log) if cfg.data.replay else dataset.read
+
+
+def sources_of(dataset: Mixture, cfg) -> list[object]:
+    sets = training_data(dataset, cfg)
+    generated = ["generated"] if cfg.data.replay and sets.replay is None else []
+    return [it.user_set or it.source for it in sets.trained] + generated
+
+
+def names_of_sets(dataset: Mixture, held_out: dict[str, Mixture], cfg) -> dict[str, list[str]]:
+    return with_held_out(training_data(dataset, cfg), held_out).names()
+
+
+def sequences_of(samples: Iterable[Mixture]) -> Iterator[str]:
+    return (path for mixture in samples for it in _sets_of(mixture) for path in it.paths())
 
 
 def reference_set(cfg, log: Logger) -> dict[str, Mixture]:

@@ -14,16 +14,20 @@ from torch import Tensor
 from common.checkpoint import Checkpoints
 from common.config import Config
 from common.saved import Saved
+from common.sets.opened import RunData
 from common.state import TrainState
 from common.validation import write_weights
 from common.weights import fit_weights, read_tensors
 
-from .dataset import Mixture, sources_of
-from .formats.user_class import UserClass
+from .dataset import Mixture, training_data
 from .loss import mean_distance
 from .model import Pi3, Pi3X
-from .readers import Reader, open_reader
 from .weights import read_network
+
+# Released versions had these here
+from .dataset import sources_of  # noqa: F401
+from .formats.user_class import UserClass  # noqa: F401
+from .readers import Reader, open_reader  # noqa: F401
 
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
 _REASONS = {
@@ -32,29 +36,36 @@ _REASONS = {
 }
 
 
-def choose_preserved(
-    model: Pi3, dataset: Mixture, cfg: Config, saved: Saved | None, say: Callable[[str], None]
-) -> None:
-    """Fill in `cfg.preserve`, unless it is given: as the resumed run began, or else with the
-    outputs of the initial weights that the data cannot judge. Freezes a preserved confidence head.
+def outputs_to_preserve(
+    model: Pi3, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> list[str] | None:
+    """`cfg.preserve` if it is given; else as the resumed run began, or the outputs of the initial
+    weights that the data cannot supervise.
     """
     outputs = []
     if cfg.model.train_conf and not cfg.conf_freeze:  # else nothing but the confidence is trained
         outputs = ["confidence", "metric_scale"] if isinstance(model, Pi3X) else ["confidence"]
     if cfg.preserve is not None:
-        cfg.preserve = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
-        if not isinstance(cfg.preserve, list) or any(it not in outputs for it in cfg.preserve):
+        given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+        if not isinstance(given, list) or any(it not in outputs for it in given):
             remedy = f"give a list of what this run could preserve, {outputs}, or []"
-            raise ValueError(f"preserve is {cfg.preserve}: {remedy}")
-    elif saved and saved.resumes:
+            raise ValueError(f"preserve is {given}: {remedy}")
+        return given
+    if saved and saved.resumes:
         began_with = saved.record.options.get("preserve") or ()
-        cfg.preserve = [name for name in began_with if name in outputs] or None
-    elif outputs and (saved or cfg.init):
-        weights = saved.weights if saved else read_network(cfg.init)[0]
-        loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
-        cfg.preserve = [name for name in loaded if not _is_judged(name, dataset, cfg)] or None
-        for name in cfg.preserve or ():
-            say(f"{name} is preserved, as {_REASONS[name]}; preserve=[] turns that off")
+        return [name for name in began_with if name in outputs] or None
+    if not (outputs and (saved or cfg.init)):
+        return None
+    weights = saved.weights if saved else read_network(cfg.init)[0]
+    loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
+    preserved = [name for name in loaded if not _is_judged(name, sets, cfg)]
+    for name in preserved:
+        say(f"{name} is preserved, as {_REASONS[name]}; preserve=[] turns that off")
+    return preserved or None
+
+
+def freeze_preserved(model: Pi3, cfg: Config) -> None:
+    """Freeze the confidence head if it is preserved."""
     if "confidence" in (cfg.preserve or ()):
         for name, parameter in model.named_parameters():
             if name.startswith("conf_"):
@@ -67,20 +78,12 @@ def _is_loaded(model: Pi3, weights: dict[str, Tensor], prefixes: tuple[str, ...]
     return all(name in weights and weights[name].shape == own[name].shape for name in own)
 
 
-def _is_judged(output: str, dataset: Mixture, cfg: Config) -> bool:
+def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
     if output == "confidence":
-        keys = [key for it in sources_of(dataset, cfg) for key in getattr(it, "further", ())]
-        return bool(cfg.sky.ckpt) or "sky" in keys
+        return bool(cfg.sky.ckpt) or "sky" in sets.extra_keys()
     if cfg.data.replay and cfg.data.replay_from == "generated":
         return True
-    replayed = [open_reader("folder", cfg.data.replay_from)] if cfg.data.replay else []
-    return any(map(_has_metres, [*dataset.readers, *replayed]))
-
-
-def _has_metres(reader: Reader) -> bool:
-    if isinstance(reader, UserClass):
-        return reader.has_metres()
-    return any(reader.in_metres(item) and reader.has_depth(item) for item in range(len(reader)))
+    return any(it.source.has_metres() for it in sets.trained)
 
 
 def loss_weights(cfg: Config) -> dict[str, float]:
@@ -117,10 +120,10 @@ def make_teacher(
     return teacher
 
 
-def keep_teacher(teacher: Pi3 | None, state: TrainState, checkpoints: Checkpoints) -> None:
-    """Write the teacher of a new run as start.pt, from where a resumed one takes it."""
-    if teacher is not None and checkpoints.is_new_run:
-        write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
+def write_teacher(state: TrainState, checkpoints: Checkpoints) -> None:
+    """Write the teacher of a new run, if any, as start.pt, from where a resumed one takes it."""
+    if state.teacher is not None:
+        write_weights(checkpoints, state.teacher, state.about | {"step": 0}, "start.pt")
 
 
 def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -> Tensor:
@@ -133,3 +136,19 @@ def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -
         own_unit = mean_distance(out["local_points"], mask) / out["metric"]
         wanted = mean_distance(first["local_points"], mask) / own_unit
     return (out["metric"].log() - wanted.log()).square().mean()
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def choose_preserved(
+    model: Pi3, dataset: Mixture, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    cfg.preserve = outputs_to_preserve(model, training_data(dataset, cfg), cfg, saved, say)
+    freeze_preserved(model, cfg)
+
+
+def keep_teacher(teacher: Pi3 | None, state: TrainState, checkpoints: Checkpoints) -> None:
+    state.teacher = teacher
+    if checkpoints.is_new_run:
+        write_teacher(state, checkpoints)

@@ -56,16 +56,12 @@ def open_reader(kind: str, root: str | Path, split: str = "train", **options) ->
 
 def depth_flags(reader: Reader) -> list[bool]:
     """Whether each sequence has depth; of a class, only the few that were read when it opened."""
-    if isinstance(reader, UserClass):
-        return [flags["has_depth"] for flags in reader.probed]
-    return [reader.has_depth(item) for item in range(len(reader))]
+    return reader.depth_flags()
 
 
 def lengths_of(reader: Reader) -> list[int]:
     """The number of usable frames in each sequence; of a large class, an estimate."""
-    if isinstance(reader, UserClass):
-        return reader.likely_lengths()
-    return [len(reader.numbers(item)) for item in range(len(reader))]
+    return reader.likely_lengths()
 
 
 class TartanAir(Reader, tartanair.TartanAir):

@@ -28,16 +28,16 @@ from common.checkpoint import Checkpoints
 from common.log import Logger, due
 from common.record import OptionKinds
 from common.run import Run
+from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation
 from common.zoo.lora import add_lora
 
 from . import agreement, earlier, preserve, settings
 from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
 from .compiling import compile_regions, transformer_blocks
-from .dataset import names_of_sets, open_data, plan, prepare, reference_source, sequences_of
-from .dataset import sources_of, with_all_keys, with_replay
+from .dataset import open_data, plan, prepare, training_data, with_held_out
 from .draw import draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .model import Pi3
@@ -46,6 +46,11 @@ from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, lo
 from .weights import file_of, stored_arguments, stored_config
 from .x.conditions import with_conditions
 from .x.loss import total_loss
+
+# Released versions had these here
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
+from .dataset import with_all_keys, with_replay  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 _NULLABLE = (*config.NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint")
@@ -58,6 +63,7 @@ _CLIPPED = "their loss is above clip_loss ({}): raise clip_loss, or lower the we
 
 
 def main() -> None:
+    # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
@@ -67,50 +73,42 @@ def main() -> None:
     earlier.keep_init(cfg, run.saved, log)
 
     # Data
-    dataset, held_out = open_data(cfg)
-    if cfg.data.check and run.is_new:
-        for line in agreement.check(dataset.readers):
-            log.text(line)
+    sets = _open_run_data(cfg, run)
+    samples = sum(map(len, sets.train.readers))
     total_steps = cfg.epochs * cfg.iters_per_epoch
 
-    # Network and optimizer, with the state of a run that goes on
-    if cfg.init:
-        stored = stored_arguments(cfg.init, run.saved)
-        config.adopt(cfg.model, cfg.defaults.model, stored)
-    elif cfg.encoder_weights and not cfg.load_vggt:
-        adopt_encoder(cfg, run.saved, log.text)
+    # Model
+    _complete_options(cfg, run)  # may download weights, so missing data is reported first
     model = build_model(cfg)
-    preserve.choose_preserved(model, dataset, cfg, run.saved, log.text)
-    last_step = run.decide(total_steps, sum(map(len, dataset.readers)))
-    if run.saved is None:
-        for line in initial_weights(model, cfg):
-            log.text(line)
-    if cfg.lora:
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers))
-    model = model.to(device)
-    run.compare(model, names_of_sets(dataset, held_out, cfg))
+    cfg.preserve = preserve.outputs_to_preserve(model, sets, cfg, run.saved, log.text)
+    last_step = run.decide(total_steps, samples)
+    _initialise(model, cfg, run)
+    run.compare(model.to(device), sets.names())  # before the weights are sharded
     teacher = preserve.make_teacher(model, cfg, run.saved, log.text)
     sharded = shard(model, cfg)
-    segformer = None
-    if cfg.model.train_conf and cfg.sky.ckpt:
-        segformer = load_segformer(cfg.sky.ckpt).to(device)
-    ready = lambda batch: prepare(batch, cfg, segformer)
+    ready = _batch_preparer(cfg, device)
+
+    # Optimizer
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
-    state.inference = settings.of_run(cfg, run.saved, held_out)
+    state.inference = settings.of_run(cfg, run.saved, sets.held_out)
+    state.teacher = teacher
+
+    # Resume
     step = run.restore(state)
+
+    # Loop
     compile_regions(state, cfg, log.text)
     net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
-
-    # Steps
-    read = with_all_keys(with_replay(dataset, cfg, log), sources_of(dataset, cfg), log.text)
+    read = sets.reader(log)
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
     keys = plan(cfg, step, last_step)
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
-    preserve.keep_teacher(teacher, state, checkpoints)
-    validation = open_validation(dataset, held_out, ready, cfg, state, checkpoints)
+    if run.is_new:
+        preserve.write_teacher(state, checkpoints)
+    validation = _build_validation(sets, cfg, state, checkpoints, ready)
     model.train()
     optional = [*CONDITIONS, *preserve.preserved_heads(cfg)]
     unused = UnusedHeads(model, log.text, optional, _CLIPPED.format(cfg.clip_loss))
@@ -156,26 +154,62 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
-def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoints: Checkpoints):
+def _open_run_data(cfg, run: Run) -> RunData:
+    """Open all data sets. A new run also checks them."""
+    dataset, held_out = open_data(cfg)
+    if cfg.data.check and run.is_new:
+        for line in agreement.check(dataset.readers):
+            run.log.text(line)
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(run.log)
+    return sets
+
+
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that the initial weights decide."""
+    if cfg.init:
+        stored = stored_arguments(cfg.init, run.saved)
+        config.adopt(cfg.model, cfg.defaults.model, stored)
+    elif cfg.encoder_weights and not cfg.load_vggt:
+        adopt_encoder(cfg, run.saved, run.log.text)
+
+
+def _initialise(model: Pi3, cfg, run: Run) -> None:
+    """Load the initial weights of a new run, and set which parameters train."""
+    if run.saved is None:
+        for line in initial_weights(model, cfg):
+            run.log.text(line)
+    preserve.freeze_preserved(model, cfg)
+    if cfg.lora:
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers))
+
+
+def _batch_preparer(cfg, device: torch.device):
+    """`dataset.prepare` as a function of a batch, with the sky's network if the run needs it."""
+    segformer = None
+    if cfg.model.train_conf and cfg.sky.ckpt:
+        segformer = load_segformer(cfg.sky.ckpt).to(device)
+    return lambda batch: prepare(batch, cfg, segformer)
+
+
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, ready):
     """What scores the sequences that are held out. ready: see `train_step`."""
-    if not held_out:
+    if not sets.held_out:
         return NoValidation(cfg, state.log)
-    warn_if_shared(state.log, sequences_of([dataset]), sequences_of(held_out.values()))
-    readers = [reader for samples in held_out.values() for reader in samples.readers]
-    has_depth = any(any(depth_flags(reader)) for reader in readers)
+    has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
     measures = changing_first(table_measures(has_depth), state.model, has_depth)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
         return NoValidation(cfg, state.log)
-    sources = sources_of(dataset, cfg)
+    sources = [it.user_set for it in sets.trained]
     return Validation(
         cfg,
         state,
         checkpoints,
         measures,
-        own=held_out,
-        score=lambda sets, drawn: validate(state, ready, sets, cfg, drawn, sources),
-        reference=reference_source(),
+        own=sets.held_out,
+        score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources),
+        reference=sets.reference_source(),
         columns=["views", "ground truth", "depth"],
         note=settings.table_note(state.inference, cfg),
     )
@@ -293,6 +327,15 @@ def train_step(
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
     return out | {"clipped": clipped}
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoints: Checkpoints):
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(state.log)
+    return _build_validation(sets, cfg, state, checkpoints, ready)
 
 
 if __name__ == "__main__":

@@ -11,23 +11,28 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
-from common import config, data, dist, replay
+from common import config, data, replay
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
 from common.sets import verdict
-from common.sets.further import with_all_keys
-from common.state import begins_trained
+from common.sets.opened import Opened, RunData, user_set_of
 
 from . import augment, further
 from .formats.user_pairs import UserPairs
 from .readers import Pair, PairNames, check_pairs, check_size, list_pairs, mean_fit, path_of
-from .readers import read_further, read_truth, read_views, spread
+from .readers import left_images, read_further, read_truth, read_views, spread
+
+# Released versions had these here
+from common import dist  # noqa: F401
+from common.sets.further import with_all_keys  # noqa: F401
+from common.state import begins_trained  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (
@@ -92,7 +97,7 @@ class StereoSet:
 
     def __str__(self) -> str:
         text = f"{self.name}: {len(self.pairs)} pairs"
-        if isinstance(self.pairs, UserPairs):
+        if user_set_of(self.pairs):
             return text + self._describe_class(self.pairs)
         some = spread(self.pairs, 1000)
         folders = dict.fromkeys(pair.name.split("/")[0] for pair in some if "/" in pair.name)
@@ -109,8 +114,6 @@ class StereoSet:
 
     def _describe_class(self, pairs: UserPairs) -> str:
         text = f" of {pairs.items}"
-        if pairs.items.further:
-            text += f", with the further keys {', '.join(pairs.items.further)}"
         if "flipping" in self.augment and not (self.flip_from_warp or pairs.has_right_disparity):
             text += "; no flips of those without right_disparity (flip_from_warp)"
         return text
@@ -325,38 +328,38 @@ def open_held_out(cfg) -> list[StereoSet]:
     return sets
 
 
-def names_to_compare(dataset: StereoDataset, held_out: list, cfg) -> dict[str, PairNames]:
-    """For `Run.compare`: the names of the pairs of each set, by the option that names it."""
-    if dist.world_size() == 1:
-        return {}
-    pairs = {}
-    for option, sets in (("data.datasets", dataset.sets), ("val.datasets", held_out)):
-        pairs |= {f"{option}.{i}": source.pairs for i, source in enumerate(sets)}
-    if cfg.data.replay and cfg.data.replay_from != "generated":
-        pairs["data.replay_from"] = list_pairs(cfg.data.replay_from, split="train")
-    if held_out and begins_trained(cfg) and cfg.val.keep not in ("auto", "generated", "off"):
-        pairs["val.keep"] = list_pairs(cfg.val.keep, split="test")
-    return {option: PairNames(found) for option, found in pairs.items()}
+def training_data(dataset: StereoDataset, cfg, pairs: int | None = None) -> RunData:
+    """The record of a run's data, with the pairs to train on and to replay. pairs: of a step."""
 
-
-def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`. All of its
-    samples have the same keys.
-    """
-    sets = list(getattr(dataset, "sets", ()))  # a caller's own data set may have only `read`
-
-    def other(folder: Path, generated: bool) -> StereoDataset:
+    def open_other(folder: Path, generated: bool) -> StereoDataset:
         path = str(folder / "train" if generated else folder)
-        opened = open_data(cfg, pairs, [{"path": path, "label_type": dataset.sets[0].label_type}])
-        sets.extend(opened.sets)
-        return opened
+        entry = {"path": path, "label_type": dataset.sets[0].label_type}
+        return open_data(cfg, pairs or data.samples_a_step(cfg), [entry])
 
-    read = dataset.read
-    if cfg.data.replay:
-        scenes = "--scenes 100 --near 0.06 0.3 --val_scenes 0"
-        read = replay.with_named_replay(dataset, cfg, log, "stereo", scenes, other)
-    sources = [it.pairs.items if isinstance(it.pairs, UserPairs) else it for it in sets]
-    return with_all_keys(read, sources, _sizes_of, log.text)
+    scenes = "stereo", "--scenes 100 --near 0.06 0.3 --val_scenes 0", open_other
+    sets = RunData(cfg)
+    sets.train_on(dataset, dataset.read, _sets_of, scenes, _sizes_of)
+    return sets
+
+
+def with_held_out(sets: RunData, held_out: list[StereoSet]) -> RunData:
+    """Add the pairs to score to the record of a run's data."""
+    sets.hold_out(held_out, _scored_sets, reference_source())
+    return sets
+
+
+def _sets_of(dataset: StereoDataset) -> list[Opened]:
+    sources = getattr(dataset, "sets", ())  # a caller's own data set may have only `read`
+    return [_opened(f"data.datasets.{i}", source) for i, source in enumerate(sources)]
+
+
+def _scored_sets(sources: list[StereoSet]) -> list[Opened]:
+    return [_opened(f"val.datasets.{i}", source) for i, source in enumerate(sources)]
+
+
+def _opened(option: str, source: StereoSet) -> Opened:
+    pairs = source.pairs
+    return Opened(option, pairs, partial(PairNames, pairs), partial(left_images, pairs))
 
 
 def _sizes_of(sample: dict) -> dict[str, int]:
@@ -372,6 +375,17 @@ def reference_source() -> tuple[str, str, replay.Open]:
         return open_sets([{"path": path, "name": "reference"}], split="test")
 
     return "stereo", "--scenes 0 --val_scenes 32", reference
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:
+    return training_data(dataset, cfg, pairs).reader(log)
+
+
+def names_to_compare(dataset: StereoDataset, held_out: list, cfg) -> dict[str, PairNames]:
+    return with_held_out(training_data(dataset, cfg), held_out).names()
 
 
 def reference_set(cfg, log: Logger) -> list[StereoSet]:

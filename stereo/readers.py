@@ -58,6 +58,22 @@ class Pairs(Sequence):
         pair = below(self.root, Pair(name, *json.loads(files)))
         return pair._replace(x_offset=self.x_offset)
 
+    def names(self) -> Iterator[str]:
+        return (line.split("\t", 2)[1] for line in self._used_lines())
+
+    def left_images(self) -> Iterator[str]:
+        """Their paths. Only the start of each line is parsed."""
+        root = str(self.root)
+        decode = json.JSONDecoder().raw_decode
+        for line in self._used_lines():
+            left, _ = decode(line, line.rindex("\t[") + 2)
+            yield f"{root}/{left}"
+
+    def _used_lines(self) -> Iterator[str]:
+        counts = np.zeros(len(self.lines), bool)
+        counts[self.rows] = True
+        return compress(self.lines, counts)
+
     def incomplete(self) -> list[str]:
         """What is missing, a line for each pair that is left out for it."""
         faults = []
@@ -194,18 +210,10 @@ def named_rows(lines: Iterable[str], names: str | list[str], option: str) -> set
 
 
 def left_images(pairs: Sequence[Pair]) -> Iterator[str]:
-    """The path of each left image. Of `Pairs` only the start of each line is parsed."""
-    if isinstance(pairs, UserPairs):
-        yield from map(pairs.items.where, pairs.rows)
-        return
-    if not isinstance(pairs, Pairs):
-        yield from (str(pair.left) for pair in pairs)
-        return
-    root = str(pairs.root)
-    decode = json.JSONDecoder().raw_decode
-    for line in _lines_of(pairs):
-        left, _ = decode(line, line.rindex("\t[") + 2)
-        yield f"{root}/{left}"
+    """The path of each left image."""
+    if isinstance(pairs, Pairs | UserPairs):  # faster than making each pair
+        return pairs.left_images()
+    return (str(pair.left) for pair in pairs)
 
 
 @dataclass
@@ -218,22 +226,14 @@ class PairNames:
         return len(self.pairs)
 
     def __iter__(self) -> Iterator[str]:
-        if isinstance(self.pairs, UserPairs):
-            return map(str, self.pairs.rows)
-        if isinstance(self.pairs, Pairs):
-            return (line.split("\t", 2)[1] for line in _lines_of(self.pairs))
+        if isinstance(self.pairs, Pairs | UserPairs):
+            return self.pairs.names()
         return (pair.name for pair in self.pairs)
-
-
-def _lines_of(pairs: Pairs) -> Iterator[str]:
-    counts = np.zeros(len(pairs.lines), bool)
-    counts[pairs.rows] = True
-    return compress(pairs.lines, counts)
 
 
 def path_of(pair: Pair) -> str:
     """What the log calls a pair."""
-    return pair.arrays.path if isinstance(pair, UserPair) else address_of(pair.left)
+    return _content_of(pair).path()
 
 
 def below(root: str | Path, pair: Pair) -> Pair:
@@ -317,13 +317,44 @@ def spread(pairs: Sequence[Pair], count: int) -> Sequence[Pair]:
 # ------------------------------------------------------------------------------ reading
 
 
+@dataclass
+class _Files:
+    """What the files of a pair hold. A `UserPair` has the same methods."""
+
+    pair: Pair
+
+    def path(self) -> str:
+        return address_of(self.pair.left)
+
+    def views(self) -> tuple[np.ndarray, np.ndarray]:
+        left = read_image(self.pair.left, beside=self.pair.right)
+        right = read_image(self.pair.right, beside=self.pair.left)
+        return left, right
+
+    def values(self) -> np.ndarray:
+        return read_values(Path(self.pair.disparity))
+
+    def decoded(self, side: str, codec: str) -> np.ndarray:
+        path = self.pair.right_disparity if side == "right" else self.pair.disparity
+        return read_disparity(path, codec)
+
+    def seen(self) -> np.ndarray:
+        mask = read_values(Path(self.pair.mask))
+        if mask.dtype == np.uint8:  # Middlebury: 128 where only the left camera sees
+            return (mask > 0) & (mask != 128)
+        return mask > 0  # KITTI: the disparities of those pixels
+
+    def extra(self) -> tuple[dict[str, np.ndarray], dict]:
+        return {}, {}
+
+
+def _content_of(pair: Pair | UserPair) -> _Files | UserPair:
+    return pair if isinstance(pair, UserPair) else _Files(pair)
+
+
 def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
     """Both images, (H, W, 3) uint8 RGB, the right one moved by the pair's x_offset."""
-    if isinstance(pair, UserPair):
-        left, right = pair.arrays.left, pair.arrays.right
-    else:
-        left = read_image(pair.left, beside=pair.right)
-        right = read_image(pair.right, beside=pair.left)
+    left, right = _content_of(pair).views()
     if left.shape != right.shape:
         sizes = f"{size_of(right)}, but the left image is {size_of(left)}"
         raise ValueError(f"{pair.right}: {sizes}: the views of a rectified pair have one size")
@@ -345,15 +376,9 @@ def size_of(image: np.ndarray) -> str:
 def read_files(pair: Pair) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Both images and what the file of disparities holds, (H, W) or (H, W, 3)."""
     left, right = read_views(pair)
-    values = _read_values(pair)
+    values = _content_of(pair).values()
     check_size(pair, values, left)
     return left, right, values
-
-
-def _read_values(pair: Pair) -> np.ndarray:
-    if isinstance(pair, UserPair):
-        return pair.arrays.disparities["left"]
-    return read_values(Path(pair.disparity))
 
 
 def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[float], list[str]]:
@@ -407,9 +432,9 @@ def _coded_truth(pair: Pair) -> tuple[np.ndarray, str]:
     try:
         truth = read_truth(pair)
     except ValueError:  # the codec may be for another kind of file
-        return _read_values(pair), codec_of(pair)
+        return _content_of(pair).values(), codec_of(pair)
     with suppress(OSError, ValueError):
-        values = np.array(_read_values(pair))
+        values = np.array(_content_of(pair).values())
         codec = codec_of(pair)
         stored = disparity_of(values, codec)
         if stored.shape == truth.shape and np.array_equal(stored * (truth > 0), truth):
@@ -444,23 +469,16 @@ def check_size(pair: Pair, truth: np.ndarray, image: np.ndarray) -> None:
 
 def read_truth(pair: Pair, side: str = "left") -> np.ndarray:
     """Disparities (H, W) float32 of a view, in pixels; 0 where there is none that counts."""
+    disparity = _content_of(pair).decoded(side, codec_of(pair))
     if side == "right":
-        disparity = move_left(_read_disparity(pair, side), pair.x_offset)
+        disparity = move_left(disparity, pair.x_offset)
         disparity[:, disparity.shape[1] - pair.x_offset :] = 0
         return disparity
-    disparity = _read_disparity(pair, "left")
     for path in pair.hidden:
         disparity[read_mask(path, disparity.shape)] = 0
     if pair.shown:
         disparity[~read_mask(pair.shown, disparity.shape)] = 0
     return disparity
-
-
-def _read_disparity(pair: Pair, side: str) -> np.ndarray:
-    if isinstance(pair, UserPair):
-        return disparity_of(pair.arrays.disparities[side], codec_of(pair))
-    path = pair.right_disparity if side == "right" else pair.disparity
-    return read_disparity(path, codec_of(pair))
 
 
 def further_keys(pairs: Sequence[Pair]) -> list[str]:
@@ -472,14 +490,12 @@ def read_further(pair: Pair) -> tuple[dict[str, np.ndarray], dict]:
     """The further keys of a pair: maps (H, W, ...), see further.py, and all others. Those of the
     right view move with it by the x_offset. Files have none.
     """
-    if not isinstance(pair, UserPair):
-        return {}, {}
-    maps = dict(pair.arrays.maps)
+    maps, others = _content_of(pair).extra()
     for key in maps:
         if is_right(key) and pair.x_offset:
             maps[key] = move_left(maps[key], pair.x_offset)
             maps[key][:, -pair.x_offset :] = 0
-    return maps, pair.arrays.others
+    return maps, others
 
 
 def read_mask(path: str, size: tuple[int, int]) -> np.ndarray:
@@ -491,9 +507,4 @@ def read_mask(path: str, size: tuple[int, int]) -> np.ndarray:
 
 def read_seen(pair: Pair) -> np.ndarray:
     """(H, W) bool: the pixels that the right camera sees too, by the set's own mask."""
-    if isinstance(pair, UserPair):
-        return pair.arrays.maps["non_occluded"]
-    mask = read_values(Path(pair.mask))
-    if mask.dtype == np.uint8:  # Middlebury: 128 where only the left camera sees
-        return (mask > 0) & (mask != 128)
-    return mask > 0  # KITTI: the disparities of those pixels
+    return _content_of(pair).seen()

@@ -28,22 +28,27 @@ from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
+from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation
 
 from . import earlier
 from .baselines import sgbm
 from .compiling import compile_regions
-from .dataset import StereoDataset, names_to_compare, open_data, open_held_out, reference_source
-from .dataset import with_replay as replay_pairs
+from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import predictor, validate, validation_note, with_further
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .nets.inputs import further_inputs
-from .readers import further_keys, left_images
+from .readers import further_keys
 from .weights import DEFAULTS, build_model, file_of, stored_settings
+
+# Released versions had these here
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import names_to_compare, reference_source, with_replay as replay_pairs  # noqa: F401
+from .readers import left_images  # noqa: F401
 
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
 _COUNTS = ("train_iters", "val.iters")
@@ -56,6 +61,7 @@ _KINDS = OptionKinds(
 
 
 def main() -> None:
+    # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
     device = dist.start(cfg.timeout, cfg.deterministic)
@@ -63,32 +69,34 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    earlier.keep_augmentation(cfg, run.saved, log)
-    earlier.keep_random_cnn(cfg, run.saved, log)
+    _complete_options(cfg, run)
 
     # Data
-    dataset = open_data(cfg, data.samples_a_step(cfg))
-    held_out = open_held_out(cfg)
-    _describe_data(dataset, held_out, cfg, log, check=cfg.data.check and run.is_new)
+    sets = _open_run_data(cfg, run)
+    samples = sum(len(source.pairs) for source in sets.train.sets)
 
-    # Network and optimizer, with the state of a run that goes on
-    model = build_model(cfg, log, run.saved).to(device)
-    last_step = run.decide(cfg.steps, sum(len(source.pairs) for source in dataset.sets))
-    state = build_state(model, cfg, log)
+    # Model
+    model = build_model(cfg, log, run.saved)
+    last_step = run.decide(cfg.steps, samples)
+
+    # Optimizer
+    state = build_state(model.to(device), cfg, log)
+
+    # Resume
     step = run.restore(state)
-    run.compare(model, names_to_compare(dataset, held_out, cfg))
+    run.compare(model, sets.names())
     last_step = min(last_step, step + (cfg.max_steps_per_run or last_step))
+
+    # Loop
     warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
     compile_regions(state, cfg, log.text)
     net = dist.parallel(model, device, cfg.bf16_gradients)
-
-    # Steps
-    read = with_replay(dataset, cfg, log)
+    read = sets.reader(log)
     _check_keys(read, cfg, device)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
     run.start(state, last_step)
-    validation = open_validation(dataset, held_out, cfg, state, checkpoints)
+    validation = _build_validation(sets, cfg, state, checkpoints)
     model.train()
     unused = UnusedHeads(model, log.text, optional=["cam.*"])  # its few ReLUs may all be off
     validation.start(step, last_step)
@@ -106,7 +114,7 @@ def main() -> None:
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             with log.timed("drawing"), log.writing():
-                draw_samples(state, dataset, cfg, step)
+                draw_samples(state, sets.train, cfg, step)
             model.train()
         if state.guard.stopping:
             break
@@ -126,19 +134,26 @@ def parse(words: list[str]) -> config.Config:
     return cfg
 
 
-def _describe_data(dataset: StereoDataset, held_out, cfg, log: Logger, check: bool) -> None:
-    """Log the data sets. check: also test them, which takes seconds for each."""
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that a resumed run decides."""
+    earlier.keep_augmentation(cfg, run.saved, run.log)
+    earlier.keep_random_cnn(cfg, run.saved, run.log)
+
+
+def _open_run_data(cfg, run: Run) -> RunData:
+    """Open all data sets. A new run also checks them."""
+    log = run.log
+    dataset = open_data(cfg, data.samples_a_step(cfg))
+    held_out = open_held_out(cfg)
     for source in [*dataset.sets, *held_out]:
         log.text(str(source))
-        if check:
+        if cfg.data.check and run.is_new:
             log.text(source.check(dataset.max_disparity))
     if any(height > width for width, height in cfg.data.image_sizes or []):
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
-
-
-def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:
-    """`dataset.read`, which with `data.replay` also gives pairs of `data.replay_from`."""
-    return replay_pairs(dataset, cfg, data.samples_a_step(cfg), log)
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(log)
+    return sets
 
 
 def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:
@@ -148,22 +163,19 @@ def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:
         check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
 
 
-def _warn_of_missing_inputs(dataset: StereoDataset, held_out, state: TrainState) -> None:
-    trained = {key: None for source in dataset.sets for key in further_keys(source.pairs)}
-    for key in further_inputs(state.model, trained):
-        for source in held_out:
+def _warn_of_missing_inputs(sets: RunData, state: TrainState) -> None:
+    for key in further_inputs(state.model, dict.fromkeys(sorted(sets.extra_keys()))):
+        for source in sets.held_out:
             if key not in further_keys(source.pairs):
                 lacking = f"{source.name} has no '{key}'"
                 state.log.text(f"WARNING: {lacking}: the network is validated without that input")
 
 
-def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
     """What scores the sets that are held out."""
-    if not held_out:
+    if not sets.held_out:
         return NoValidation(cfg, state.log)
-    images = lambda sets: (image for source in sets for image in left_images(source.pairs))
-    warn_if_shared(state.log, images(dataset.sets), images(held_out))
-    _warn_of_missing_inputs(dataset, held_out, state)
+    _warn_of_missing_inputs(sets, state)
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
     measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]
     best = checkpoints.folder / "best.pt"  # may be of an earlier version, or of other options
@@ -173,13 +185,13 @@ def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Chec
         state,
         checkpoints,
         measures,
-        own=held_out,
-        score=lambda sets, drawn: validate(run, sets, cfg, drawn, state.log.text),
-        reference=reference_source(),
-        baseline=("SGBM (OpenCV)", lambda sets: validate(sgbm, sets, cfg)),
+        own=sets.held_out,
+        score=lambda scored, drawn: validate(run, scored, cfg, drawn, state.log.text),
+        reference=sets.reference_source(),
+        baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
         columns=["left", "ground truth", "disparity", "error"],
         error_limit=ERROR_LIMIT,
-        note=validation_note(held_out, cfg, inference),
+        note=validation_note(sets.held_out, cfg, inference),
     )
 
 
@@ -254,6 +266,19 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
     state.log.image(step, "train/comparison", sheet)
     state.log.image(step, "vis/left_right_truth_prediction_error", sheet)  # its released tag
     state.model.train()
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:
+    return training_data(dataset, cfg).reader(log)
+
+
+def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(state.log)
+    return _build_validation(sets, cfg, state, checkpoints)
 
 
 if __name__ == "__main__":

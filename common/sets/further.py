@@ -12,6 +12,11 @@ from .user_set import UserSet
 Read = Callable[..., dict[str, Any]]
 
 
+def keys_of(sets: Iterable[object]) -> set[str]:
+    """The extra keys of some data sets; whatever is no UserSet has none."""
+    return {key for source in sets if isinstance(source, UserSet) for key in source.further}
+
+
 def with_all_keys(
     read: Read,
     sets: Iterable[object],

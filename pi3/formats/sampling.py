@@ -40,6 +40,18 @@ class Reader(rgbd.Reader):
         """Whether the lengths of a sequence are metres."""
         return is_metric(self.sequences[item]) if self.metres is None else self.metres
 
+    def depth_flags(self) -> list[bool]:
+        """`has_depth` of each sequence."""
+        return [self.has_depth(item) for item in range(len(self))]
+
+    def has_metres(self) -> bool:
+        """Whether some sequence has depth in metres."""
+        return any(self.in_metres(item) and self.has_depth(item) for item in range(len(self)))
+
+    def likely_lengths(self) -> list[int]:
+        """The number of usable frames in each sequence. A reader may estimate it."""
+        return [len(self.numbers(item)) for item in range(len(self))]
+
     def every_frame(self, item: int) -> list[int]:
         """All frames of a sequence, usable or not: benchmarks choose among these."""
         return self.numbers(item)

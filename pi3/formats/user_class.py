@@ -96,6 +96,10 @@ class UserClass(sampling.Reader):
         return len(self.indices)
 
     @property
+    def user_set(self) -> UserSet:
+        return self.source
+
+    @property
     def sequences(self) -> "_Places":  # pyright: ignore[reportIncompatibleVariableOverride]
         return _Places(self.source, self.indices)
 
@@ -116,6 +120,10 @@ class UserClass(sampling.Reader):
 
     def has_depth(self, item: int) -> bool:
         return self._flag(item, "has_depth")
+
+    def depth_flags(self) -> list[bool]:
+        """Only of the probed sequences."""
+        return [flags["has_depth"] for flags in self.probed]
 
     def with_normals(self, item: int) -> bool:
         return bool(self.has_normals) and self._flag(item, "has_normals")

@@ -13,7 +13,7 @@ and, if the data has them,
 All other keys go into the batch: see further.py.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -24,7 +24,7 @@ from common.sets.item import Item
 from common.sets.user_set import UserSet
 
 from ..further import twin_of
-from .codes import is_known
+from .codes import disparity_of, is_known
 
 _RESERVED = ("label",)  # what a sample has beside the keys above
 
@@ -42,8 +42,8 @@ class Arrays(NamedTuple):
 
 
 class UserPair:
-    """An item with the fields of a `Pair`, for the functions of readers.py. It is read once, when
-    it is first needed.
+    """An item with the fields of a `Pair` and the methods of `readers._Files`. It is read once,
+    when it is first needed.
     """
 
     codec = "value"
@@ -73,6 +73,24 @@ class UserPair:
     def sparse(self) -> bool:
         return self.arrays.sparse
 
+    def path(self) -> str:
+        return self.arrays.path
+
+    def views(self) -> tuple[np.ndarray, np.ndarray]:
+        return self.arrays.left, self.arrays.right
+
+    def values(self) -> np.ndarray:
+        return self.arrays.disparities["left"]
+
+    def decoded(self, side: str, codec: str) -> np.ndarray:
+        return disparity_of(self.arrays.disparities[side], codec)
+
+    def seen(self) -> np.ndarray:
+        return self.arrays.maps["non_occluded"]
+
+    def extra(self) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+        return dict(self.arrays.maps), self.arrays.others
+
 
 @dataclass(eq=False)
 class UserPairs(Sequence):
@@ -91,6 +109,16 @@ class UserPairs(Sequence):
         if isinstance(item, slice):
             return replace(self, rows=self.rows[item])
         return UserPair(self.items, int(self.rows[item]), self.x_offset)
+
+    @property
+    def user_set(self) -> UserSet:
+        return self.items
+
+    def names(self) -> Iterator[str]:
+        return map(str, self.rows)
+
+    def left_images(self) -> Iterator[str]:
+        return map(self.items.where, self.rows)
 
     def incomplete(self) -> list[str]:
         return []

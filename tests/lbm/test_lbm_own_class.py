@@ -323,7 +323,7 @@ MY_CLIPS = """class MyClips:
 
 """
 KUBRIC = "class KubricDataset(EpochDataset):\n"
-IMPORT = "from .dataset import {}open_data, reference_source, with_replay\n"
+IMPORT = "from .dataset import {}open_data, training_data, videos_in\n"
 EDITS = [
     ("dataset.py", KUBRIC, MY_CLIPS + KUBRIC),
     ("train.py", IMPORT.format(""), IMPORT.format("MyClips, ")),

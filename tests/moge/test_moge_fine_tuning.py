@@ -81,7 +81,7 @@ def test_what_is_preserved(data, words, expected, images, lidar):  # noqa: F811
 def test_only_outputs_of_the_network_can_be_preserved():
     cfg = train.parse(["preserve=[normal]"])
     with pytest.raises(ValueError, match="this network's outputs mask, or"):
-        preserve.choose_preserved(weights.build(V1), None, cfg, None, print)
+        preserve.outputs_to_preserve(weights.build(V1), None, cfg, None, print)
 
 
 def test_the_preserving_losses():
@@ -124,7 +124,7 @@ def test_a_resumed_run_keeps_training_its_mask(lidar, tmp_path):
     """It began without `preserve`, as the runs of 0.9 did."""
     words = ("data.replay=0", "val.datasets=[]")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(preserve, "choose_preserved", lambda *arguments: None)
+        patch.setattr(preserve, "outputs_to_preserve", lambda *arguments: None)
         fine_tune("small", lidar, tmp_path, *words, "max_steps=1")
     assert "is preserved" not in fine_tune("small", lidar, tmp_path, *words, "max_steps=2")
     assert metrics(tmp_path)[2]["loss/mask_l2"] > 0

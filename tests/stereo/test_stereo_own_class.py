@@ -171,7 +171,7 @@ def test_the_same_run_as_from_files_and_resumed_with_workers(file, folder, tmp_p
     augmented = f"data.image_augmentation=[{','.join(AUGMENTATIONS)}]"
     train(folder, tmp_path / "files", augmented)
     output = train(f"{file}:Labelled", tmp_path / "class", augmented, "max_steps=1")
-    assert "with the further keys box, depth, scene, camera" in output
+    assert "has the extra keys box, depth, scene, camera" in output
     train(f"{file}:Labelled", tmp_path / "class", augmented, "workers=2")
     losses = [[row["loss/loss"] for row in metrics(it).values()] for it in tmp_path.iterdir()]
     assert len(losses[0]) == 2 and losses[0] == losses[1]

@@ -1,0 +1,168 @@
+"""The data sets of a run, each opened once.
+
+    sets = RunData(cfg)
+    sets.train_on(dataset, ...)            the training data, and that of `data.replay_from`
+    sets.hold_out(held_out, ...)           the validation data, and that of `val.keep`
+    sets.describe(log)
+    run.compare(model, sets.names())
+    batches = data.Batches(sets.reader(log), ...)
+
+Generated scenes are written to the workspace, so they are opened only after the run has been
+accepted: those to replay by `reader`, those to score by the validation.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from .. import dist
+from ..log import Logger
+from ..ranks import Names
+from ..replay import Open, with_named_replay
+from ..state import begins_trained
+from ..validation import warn_if_shared
+from .further import Read, keys_of, with_all_keys
+from .user_set import UserSet
+
+Role = Literal["train", "replay", "val", "keep"]
+# The system and options for `python -m synth`, and how to open its scenes or another data set
+Scenes = tuple[str, str, Open]
+
+
+class Opened(NamedTuple):
+    """One data set. Its samples may be millions, so they are listed only on request."""
+
+    option: str  # that names it, such as "data.datasets.0"
+    source: Any  # the folder's own object for it
+    names: Callable[[], Names]  # of its samples, the same on any machine
+    paths: Callable[[], Iterable[str]]  # equal for a sample that is in two sets
+    role: Role = "train"
+
+    @property
+    def user_set(self) -> UserSet | None:
+        return user_set_of(self.source)
+
+
+def user_set_of(source: object) -> UserSet | None:
+    """The FILE.py:NAME that a source reads; None for files, and for a caller's own object."""
+    return getattr(source, "user_set", None)
+
+
+class RunData:
+    """`train`, `replay`, `held_out` and `reference` have the folder's own types, and may mix
+    several data sets. `opened` lists all of those in one form.
+    """
+
+    def __init__(self, cfg: Any) -> None:
+        self.cfg = cfg
+        self.opened: list[Opened] = []
+        self.train: Any = None
+        self.replay: Any = None
+        self.held_out: Any = None
+        self.reference: Any = None
+
+    def train_on(
+        self,
+        dataset: Any,
+        read: Read,
+        sets_of: Callable[[Any], list[Opened]],
+        replay_scenes: Scenes | None,
+        sizes_of: Callable[[dict[str, Any]], Mapping[str, int]] = lambda sample: {},
+        lead: tuple[str, ...] = (),
+    ) -> None:
+        """Add the training data. read: its samples, if nothing is replayed. sets_of: those that
+        it, or the replay, consists of. sizes_of, lead: see `with_all_keys`.
+        """
+        self.train = dataset
+        self._read = read
+        self._sets_of = sets_of
+        self._replay_scenes = replay_scenes if self.cfg.data.replay else None
+        self._sizes_of = sizes_of
+        self._lead = lead
+        self.opened += sets_of(dataset)
+        if self._replay_scenes and self.cfg.data.replay_from != "generated":
+            self._open_replay(Path(self.cfg.data.replay_from), False)
+
+    def hold_out(
+        self,
+        held_out: Any,
+        sets_of: Callable[[Any], list[Opened]],
+        reference_scenes: Scenes,
+        is_scored: bool = True,
+    ) -> None:
+        """Add the validation data. sets_of: those that it, or the reference, consists of."""
+        self.held_out = held_out
+        self._scored_sets_of = sets_of
+        self._reference_scenes = reference_scenes
+        if not held_out:
+            return
+        self.opened += [it._replace(role="val") for it in sets_of(held_out)]
+        is_named = self.cfg.val.keep not in ("auto", "off", "generated")
+        if is_named and is_scored and begins_trained(self.cfg):
+            self._open_reference(Path(self.cfg.val.keep), False)
+
+    def _open_replay(self, folder: Path, generated: bool) -> Any:
+        if self.replay is None and self._replay_scenes:
+            *_, open_set = self._replay_scenes
+            self.replay = open_set(folder, generated)
+            for it in self._sets_of(self.replay):
+                self.opened.append(it._replace(option="data.replay_from", role="replay"))
+        return self.replay
+
+    def _open_reference(self, folder: Path, generated: bool) -> Any:
+        if self.reference is None:
+            *_, open_set = self._reference_scenes
+            self.reference = open_set(folder, generated)
+            for it in self._scored_sets_of(self.reference):
+                self.opened.append(it._replace(option="val.keep", role="keep"))
+        return self.reference
+
+    @property
+    def trained(self) -> list[Opened]:
+        """The sets that training samples come from."""
+        return [it for it in self.opened if it.role in ("train", "replay")]
+
+    @property
+    def validated(self) -> list[Opened]:
+        return [it for it in self.opened if it.role == "val"]
+
+    def extra_keys(self) -> set[str]:
+        """The keys that the user's classes add to the training samples."""
+        return keys_of(it.user_set for it in self.trained)
+
+    def names(self) -> dict[str, Names]:
+        """For `Run.compare`: the names of each set's samples, by its option."""
+        if dist.world_size() == 1:
+            return {}
+        return {it.option: it.names() for it in self.opened}
+
+    def describe(self, log: Logger) -> None:
+        """Log the extra keys of each class, and warn of validation samples that are trained on."""
+        keys = {str(it.user_set): it.user_set.further for it in self.opened if it.user_set}
+        for name, extra in keys.items():
+            if extra:
+                log.text(f"{name} has the extra keys {', '.join(extra)}")
+        if self.validated:
+            trained = (path for it in self.trained for path in it.paths())
+            warn_if_shared(log, trained, (path for it in self.validated for path in it.paths()))
+
+    def reader(self, log: Logger) -> Read:
+        """read(key, attempt) of the training samples: mixed with replay, all with the same keys."""
+        return self.completed(self.mixed(log), log.text)
+
+    def mixed(self, log: Logger) -> Read:
+        """read(key, attempt) of `train`, with the share `data.replay` of samples from `replay`."""
+        if not self._replay_scenes:
+            return self._read
+        system, options, _ = self._replay_scenes
+        return with_named_replay(self.train, self.cfg, log, system, options, self._open_replay)
+
+    def completed(self, read: Read, warn: Callable[[str], None]) -> Read:
+        """`read`, whose samples have the extra keys of all sets that are trained on."""
+        user_sets = [it.user_set for it in self.trained]
+        return with_all_keys(read, user_sets, self._sizes_of, warn, self._lead)
+
+    def reference_source(self) -> Scenes:
+        """The `reference` of a `Validation`."""
+        system, options, _ = self._reference_scenes
+        return system, options, self._open_reference
