@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from itertools import tee
 from typing import Any
 
@@ -321,8 +321,10 @@ def _with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) -
 
 def stack(samples: list[dict]) -> dict:
     """Collate: arrays, tensors and numbers become tensors, uint8 too, all else lists; "bad" is
-    joined. A key that only some samples have is 0 or None in the others, see `has_KEY`.
+    joined. A key that only some samples have is filled in, see `with_blanks`.
     """
+    blanks = _blanks_of(samples)
+    samples = [with_blanks(sample, blanks) for sample in samples]
     out = {}
     for key in dict.fromkeys(key for sample in samples for key in sample):
         if key == "bad":
@@ -331,23 +333,38 @@ def stack(samples: list[dict]) -> dict:
         if key in ("path", "set"):  # for the log; a subclass may add samples without them
             out[key] = [sample.get(key, "unnamed") for sample in samples]
             continue
-        has_key = [key in sample for sample in samples]
-        given = [sample[key] for sample in samples if key in sample]
-        is_array = all(isinstance(value, _NUMBERS) for value in given)
-        blank = None
-        if not all(has_key):
-            blank = torch.zeros_like(torch.as_tensor(given[0])) if is_array else None
-            out[f"has_{key}"] = torch.tensor(has_key)
-            _warn_of_blanks(key)
-        values = [sample.get(key, blank) for sample in samples]
+        values = [sample[key] for sample in samples]
+        is_array = all(isinstance(value, _NUMBERS) for value in values)
         out[key] = _stack_arrays(key, values) if is_array else values
     return out
 
 
-@cache
-def _warn_of_blanks(key: str) -> None:
-    filled = f"it is 0 or None in the others, and such a batch has the mask 'has_{key}'"
-    tell_once(f"WARNING: only some samples have the key '{key}': {filled}")
+def with_blanks(sample: dict, blanks: dict) -> dict:
+    """A sample with these values for the keys that it lacks, and `has_KEY` for each of the keys."""
+    flags = {f"has_{key}": np.bool_(key in sample) for key in blanks}
+    added = {key: value for key, value in (flags | blanks).items() if key not in sample}
+    return {**sample, **added}
+
+
+def blank_warning(key: str, source: object, is_array: bool) -> str:
+    """The line about a key that `with_blanks` fills in."""
+    filled = f"it is {'0' if is_array else 'None'} in the others"
+    remedy = f"which a loss can leave out by the batch's 'has_{key}'"
+    return f"WARNING: '{key}' of {source} is not in all training samples: {filled}, {remedy}"
+
+
+def _blanks_of(samples: list[dict]) -> dict:
+    """Zeros or None for the keys that only some samples have. A run fills in those that it saw when
+    it opened its data, so these are rare keys, or those of a subclass.
+    """
+    blanks = {}
+    for key in dict.fromkeys(key for sample in samples for key in sample):
+        given = [sample[key] for sample in samples if key in sample]
+        if len(given) < len(samples) and key not in ("bad", "path", "set"):
+            is_array = all(isinstance(value, _NUMBERS) for value in given)
+            blanks[key] = torch.zeros_like(torch.as_tensor(given[0])) if is_array else None
+            tell_once(blank_warning(key, "the data", is_array))
+    return blanks
 
 
 def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[torch.Tensor]:

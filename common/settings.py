@@ -4,6 +4,7 @@ A run stores them with its weights, under the key "inference". An option overrid
 without them get the script's defaults.
 """
 
+from argparse import Namespace
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,6 +23,13 @@ def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
         value, origin = _find(key, defaults, stored, given)
         parts.append(f"{key} {_as_text(value)} ({origin})")
     return f"settings: {', '.join(parts)}"
+
+
+def fill_in(args: Namespace, defaults: Settings, stored: Settings) -> str:
+    """Set a script's options to what `choose` returns. Returns the line of `describe`."""
+    line = describe(defaults, stored, vars(args))
+    vars(args).update(choose(defaults, stored, vars(args)))
+    return line
 
 
 def _find(key: str, defaults: Settings, stored: Settings, given: Settings) -> tuple[Any, str]:

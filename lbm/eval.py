@@ -209,9 +209,7 @@ def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
     """
     defaults = {"memory_size": memory_size, "refine": False}
     stored = stored_settings(args.checkpoint)
-    line = settings.describe(defaults, stored, vars(args))
-    vars(args).update(settings.choose(defaults, stored, vars(args)))
-    return line
+    return settings.fill_in(args, defaults, stored)
 
 
 def open_model(

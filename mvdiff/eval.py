@@ -34,7 +34,7 @@ from common.gpu import DEVICES
 from common.images import write_image
 from common.progress import Result
 from common.sets.user_set import is_class
-from common.settings import choose, describe
+from common.settings import fill_in
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 
@@ -47,6 +47,9 @@ from .model import Frozen, Sampler, sampler
 from .perceptual import Distance, load_lpips
 from .readers import list_objects
 from .weights import Networks, folder_of, load_model, round_weights
+
+# Released versions had these here
+from common.settings import choose, describe  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
@@ -278,12 +281,9 @@ def open_networks(
 
 def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
     """Fill in the options that were not given. Prints them, and warns of untrained ones."""
-    given = vars(args)
-    lines = [describe(defaults, stored, given)]
-    chosen = choose(defaults, stored, given)
-    given.update(chosen)
-    for guidance in np.atleast_1d(chosen["guidance"]):
-        asked = chosen | {"guidance": guidance}
+    lines = [fill_in(args, defaults, stored)]
+    for guidance in np.atleast_1d(args.guidance):
+        asked = vars(args) | {"guidance": guidance}
         lines += [f"WARNING: {line}" for line in settings.untrained(stored, asked)]
     if dist.is_main():
         print(*dict.fromkeys(lines), sep="\n", flush=True)

@@ -161,7 +161,7 @@ def validate(
 ) -> Result:
     """Scores of the validation samples of a training, which the ranks share: means over all, and
     {"NAME/score": ...} of each data set if there are several; pictures of the first set's first
-    `drawn` samples. ready: see `dataset.prepare`. sources: see `dataset.sources_of`.
+    `drawn` samples. ready: see `dataset.prepare`. sources: see `dataset.held_out_read`.
     """
     size = settings.validation_size(cfg)
     device = next(state.model.parameters()).device

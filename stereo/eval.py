@@ -269,9 +269,7 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
 
 def choose_settings(args: argparse.Namespace, stored: dict) -> str:
     """Set `iters` and `refine` as the weights say, unless given. Returns a line about them."""
-    line = settings.describe(SETTINGS, stored, vars(args))
-    vars(args).update(settings.choose(SETTINGS, stored, vars(args)))
-    return line
+    return settings.fill_in(args, SETTINGS, stored)
 
 
 def table(results: dict[str, dict], mean: str) -> str:

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ..data import Loose
+from ..data import Loose, blank_warning, with_blanks
 from .item import Form
 from .user_set import UserSet
 
@@ -38,21 +38,15 @@ def with_all_keys(
             is_common = len(classes) == len(sets) and all(key in it.always for it in classes)
             if not is_common and key not in partial:
                 partial[key] = form
-                blank = "None" if form.dtype is None else "0"
-                warn(
-                    f"WARNING: '{key}' of {source} is not in all training samples: it is {blank} in"
-                    f" the others, which a loss can leave out by the batch's 'has_{key}'"
-                )
+                warn(blank_warning(key, source, form.dtype is not None))
     if not partial:
         return read
 
     def read_all(*arguments: Any) -> dict[str, Any]:
-        sample = dict(read(*arguments))
-        for key, form in partial.items():
-            sample.setdefault(f"has_{key}", np.bool_(key in sample))
-            if key not in sample:
-                sample[key] = _blank(form, lead, sizes_of(sample))
-        return sample
+        sample = read(*arguments)
+        sizes = sizes_of(sample)
+        blanks = {key: _blank(form, lead, sizes) for key, form in partial.items()}
+        return with_blanks(sample, blanks)
 
     return read_all
 
