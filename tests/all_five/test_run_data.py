@@ -1,0 +1,58 @@
+"""The record of a run's data sets, common/sets/opened.py, in all five trainers."""
+
+import pkgutil
+import shutil
+from collections import Counter
+
+import pytest
+from runs import ROOT, script
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common.sets.opened import RunData
+
+# What lists the samples of a data set, and a set in the layout that replay and val.keep take
+LISTERS = {
+    "lbm": ("lbm.dataset.list_sequences", "movi_f"),
+    "stereo": ("stereo.dataset.list_pairs", "train"),
+    "moge": ("moge.instances.FolderInstances.names", ""),
+    "pi3": ("pi3.dataset.open_reader", ""),
+    "mvdiff": ("mvdiff.dataset.list_objects", ""),
+}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
+    system = SYSTEMS[name]
+    data = tiny_data(tmp_path_factory, name)
+    target, inner = LISTERS[name]
+    other = ROOT / "tests/released/data/pi3" if name == "pi3" else data / inner
+    roots = {
+        key: shutil.copytree(other, tmp_path / key) for key in ("data.replay_from", "val.keep")
+    }
+    list_samples = pkgutil.resolve_name(target)
+    counts = Counter()
+    compared = {}
+
+    def counting(*arguments, **options):
+        counts.update(map(str, [arguments[0].root] if name == "moge" else arguments))
+        return list_samples(*arguments, **options)
+
+    def as_on_two_ranks(sets):
+        compared.update({it.option: it.names() for it in sets.opened})
+        return {}
+
+    monkeypatch.setattr(target, counting)
+    monkeypatch.setattr(RunData, "names", as_on_two_ranks)
+    monkeypatch.setattr("pi3.eval.REFERENCE", 1)
+    options = {"data.replay": 0.5, "val.first": "true", "max_steps": 1, "workers": 0}
+    script(*system.words(data, tmp_path / "run", system.one, system.validate, roots, options))
+    assert [counts[str(root)] for root in roots.values()] == [1, 1]
+    assert len(compared) >= 4 and all(len(compared[key]) for key in roots)
+
+
+def test_replayed_samples_count_as_trained_on(tmp_path, tmp_path_factory):
+    system = SYSTEMS["stereo"]
+    data = tiny_data(tmp_path_factory, "stereo")
+    options = {"data.replay": 0.5, "data.replay_from": data / "val", "max_steps": 1, "workers": 0}
+    output = script(*system.words(data, tmp_path, system.one, system.validate, options))
+    assert "validation samples are trained on" in output
