@@ -201,9 +201,9 @@ def take_largest_size(system: str, cfg: Config) -> float:
 def steps_of(system: str, cfg: Config, gpus: int) -> int:
     """Optimizer steps of the whole training."""
     steps = cfg.get("steps")
-    if system == "lbm":
+    if system == "lbm" and not steps:
         steps = cfg.epochs * max(1, CLIPS // (cfg.batch_size * cfg.accumulation * gpus))
-    if system == "pi3":
+    if system == "pi3" and not steps:
         steps = cfg.epochs * cfg.iters_per_epoch
     if not (steps or cfg.max_steps):
         raise ValueError("the length of an epoch depends on your data: give the plan steps=N")

@@ -9,12 +9,30 @@ import math
 import os
 import re
 import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import yaml
 
+from . import hints
 from .files.disk import decode_text, read_file, write_whole
+
+
+@dataclass(frozen=True, eq=False)
+class Given:
+    """An option as a config file or the command line has set it."""
+
+    name: str  # `data` or `val` if it was given in that short form, else the key
+    key: str
+    value: Any
+    file: Path | None
+
+    @property
+    def typed(self) -> bool:
+        return self.file is None
 
 
 class Config(dict):
@@ -25,6 +43,7 @@ class Config(dict):
     typed: frozenset[str] = frozenset()
     files: tuple[Path, ...] = ()
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
+    given: tuple[Given, ...] = ()  # in the order in which they override each other
     defaults: "Config"
 
     def __init__(self, values=()):
@@ -36,6 +55,10 @@ class Config(dict):
         raise AttributeError(f"the config has no key '{name}'")
 
     __setattr__ = dict.__setitem__
+
+    def last_given(self, key: str) -> Given | None:
+        """The setting of a dotted key that counts; None if it was never set."""
+        return next((option for option in reversed(self.given) if option.key == key), None)
 
 
 Config.defaults = Config()
@@ -197,10 +220,29 @@ OPTIONAL = re.compile(
     "every|keep_last|clip|patience|timeout|steps|gamma|interval|replay|offset|perturbation|objects"
     "|samples|guidance|backbone_lr|betas|num_views|not_to_checkpoint"
 )
+_SHORT = {"data": "data.root", "val": "val.root"}
+
+
+class Shared(NamedTuple):
+    """How a trainer takes the options that all five share: see its command_line.py."""
+
+    keys: tuple[str, ...]  # those that its defaults lack
+    translate: Callable[[Config], None]  # sets its own keys from `Config.given`
+    answers: Mapping[str, str]  # for `hints.answer`
+
+
+class _UnknownKey(ValueError):
+    """The defaults have no such option."""
 
 
 def parse(
-    argv, doc: str, defaults_file: Path, free: tuple = (), nullable: tuple | None = None, counts=()
+    argv,
+    doc: str,
+    defaults_file: Path,
+    free: tuple = (),
+    nullable: tuple | None = None,
+    counts=(),
+    shared: Shared | None = None,
 ) -> Config:
     """The defaults, with the values of every `--config FILE` and then of the command line.
 
@@ -215,6 +257,8 @@ def parse(
     """
     if "--help" in argv or "-h" in argv:
         print(doc.strip())
+        if shared:
+            print(f"\n{hints.SHARED_HELP}")
         print("\nOptions (--key value, --key=value or key=value; section.key where nested):\n")
         print(defaults_file.read_text(encoding="utf-8"))
         raise SystemExit(0)
@@ -223,7 +267,9 @@ def parse(
     aliases = flatten(read(aliases_file)) if aliases_file.exists() else {}
     optional = {name for name, key in aliases.items() if str(key).endswith("?")}
     aliases = {name: key and key.removesuffix("?") for name, key in aliases.items()}
-    words = split_arguments(argv, defaults, aliases | {"config_path": "config"})
+    aliases |= {key: key for key in shared.keys} if shared else {}
+    switches = Config({"freeze_encoder": False} if shared else {})
+    words = split_arguments(argv, defaults | switches, aliases | {"config_path": "config"})
 
     files = {}
     init = None
@@ -246,14 +292,20 @@ def parse(
                 ignored.append(key)
             elif value is not None or key not in optional:
                 try:
-                    assign(config, aliases.get(key, key), value, free)
+                    _take(config, aliases.get(key, key), value, path, aliases, shared)
                 except ValueError as error:
                     raise ValueError(f"config file {path}: {error}") from None
     for key, text in words:
         if key in aliases and aliases[key] is None:
             ignored.append(key)
         elif key != "config":
-            assign(config, key, value_of(text, find(defaults, key)), free, typed=True)
+            is_path = shared and key in (*_SHORT, *_SHORT.values())
+            value = value_of(text, "" if is_path else find(defaults, key))
+            _take(config, key, value, None, aliases, shared)
+    if shared:
+        shared.translate(config)
+    if shared and config.get("overfit") and "patience" not in config.typed:
+        config.patience = 0  # held-out scores are expected to get worse
     if ignored and os.environ.get("RANK", "0") == "0":
         print(f"without effect here: {', '.join(ignored)}")
     values = flatten(config, free)
@@ -265,6 +317,38 @@ def parse(
         if value is not MISSING and (value or 0) < 1:
             raise ValueError(f"{key} must be at least 1, not {value}")
     return config
+
+
+def _take(
+    config: Config, name: str, value, file: Path | None, aliases: dict, shared: Shared | None
+) -> None:
+    """Assign an option of a file or the command line, and record it in `config.given`."""
+    key = name
+    if shared and name in _SHORT and (file is None or isinstance(value, str)):
+        key = _SHORT[name]
+        if isinstance(value, bool):
+            raise ValueError(f"--{name} needs a folder or FILE.py:NAME")
+    given = Given(name, key, wrap(value), file)
+    object.__setattr__(config, "given", (*config.given, given))
+    if shared and key in shared.keys:
+        return
+    answer = hints.answer(key, shared.answers) if shared else ""
+    is_plain = value and not isinstance(value, dict)
+    if answer and is_plain and isinstance(find(config.defaults, key), dict):
+        raise ValueError(f"'{key}' must be a section of keys, not {value!r}: {answer}")
+    try:
+        assign(config, key, value, config.free_sections, given.typed)
+    except _UnknownKey:
+        others = aliases | (_SHORT if shared else {})
+        raise _unknown(key, config.defaults, others, answer) from None
+
+
+def _unknown(key: str, defaults: Config, aliases: dict, answer: str = "") -> _UnknownKey:
+    names = {name: option for name, option in aliases.items() if option}
+    names |= {name: name for name in flatten(defaults)}
+    hint = f"{answer}." if answer else hints.suggestion(key, names)
+    hint = hint or "this trainer has no such option."
+    return _UnknownKey(f"unknown key '{key}': {hint} --help lists every key")
 
 
 def _allows(nullable: tuple | None, key: str) -> bool:
@@ -321,6 +405,9 @@ def value_of(text: str, default):
     try:
         value = read_yaml(text)
     except (yaml.YAMLError, ValueError):
+        if re.fullmatch(r"\[[^{}]*\*[^{}]*\]", text) and not isinstance(default, str):
+            # Patterns, whose leading * is an alias to YAML
+            return [part.strip(" '\"") for part in text[1:-1].split(",")]
         return text
     if isinstance(default, str) and not isinstance(value, bool | None):
         return text  # a name such as 2024_01 or 1e5 stays as typed
@@ -334,8 +421,7 @@ def assign(config: Config, key: str, value, free: tuple, typed: bool = False) ->
         return  # a section of comments alone
     if not any(f"{key}.".startswith(f"{section}.") for section in free):
         if default is MISSING:
-            known = nearest(key, config.defaults)
-            raise ValueError(f"unknown key '{key}': did you mean '{known}'? --help lists every key")
+            raise _unknown(key, config.defaults, {})
         value = fit(value, default, key)
         signed = isinstance(default, int | float) and default < 0
         if isinstance(value, int | float) and not (signed or value >= 0):  # NaN is refused, too

@@ -12,9 +12,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import tee
+from itertools import islice, tee
 from typing import Any
 
 import cv2
@@ -85,6 +86,11 @@ def fit_accumulation(cfg) -> None:
         fault = f"needs accumulation {accumulation}, not {cfg.accumulation}"
         raise ValueError(f"total_batch_size {total} {fault}: leave one of the two out")
     cfg.accumulation = accumulation
+
+
+def overfits(cfg) -> bool:
+    """Whether `overfit` is on. A caller's own options may lack it, or be no dict."""
+    return isinstance(cfg, dict) and cfg.get("overfit") is True
 
 
 def plan(cfg, first_step: int, last_step: int) -> Iterator[list[int]]:
@@ -180,6 +186,7 @@ class Batches:
 
     Failure if the data stays unreadable, or above `max_bad_fraction`. Given the run's StepGuard, it
     reads two steps ahead, so that all ranks can stop and save before the step that has no data.
+    With `overfit`, every step gets the batches of the plan's first step.
     """
 
     def __init__(
@@ -196,6 +203,10 @@ class Batches:
         self.named = set()
         self._samples = Guarded(read)
         self._plan = iter(plan)
+        self._overfits = overfits(cfg)
+        if self._overfits:
+            self._plan = islice(self._plan, cfg.accumulation)
+            log.text("overfit: every step repeats the batches of the first one")
         self._guard = guard
         self._ready: deque[list[dict]] = deque()  # steps that have been read
         self._end: Exception | None = None  # why no step follows them
@@ -212,6 +223,8 @@ class Batches:
         if self._end and not self._ready:
             raise self._end
         batches = self._ready.popleft()
+        if self._overfits:  # keep a copy, as a step may change its batches in place
+            self._ready.append([deepcopy(batch) | {"bad": []} for batch in batches])
         self._used_bad += sum(len(batch["bad"]) for batch in batches)
         watch.at(self.next_step, "train step")
         dist.seed_step(self.cfg.seed, self.next_step, dist.rank())

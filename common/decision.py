@@ -148,11 +148,33 @@ def _differences(then: Record, now: Record) -> list[Change]:
     for key in now.options | then.options:
         before = then.options.get(key, "unset")
         after = now.options.get(key, "unset")
+        if (key, before, after) == ("steps", "unset", None):  # lbm and pi3 up to 0.10
+            continue
         if before == after or (key in _TOTAL and has_same_total):
             continue
         if not (matches(key, PATHS) and _is_same_path(before, after)):
             differences.append(Change(key, before, after))
-    return differences
+    return _with_one_length(differences, then, now)
+
+
+def _with_one_length(differences: list[Change], then: Record, now: Record) -> list[Change]:
+    """If one of the two counts in epochs and the other in steps, compare them in steps."""
+    if bool(then.options.get("steps")) == bool(now.options.get("steps")):
+        return differences
+    steps_per_epoch = then.steps_per_epoch or now.steps_per_epoch
+    before, after = (_length(record.options, steps_per_epoch) for record in (then, now))
+    if not after:  # the length of an epoch is not known yet
+        after = before
+    spellings = list(LENGTH)
+    if now.options.get("data.num_resolution", 0) <= 0:  # else pi3's epochs also choose image sizes
+        spellings.append("iters_per_epoch")
+    others = [change for change in differences if change.key not in spellings]
+    return others if before == after else [Change("steps", before, after), *others]
+
+
+def _length(options: dict[str, Any], steps_per_epoch: int | None) -> int:
+    epoch = options.get("iters_per_epoch") or steps_per_epoch or 0
+    return options.get("steps") or (options.get("epochs") or 0) * epoch
 
 
 def _is_by_user(key: str, then: Record, now: Record, command: Command) -> bool:

@@ -26,6 +26,7 @@ from torch import nn
 
 from . import aside, config, data, dist, launch, ranks, source, watch
 from .checkpoint import Checkpoints
+from .command_line import warnings_of
 from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
 from .log import Logger
 from .origin import with_digests
@@ -52,6 +53,8 @@ class Run:
         self._hosts = ranks.compare_commands(cfg, kinds, self._code)
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
+        for line in warnings_of(cfg):
+            self.log.text(line)
         folder = self.log.folder / "checkpoint"
         self.checkpoints = Checkpoints(folder, cfg.keep_last, cfg.keep_every, self.log.text)
         self.earlier: Path | None = None  # where `start` has moved an earlier run
@@ -268,8 +271,10 @@ class Run:
 
     def data_steps(self, last_step: int) -> tuple[int, int]:
         """The first and the last step for `data.plan`, which counts a step's samples as they are
-        now. They differ from the run's own steps only if that number has changed.
+        now. They differ from the run's own only if that number has changed, or with `overfit`.
         """
+        if data.overfits(self.cfg):
+            return 0, 1
         return self._step + self._now.shift, last_step + self._now.shift
 
     # ------------------------------------------------------------------------------ the workspace

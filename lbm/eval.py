@@ -32,6 +32,7 @@ from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
 
 from . import agreement, baselines, held_out
+from .command_line import SHARED
 from .draw import held_out_row
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
@@ -221,7 +222,8 @@ def open_model(
     """The network that these options mean. dtype: it will only run under autocast to this one."""
     shape = {}
     if args.config:
-        shape = config.parse(["--config", args.config], "", DEFAULTS).model | {"msda": "auto"}
+        cfg = config.parse(["--config", args.config], "", DEFAULTS, shared=SHARED)
+        shape = cfg.model | {"msda": "auto"}
     model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
     if dtype:
         model = round_weights(model, dtype).to(device)

@@ -21,6 +21,7 @@ from torch import nn
 
 from common import config, data, dist
 from common.checkpoint import Checkpoints
+from common.command_line import warn_if_frozen
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
@@ -34,6 +35,7 @@ from common.zoo.lora import add_lora
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
+from .command_line import SHARED, warn_of_small_factor
 from .compiling import compile_regions
 from .dataset import open_data, training_data, videos_in
 from .draw import draw_batch
@@ -72,7 +74,7 @@ def main() -> None:
     sets = _open_run_data(cfg, run)
     samples = len(sets.train)
     steps_per_epoch = _epoch_length(cfg, run, samples)
-    total_steps = cfg.epochs * steps_per_epoch
+    total_steps = cfg.steps or cfg.epochs * steps_per_epoch
 
     # Model
     model = _build_model(cfg, run, steps_per_epoch)
@@ -83,6 +85,7 @@ def main() -> None:
     tell_kernel(cfg.model.msda, device, log.text)
 
     # Optimizer
+    warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
 
     # Resume
@@ -137,7 +140,7 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
+    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE, shared=SHARED)
     cfg.backbone_lr = cfg.backbone_lr or 0.0
     if cfg.train_visibility not in (None, True, False):
         raise ValueError(f"train_visibility must be true, false or null: {cfg.train_visibility}")
@@ -155,6 +158,7 @@ def _complete_options(cfg, run: Run) -> None:
         cfg.val.keep = "off"
     if cfg.validation and _names_other_weights(cfg, run.saved):
         run.saved = None  # `init` is scored
+    warn_of_small_factor(cfg, run.log.text)
     earlier.keep_random_backbone(cfg, run.saved, run.log)
     earlier.keep_batch_statistics(cfg, run.saved)
     if cfg.init:

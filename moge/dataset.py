@@ -9,7 +9,6 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
         runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-import difflib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from common import config, data
+from common import config, data, hints
 from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
@@ -55,8 +54,9 @@ class Source:
     def __init__(self, entry: dict, section: dict):
         for key in entry:
             if key not in OWN + SHARED:
-                near = difflib.get_close_matches(key, OWN + SHARED, 1, 0)[0]
-                raise ValueError(f"data.datasets: unknown key '{key}', did you mean '{near}'?")
+                hint = hints.suggestion(key, {name: name for name in OWN + SHARED})
+                hint = hint or f"an entry takes {', '.join(OWN + SHARED)}"
+                raise ValueError(f"data.datasets: unknown key '{key}', {hint}")
         for key in ("path", "label_type"):
             if not entry.get(key):
                 raise ValueError(f"data.datasets: {entry} needs a {key}")

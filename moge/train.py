@@ -25,6 +25,7 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
+from common.command_line import warn_if_frozen
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
@@ -37,6 +38,7 @@ from common.zoo.lora import add_lora
 
 from . import earlier, official
 from .baselines import constant_plane
+from .command_line import SHARED
 from .compiling import compile_regions
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
@@ -86,6 +88,7 @@ def main() -> None:
     _initialise(model, cfg, run)
 
     # Optimizer
+    warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
 
     # Resume
@@ -135,7 +138,7 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE)
+    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, shared=SHARED)
     official.translate(cfg)
     official.fit_saving(cfg, words)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)

@@ -73,7 +73,14 @@ def build_model(cfg) -> MoGe:
     if "remap_output" not in cfg.model:
         remedy = "name all arguments that matter, as configs/v1.json does"
         raise ValueError(f"a config file replaces the section `model` whole: {remedy}")
-    return build(cfg.model, cfg.model_version, cfg.checkpointing)
+    if cfg.get("freeze_encoder") is False:
+        options = encoder_section(cfg.model).get("encoder_options") or {}
+        if options.get("trained_blocks") == 0:
+            options["trained_blocks"] = None
+    model = build(cfg.model, cfg.model_version, cfg.checkpointing)
+    if cfg.get("freeze_encoder"):
+        model.backbone.requires_grad_(False)
+    return model
 
 
 def has_refiner(names: Iterable[str]) -> bool:

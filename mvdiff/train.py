@@ -37,6 +37,7 @@ from common.zoo.find import find_weights
 from . import settings
 from .augment import compose
 from .baselines import repeat_input
+from .command_line import SHARED
 from .compiling import compile_regions
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import sample_others, sampler, validate
@@ -89,7 +90,7 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    roots = weights_folders(cfg)
+    roots = weights_folders(cfg, run.resumed_folder, log.text)
     frozen = _load_frozen(cfg, roots)  # the data is prepared for these networks
 
     # Data
@@ -163,7 +164,7 @@ def main() -> None:
 
 def parse(words: list[str]) -> config.Config:
     """The configuration of a command line; what other trainers write for a value becomes ours."""
-    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN, _NULLABLE, ["val.batch_size"])
+    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN, _NULLABLE, ["val.batch_size"], SHARED)
     if cfg.model.num_views is None:  # as in configs of the first version
         cfg.model.num_views = cfg.defaults.model.num_views
     if cfg.amp == "no":

@@ -13,7 +13,7 @@ import json
 import re
 import shutil
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -286,15 +286,32 @@ def stored_config(unet_config: dict, cfg, frozen: Frozen) -> dict:
 # ------------------------------------------------------------------------------ a start
 
 
-def weights_folders(cfg) -> dict[str, str]:
-    """{part: the folder that its weights come from}."""
+def weights_folders(
+    cfg, resumed: Path | None = None, warn: Callable[[str], None] = print
+) -> dict[str, str]:
+    """{part: the folder that its weights come from}. resumed: the checkpoint folder of a resumed
+    run, whose pipeline/ replaces the parts that are gone.
+    """
     start = folders_of(cfg.init)
     roots = {part: cfg.parts[part] or start[part] for part in PARTS}
+    pipeline = resumed and resumed.with_name("pipeline")
+    if pipeline and pipeline.is_dir():
+        gone = [part for part, root in roots.items() if not _has_part(root, part)]
+        roots |= dict.fromkeys(gone, str(pipeline))
+        if gone:
+            warn(f"`init` no longer provides {', '.join(gone)}: using {pipeline}")
     for part, root in roots.items():
         if root is None:
             remedy = f"give --init FOLDER, with {'/ '.join(PARTS)}/ in it"
             raise ValueError(f"no weights for {part}: {remedy}")
     return roots
+
+
+def _has_part(root: str | Path | None, part: str) -> bool:
+    try:
+        return root is not None and bool(read_config(root, part))
+    except OSError:
+        return False
 
 
 def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:

@@ -207,7 +207,8 @@ def plan(cfg, first_step: int, last_step: int) -> Iterator[list[tuple[int, int, 
         raise ValueError(f"data.image_num_range {fewest} to {most}: a sample has {limits}")
     options = cfg.data
     ranges = options.pixel_count_range, options.aspect_ratio_range
-    for step in range(first_step, last_step):
+    steps = [0] if data.overfits(cfg) else range(first_step, last_step)
+    for step in steps:
         rng = data.rng(cfg.seed, step, -1)  # a stream that no sample has
         views = int(rng.integers(fewest, min(most, cfg.batch_size) + 1))
         if options.resolution:

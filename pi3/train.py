@@ -25,6 +25,7 @@ from torch import Tensor, nn
 
 from common import config, data, dist
 from common.checkpoint import Checkpoints
+from common.command_line import warn_if_frozen
 from common.log import Logger, due
 from common.record import OptionKinds
 from common.run import Run
@@ -35,6 +36,7 @@ from common.validation import Validation
 from common.zoo.lora import add_lora
 
 from . import agreement, earlier, preserve, settings
+from .command_line import SHARED
 from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
 from .compiling import compile_regions, transformer_blocks
 from .dataset import open_data, plan, prepare, training_data, with_held_out
@@ -75,7 +77,7 @@ def main() -> None:
     # Data
     sets = _open_run_data(cfg, run)
     samples = sum(map(len, sets.train.readers))
-    total_steps = cfg.epochs * cfg.iters_per_epoch
+    total_steps = cfg.steps or cfg.epochs * cfg.iters_per_epoch
 
     # Model
     _complete_options(cfg, run)  # may download weights, so missing data is reported first
@@ -89,6 +91,7 @@ def main() -> None:
     ready = _batch_preparer(cfg, device)
 
     # Optimizer
+    warn_if_frozen(cfg, model.encoder, log.text)
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
     state.inference = settings.of_run(cfg, run.saved, sets.held_out)
@@ -143,7 +146,7 @@ def parse(words: list[str]) -> config.Config:
     """The configuration. Official commands name a recipe, train=NAME: here it is a config file."""
     as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
     words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
-    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE)
+    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE, shared=SHARED)
     cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
     if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
         cfg.checkpoint = "none"

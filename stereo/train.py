@@ -23,6 +23,7 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
+from common.command_line import warn_if_frozen
 from common.draw import sample_sheet
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
@@ -35,6 +36,7 @@ from common.validation import Validation
 
 from . import earlier
 from .baselines import sgbm
+from .command_line import SHARED
 from .compiling import compile_regions
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
@@ -80,6 +82,7 @@ def main() -> None:
     last_step = run.decide(cfg.steps, samples)
 
     # Optimizer
+    warn_if_frozen(cfg, model.feature.stages, log.text)
     state = build_state(model.to(device), cfg, log)
 
     # Resume
@@ -126,7 +129,7 @@ def main() -> None:
 
 
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, _COUNTS)
+    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, _COUNTS, SHARED)
     check_losses(cfg.loss, cfg.train_iters)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     if cfg.amp == "on":

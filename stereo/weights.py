@@ -148,6 +148,9 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     if frozen:
         log.text("batch norms keep their statistics (bn: frozen)")
     model = FoundationStereo(**cfg.model, checkpointing=cfg.checkpointing, bn_frozen=frozen)
+    if cfg.get("freeze_encoder"):
+        model.feature.stem.requires_grad_(False)
+        model.feature.stages.requires_grad_(False)
     model.inference_settings = about.get("inference", {})
     if saved is None:
         for line in initial_weights(model, weights, cfg):

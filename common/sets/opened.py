@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from .. import dist
+from .. import config, dist
 from ..log import Logger
 from ..ranks import Names
 from ..replay import Open, with_named_replay
@@ -142,9 +142,19 @@ class RunData:
         for name, extra in keys.items():
             if extra:
                 log.text(f"{name} has the extra keys {', '.join(extra)}")
+        for it in self.validated:
+            log.text(self._describe_scored(it))
         if self.validated:
             trained = (path for it in self.trained for path in it.paths())
             warn_if_shared(log, trained, (path for it in self.validated for path in it.paths()))
+
+    def _describe_scored(self, opened: Opened) -> str:
+        root = config.find(self.cfg, opened.option)
+        source = root if isinstance(root, str) else opened.option
+        paths = iter(opened.paths())
+        first = next(paths, "nothing")
+        more = sum(1 for _ in paths)
+        return f"validation data ({source}): {first}" + (f" and {more} more" if more else "")
 
     def reader(self, log: Logger) -> Read:
         """read(key, attempt) of the training samples: mixed with replay, all with the same keys."""

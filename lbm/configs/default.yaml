@@ -62,12 +62,14 @@ train_visibility: null               # whether the clips of data.root train visi
                                      # starts from weights and the clips mark no point as hidden, which would teach "always visible"
 
 # Recipe
-epochs: 150                          # passes over the training sequences: the length of the schedule
+steps: null                          # length of the schedule; null: set by `epochs`
+epochs: 150                          # passes over the training sequences
 batch_size: 4                        # clips a GPU
 accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # clips of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-4                           # AdamW; a warm-up over 1 % of the steps, then a cosine to 0
-backbone_lr: 1.0                     # factor on it for the backbone; 0 freezes it with its batch statistics
+backbone_lr: 1.0                     # factor on it for the backbone; 0 freezes it with its batch statistics.
+                                     # --encoder_lr RATE and --freeze_encoder set this factor
 weight_decay: 1.0e-5
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
@@ -86,13 +88,14 @@ lora: null                           # fine-tune only LoRA factors of this rank,
 lora_layers: ["*"]                   # the linear layers that get them, by name
 validation: false                    # score the checkpoint, or init, and stop
 seed: 42                             # of data, initial weights and dropout
-max_steps: null                      # stop after this many steps in total; the schedule stays that of `epochs`
+max_steps: null                      # stop after this many steps in total; the schedule stays the same
+overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
 patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
-log_every: 20                        # steps; 0, here and below: never
-save_every: 700                      # null: once an epoch
-validate_every: 700                  # null: once an epoch
-vis_every: 700                       # images of predictions
+log_every: 20                        # steps; 0: only at the end
+save_every: 700                      # 0: only at the end; null: once an epoch
+validate_every: 700                  # 0: only at the end; null: once an epoch
+vis_every: 700                       # images of predictions; 0: never
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

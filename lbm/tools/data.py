@@ -41,6 +41,7 @@ from common.sets import check_files, survey, verdict
 from common.sets.user_set import is_class
 
 from .. import agreement
+from ..command_line import SHARED
 from ..dataset import KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
@@ -368,7 +369,7 @@ def main() -> None:
         clips, bad = convert(args.source, args.out, *given)
         print(f"{len(clips)} clips in {args.out}/kubric, videos in {args.out}/tapvid_davis.pkl")
     elif args.command == "check":
-        cfg = config.parse(rest, __doc__, DEFAULTS)
+        cfg = config.parse(rest, __doc__, DEFAULTS, shared=SHARED)
         resize = cfg.data.resize is not False  # null: as in a new training
         dataset = open_data(cfg, root=args.root, check=False, resize=resize)
         with check_files.writing(args):

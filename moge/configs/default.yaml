@@ -91,6 +91,7 @@ low_resolution_training_steps: 50000 # until this step use the lowest number of 
 batch_size: 8                        # images a GPU
 accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # images of one step on all GPUs together; sets `accumulation` for any number of GPUs
+freeze_encoder: null                 # true | false | null: as encoder_options.trained_blocks in `model` or `init` says
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 amp: "off"                           # fp16, the fastest | bf16, with points decoded in float32 | on (bf16 where the device has it) | off
 allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published
@@ -114,12 +115,13 @@ lora: null                           # fine-tune only LoRA factors of this rank,
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and the losses' random choices
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
+overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
 patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
-log_every: 100                       # steps; 0, here and below: never
-save_every: 10000
-validate_every: 10000
-vis_every: 0                         # images of predictions
+log_every: 100                       # steps; 0: only at the end
+save_every: 10000                    # 0 or null: only at the end
+validate_every: 10000                # 0 or null: only at the end
+vis_every: 0                         # images of predictions; 0: never
 num_vis_images: 32                   # how many training images are drawn
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this

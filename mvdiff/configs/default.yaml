@@ -104,12 +104,13 @@ workspace: workspace/mvdiff          # config.yaml, log.txt, metrics.jsonl, tb/,
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 seed: 42                             # of data, initial weights, noise and sampling
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
+overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
 patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
-log_every: 50                        # steps; 0, here and below: never
-save_every: 5000
-validate_every: 1250
-vis_every: 0                         # images between validations, without scores; validations draw them anyway
+log_every: 50                        # steps; 0: only at the end
+save_every: 5000                     # 0 or null: only at the end
+validate_every: 1250                 # 0 or null: never, not even at the end
+vis_every: 0                         # images between validations, without scores; validations draw them anyway; 0: never
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

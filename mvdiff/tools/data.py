@@ -250,7 +250,8 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     counts = dist.all_sum(counts)
     if dist.is_main():
         entries = f"{counts['written']:.0f} entries written, {counts['kept']:.0f} kept"
-        print(f"{entries} in {cache.folder}; train with --data.cache {system.quote(root)}")
+        replay = " --data.replay 0" if cfg.data.replay else ""  # which needs images
+        print(f"{entries} in {cache.folder}; train with --data.cache {system.quote(root)}{replay}")
     return [line for lines in dist.gather(bad) for line in lines]
 
 

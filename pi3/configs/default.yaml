@@ -187,13 +187,14 @@ freeze_encoder: true
 keep_features: false                 # run a frozen encoder once for each image, needs data.augment false; up to 4 GB of memory
 conf_freeze: true                    # with model.train_conf: train only the confidence head
 conf_init: random                    # if `init` has no confidence head: random | point_decoder: a copy of the point head's
-epochs: 80                           # the schedule has epochs x iters_per_epoch steps
+steps: null                          # length of the schedule; null: epochs x iters_per_epoch
+epochs: 80
 iters_per_epoch: 800
 batch_size: 64                       # IMAGES a GPU: as many samples as fit
 accumulation: 1                      # gradient accumulation: batches of one optimizer step
 total_batch_size: null               # images, at most, of one step on all GPUs together; sets `accumulation` for any number of GPUs
 lr: 5.0e-5                           # AdamW; a cosine to lr / 100000
-encoder_lr: 5.0e-6                   # where the encoder trains
+encoder_lr: 5.0e-6                   # needs freeze_encoder: false
 weight_decay: 0.05                   # not on biases and other vectors
 betas: [0.9, 0.999]
 cycle_momentum: true                 # the first beta goes from 0.85 to 0.95 instead, as in the published runs
@@ -218,13 +219,14 @@ lora: null                           # fine-tune only LoRA factors of this rank,
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 666                            # of data and initial weights
 max_steps: null                      # stop after this many steps in total; the schedule stays the same
+overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
 patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 16                          # loader processes a GPU
-log_every: 10                        # steps; 0, here and below: never
-save_every: null                     # null: every `ckpt_interval` epochs
+log_every: 10                        # steps; 0: only at the end
+save_every: null                     # 0: only at the end; null: every `ckpt_interval` epochs
 ckpt_interval: 1                     # epochs
-validate_every: null                 # null: once an epoch
-vis_every: 800                       # images of predictions
+validate_every: null                 # 0: only at the end; null: once an epoch
+vis_every: 800                       # images of predictions; 0: never
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

@@ -4,7 +4,7 @@
 # python pi3/train.py --config pi3/configs/own.yaml data.folder.root=my_sequences
 # It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `init=base` needs no GPU
 # Pi3X, for lengths in metres, and known cameras and depth beside the images: `init=x`
-name: pi3_own
+name: pi3_own                        # the run goes to outputs/pi3_own, unless --workspace names another folder
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}
   resolution: null                   # 100,000 to 255,000 pixels, as in stage highres

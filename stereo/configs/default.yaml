@@ -75,6 +75,7 @@ optimizer:                           # a class of torch.optim; a parameter goes 
 lr_scheduler:                        # a class of torch.optim.lr_scheduler; epoch: steps so far, steps: all
   type: LambdaLR
   params: {lr_lambda: "min((epoch + 1) / 1000, 1) * Piecewise((1, epoch < 0.8 * steps), (0.1, True))"}
+freeze_encoder: false                # do not train the EdgeNeXt; --encoder_lr gives it a group of its own. The ViT never trains
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 bn: null                             # batch norms: train | frozen; null: frozen where weights are given, else train
 ema: true                            # save and validate a moving average of the weights
@@ -98,12 +99,13 @@ lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and dropout
 max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
 max_steps_per_run: null              # stop after this many steps since the start of the process
+overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
 patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
 workers: 8                           # loader processes a GPU
-log_every: 100                       # steps; 0, here and below: never
-save_every: 5000
-validate_every: 5000
-vis_every: 5000                      # images of predictions, 13 MB each time
+log_every: 100                       # steps; 0: only at the end
+save_every: 5000                     # 0 or null: only at the end
+validate_every: 5000                 # 0 or null: only at the end
+vis_every: 5000                      # images of predictions, 13 MB each time; 0: never
 num_vis_images: 16
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this

@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")  # in the order of preference
+_REMEDY = "name other weights; those of train.py need tools/convert.py first, which merges LoRA"
 # Official training files also hold their options and numpy scalars, whose module has had two names
 SCALAR = np.float64(0).__reduce__()[0]
 HARMLESS: list[Any] = [argparse.Namespace, np.dtype, SCALAR]
@@ -37,7 +38,7 @@ def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
         for file in files:
             if (path / file).is_file():
                 return path / file
-        raise FileNotFoundError(f"{name}: no {' or '.join(files)} in it: name other weights")
+        raise FileNotFoundError(f"{name}: no {' or '.join(files)} in it: {_REMEDY}")
     on_hub = re.fullmatch(r"(\w[\w.-]*/\w[\w.-]*)(?:/(.+))?", str(name))
     if not on_hub or Path(path.parts[0]).is_dir():
         raise FileNotFoundError(f"{name}: no such file or folder, nor owner/model on Hugging Face")
@@ -114,5 +115,5 @@ def load_weights(
             faults.append(f"{name} is {'missing' if name in own else 'unexpected'}")
     if faults:
         found = f"{len(faults)} differences, the first: {faults[0]}"
-        raise ValueError(f"{origin}: weights of another network ({found}): name other weights")
+        raise ValueError(f"{origin}: weights of another network ({found}): {_REMEDY}")
     module.load_state_dict(weights, strict=False)

@@ -1,0 +1,184 @@
+"""Helpers with which each folder's command_line.py translates the shared options to its own keys.
+
+That happens once, while parsing, so a run stores the same config for either spelling.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from . import config
+from .config import Config, Given
+from .files import storage
+from .sets.user_set import is_class
+
+
+def put(cfg: Config, option: Given, key: str, value: Any) -> None:
+    """Set a key on behalf of a shared option, unless a later file or argument has set it."""
+    if not is_overridden(cfg, option, key):
+        config.assign(cfg, key, value, cfg.free_sections, option.typed)
+
+
+def is_overridden(cfg: Config, option: Given, key: str) -> bool:
+    """Whether `key`, or a section that contains it, was set after the option."""
+    later = cfg.given[cfg.given.index(option) + 1 :]
+    return any(f"{key}.".startswith(f"{it.key}.") for it in later)
+
+
+def put_default(cfg: Config, option: Given, key: str, value: Any) -> None:
+    """`put` for a value that the option only implies: a typed one wins in any position."""
+    if not is_typed(cfg, key):
+        put(cfg, option, key, value)
+
+
+def is_typed(cfg: Config, key: str) -> bool:
+    """Whether the command line sets `key`, or a section that contains it."""
+    return any(it.typed and f"{key}.".startswith(f"{it.key}.") for it in cfg.given)
+
+
+# ------------------------------------------------------------------------------ data
+
+
+def path_of(option: Given) -> str:
+    if not isinstance(option.value, str):
+        raise ValueError(f"'{option.name}' needs a folder or FILE.py:NAME, not {option.value}")
+    return option.value
+
+
+def inside(root: str, name: str) -> str | None:
+    """The path of a file or folder in a data set, which may be packed; None if there is none."""
+    if is_class(root):
+        return None
+    try:
+        path = storage.open_root(root) / name
+    except FileNotFoundError:  # an address without a data set, which its reader reports
+        return None
+    exists = storage.is_dir(path) or storage.is_file(path)
+    return f"{root.rstrip('/')}/{name}" if exists else None
+
+
+def beside(path: str, name: str) -> str:
+    """The path with another last part. Unlike `Path.with_name`, this keeps s3:// intact."""
+    return path[: path.rindex(Path(path).name)] + name
+
+
+def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
+    """ValueError if the config has several data sets. keys: those to use instead of the option."""
+    if count > 1:
+        fault = f"'{option.name}' names one data set, but the config mixes {count}"
+        more = " and so on" if len(keys) > 3 else ""
+        raise ValueError(f"{fault}: set {', '.join(keys[:3])}{more}")
+
+
+def only_entry(cfg: Config, option: Given, new: dict[str, Any]) -> str:
+    """The key of the entry in `data.datasets` or `val.datasets` that `data.root` or `val.root`
+    stands for. new: the entry for an empty list.
+    """
+    section = option.key.partition(".")[0]
+    used = _entries_in_use(cfg, section)
+    count = max(len(used), len(_entries_in_use(cfg, "data")))
+    keys = [f"{key}.path" for key in used] or [f"'{section}.datasets=[{{path: PATH}}]'"]
+    refuse_mixture(option, count, keys)
+    if not used:
+        cfg[section].datasets = [Config(new)]
+    return used[0] if used else f"{section}.datasets.0"
+
+
+def _entries_in_use(cfg: Config, section: str) -> list[str]:
+    entries = enumerate(cfg[section].datasets or [])
+    return [f"{section}.datasets.{i}" for i, entry in entries if entry.get("weight") != 0]
+
+
+def follows_data(cfg: Config, data: Given, former: str | None) -> bool:
+    """Whether `val.datasets` names no data of its own, and so is to follow `data.root`. former: the
+    held-out part of the training set that `data.root` replaces.
+    """
+    key = "val.datasets.0.path"
+    if cfg.last_given("val.root") or is_typed(cfg, key) or is_overridden(cfg, data, key):
+        return False
+    return [entry.get("path") for entry in cfg.val.datasets or []] in ([], [None], [former])
+
+
+# ------------------------------------------------------------------------------ optimization
+
+
+def number_of(option: Given) -> float:
+    value = config.fit(option.value, 0.0, option.name)
+    if not isinstance(value, float) or not 0 <= value < math.inf:
+        raise ValueError(f"'{option.name}' must be a number >= 0, not {option.value}")
+    return value
+
+
+def check_steps(cfg: Config) -> None:
+    """Check the type of `steps` where its default is null."""
+    cfg.steps = config.fit(cfg.steps, 1, "steps")
+    if cfg.steps is not None and cfg.steps < 1:
+        raise ValueError(f"steps must be at least 1, not {cfg.steps}")
+
+
+def check_loss_rows(cfg: Config) -> None:
+    """Refuse loss.NAME=WEIGHT, as other trainers take it, where `loss` is a table."""
+    for label, row in cfg.loss.items():
+        if row is not None and not isinstance(row, dict | list):
+            remedy = "weights are set as loss.LABEL_TYPE.TERM.weight, see --help"
+            raise ValueError(f"'loss.{label}' must be a section of loss terms, not {row}: {remedy}")
+
+
+def groups_naming(cfg: Config, words: Sequence[str]) -> list[int]:
+    """The groups in `optimizer.params` that have one of the words in each `include` pattern."""
+    found = []
+    for number, group in enumerate(cfg.optimizer.params):
+        patterns = (group.get("params") or {}).get("include", ["*"])
+        if all(any(word in pattern for word in words) for pattern in patterns):
+            found.append(number)
+    return found
+
+
+def add_group(cfg: Config, patterns: Sequence[str]) -> int:
+    """Move parameters to a new last group, with the options of the first. Returns its index."""
+    groups = cfg.optimizer.params
+    for group in groups:
+        group.params = group.get("params") or Config()
+        group.params.exclude = [*group.params.get("exclude", []), *patterns]
+    groups.append(Config(groups[0] | {"params": {"include": list(patterns)}}))
+    return len(groups) - 1
+
+
+# ------------------------------------------------------------------------------ warnings
+
+
+def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None]) -> None:
+    """Warn of a typed `encoder_lr` if no parameter of the encoder trains."""
+    option = cfg.last_given("encoder_lr")
+    trains = any(parameter.requires_grad for parameter in encoder.parameters())
+    if option and option.typed and option.value and not trains:
+        needs = ["freeze_encoder=false"]
+        if cfg.lora:
+            needs.append("lora=null")
+        if cfg.get("conf_freeze") and cfg.model.train_conf:
+            needs.append("conf_freeze=false")
+        fault = "encoder_lr has no effect, as the encoder is frozen"
+        warn(f"WARNING: {fault}: it trains with {' '.join(needs)}")
+
+
+def warnings_of(cfg: Config) -> Iterator[str]:
+    """Lines about options that probably do not do what the user expects."""
+    epochs = cfg.last_given("epochs")
+    if epochs and cfg.get("steps") and (epochs.typed or _is_after_steps(cfg, epochs)):
+        remedy = "set steps=null to count in epochs"
+        yield f"WARNING: epochs has no effect, as steps is {cfg.steps}: {remedy}"
+    workspace = cfg.last_given("workspace")
+    if workspace and workspace.file and workspace.file.name == "config.yaml":
+        folder = workspace.file.parent
+        if (folder / "checkpoint").is_dir() and folder.resolve() != Path(cfg.workspace).resolve():
+            fault = f"{workspace.file} names another workspace, {cfg.workspace}"
+            yield f"WARNING: {fault}: to resume the run in {folder}, add --workspace {folder}"
+
+
+def _is_after_steps(cfg: Config, epochs: Given) -> bool:
+    """Whether a file sets `epochs` alone, and nothing sets `steps` later."""
+    sets_both = any(it.key == "steps" and it.file == epochs.file for it in cfg.given)
+    return not sets_both and not is_overridden(cfg, epochs, "steps")

@@ -1,0 +1,104 @@
+"""What the trainers say about their options: the start of --help, and hints for unknown keys."""
+
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+
+SHARED_HELP = """\
+Options of all five trainers:
+  --config FILE      a recipe, such as configs/own.yaml; later files override earlier ones
+  --init WEIGHTS     weights to start from: small, base, a file, or a run's folder
+  --data PATH        training data: the output of `tools/data.py convert`, or FILE.py:NAME
+  --val PATH         validation data; default: the held-out part of --data
+  --steps N          length of the whole schedule; --max_steps stops earlier
+  --batch_size N     samples per GPU (pi3: images)
+  --lr RATE          peak learning rate
+  --encoder_lr RATE  peak learning rate of the encoder (not in mvdiff)
+  --freeze_encoder   do not train the encoder (not in mvdiff)
+  --weight_decay X   weight decay
+  --lora RANK        fine-tune with LoRA
+  --overfit          repeat the first step's batches, to check that the loss falls
+  --workspace OUT    the run's folder; the same command resumes it"""
+
+# What other trainers call their options, by topic. The first match counts.
+_TOPICS = {
+    "output": "out output out_dir outdir output_dir save_dir log_dir logdir name",
+    "resume": "resume resume_from* auto_resume",
+    "device": "device devices gpu gpus num_gpus cuda cpu",
+    "length": "epochs num_epochs max_epochs iters_per_epoch iters iterations num_steps",
+    "stop": "max_steps_per_run",
+    "precision": "amp_dtype precision mixed_precision fp16 bf16",
+    "mismatch": "init_strict",
+    "saving": "ckpt_interval",
+    "schedule": "warmup* lr_warmup* lr_scheduler lr_scheduler.* scheduler",
+    "ema": "ema ema_decay ema_warmup use_ema",
+    "rate": "learning_rate optimizer.params.0.lr",
+    "encoder": "encoder_lr backbone_lr freeze_encoder freeze_backbone trained_stages",
+    "optimizer": "optimizer optimizer.* betas eps",
+    "exclude": "data.exclude data.*.exclude data.invalid_list",
+    "validation": "val.dataset val.datasets val.datasets.* data.*.test_root",
+    "data": "data.datasets data.datasets.* data.*.root data.path data_dir data_root dataset",
+    "scored": "val.videos val.pairs val.images val.objects val.samples val.samples.*",
+    "size": "data.resolution data.image_sizes model.input_size data.area_range image_size",
+    "augmentation": "data.augment data.image_augmentation",
+    "pretrained": "resnet18 backbone_weights encoder_weights cnn_checkpoint vit_checkpoint",
+    "preserve": "preserve train_visibility",
+}
+# The answers that hold in all five. Each folder's command_line.py has the others.
+_ANSWERS = {
+    "output": "--workspace sets the run's folder",
+    "resume": "run the same command again to resume; --checkpoint names another step or run",
+    "device": "a GPU is used if there is one; choose it with CUDA_VISIBLE_DEVICES (empty for the"
+    " CPU), and use torchrun for several",
+    "length": "--steps sets the length of the schedule",
+    "stop": "--max_steps stops at a given step",
+    "saving": "--save_every sets the steps between checkpoints",
+    "precision": "--amp sets the precision: bf16, fp16 or off",
+    "mismatch": "--init_allow names the parts that may differ from the initial weights",
+    "rate": "--lr sets the learning rate",
+    "encoder": "--encoder_lr sets the encoder's learning rate, and --freeze_encoder freezes it",
+    "validation": "--val (val.root) names the validation data",
+    "data": "--data (data.root) names the training data",
+}
+
+
+def answer(key: str, answers: Mapping[str, str]) -> str:
+    """How a trainer does what `key` does elsewhere, or "". answers: its own, by topic."""
+    for topic, patterns in _TOPICS.items():
+        if any(fnmatchcase(key, pattern) for pattern in patterns.split()):
+            return answers.get(topic) or _ANSWERS.get(topic, "")
+    return ""
+
+
+def suggestion(key: str, names: Mapping[str, str]) -> str:
+    """A question that names the options which `key` misspells, or gives without their section; ""
+    if there are none. names: {accepted name: its option}.
+    """
+    parts = key.split(".")
+    whole = [name for name in names if _is_typo(parts, name.split("."))]
+    ends = [name for name in names if _is_typo(parts, name.split(".")[-len(parts) :])]
+    joined = [name for name in names if _letters(name) == _letters(key)]
+    exact_ends = [name for name in names if name.endswith(f".{key}")]
+    options = dict.fromkeys(names[name] for name in joined or exact_ends or whole or ends)
+    if not 1 <= len(options) <= 3:
+        return ""
+    return f"did you mean {' or '.join(map(repr, options))}?"
+
+
+def _is_typo(typed: Sequence[str], known: Sequence[str]) -> bool:
+    return len(typed) == len(known) and all(map(_is_near, typed, known))
+
+
+def _is_near(typed: str, known: str) -> bool:
+    """Whether they differ by one added, missing, wrong or moved letter, other than the first."""
+    typed, known = _letters(typed), _letters(known)
+    if max(len(typed), len(known)) < 4:
+        return typed == known
+    return not _shortened(typed).isdisjoint(_shortened(known))
+
+
+def _shortened(word: str) -> set[str]:
+    return {word} | {word[:i] + word[i + 1 :] for i in range(1, len(word))}
+
+
+def _letters(name: str) -> str:
+    return name.lower().replace("_", "").replace(".", "")

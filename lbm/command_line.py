@@ -1,0 +1,94 @@
+"""The options that all five trainers share, translated to the keys of configs/default.yaml."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from common import config
+from common.command_line import beside, check_steps, inside, is_overridden, number_of, put
+from common.command_line import put_default
+from common.config import Config, Given
+
+_CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name their folders
+_VIDEOS = "tapvid_davis.pkl"  # beside that folder
+_HINTS = {
+    "length": "--steps sets the length of the schedule, or --epochs in passes over the data",
+    "schedule": "lbm has a fixed schedule, a warm-up over 1 % of the steps and then a cosine;"
+    " change it in rate_at of train.py",
+    "ema": "lbm keeps no moving average of the weights",
+    "optimizer": "lbm always uses AdamW, with --lr, --encoder_lr and --weight_decay",
+    "exclude": "data.exclude names a file of sequences to leave out",
+    "scored": "val.videos limits the validation",
+    "size": "model.input_size sets the height and width of the crops",
+    "augmentation": "data.augment turns augmentation on or off",
+    "pretrained": "resnet18 names the encoder's pretrained weights",
+    "preserve": "train_visibility=false keeps your data from training the visibility",
+}
+
+
+def _translate(cfg: Config) -> None:
+    check_steps(cfg)
+    data = cfg.last_given("data.root")
+    if data and data.value is not None:
+        _set_data(cfg, data)
+    rate = cfg.last_given("encoder_lr")
+    if rate:
+        _set_rate(cfg, rate)
+    freeze = cfg.last_given("freeze_encoder")
+    if freeze and freeze.value is not None:
+        _set_frozen(cfg, freeze)
+
+
+def _set_data(cfg: Config, data: Given) -> None:
+    given = cfg.data.root
+    if data.name == "data.root" and "://" in given:  # reading a config needs no network
+        return
+    cfg.data.root = _clips_in(given)
+    roots = [str(it.value) for it in cfg.given if it.key == "data.root" and it is not data]
+    replaced = [beside(root, _VIDEOS) for root in roots if Path(root).name in _CLIPS]
+    if cfg.val.root and cfg.val.root not in replaced:  # a set of its own, such as DAVIS
+        return
+    if cfg.val.root == beside(cfg.data.root, _VIDEOS):
+        return
+    is_released_form = data.name == "data.root" and cfg.data.root == given
+    if is_released_form and (not cfg.val.root or _videos_beside(cfg.val.root)):
+        return  # up to 0.10, this ran with the config's validation
+    is_converted = Path(cfg.data.root).name in _CLIPS
+    put_default(cfg, data, "val.root", _videos_beside(cfg.data.root) if is_converted else None)
+
+
+def _clips_in(root: str) -> str:
+    """The folder of training clips in a converter's output; any other root as it is."""
+    for name in _CLIPS:
+        folder = inside(root, name)
+        if folder and not inside(folder, "frames") and not inside(folder, f"{name}.npy"):
+            return folder
+    return root
+
+
+def _videos_beside(path: str) -> str | None:
+    return inside(beside(path, "") or ".", _VIDEOS)
+
+
+def _set_rate(cfg: Config, rate: Given) -> None:
+    if not cfg.lr:
+        raise ValueError("encoder_lr needs lr above 0: lbm stores it as a factor of lr")
+    factor = number_of(rate) / cfg.lr
+    put(cfg, rate, "backbone_lr", float(f"{factor:.15g}"))  # 0.1, not 0.09999999999999999
+
+
+def _set_frozen(cfg: Config, freeze: Given) -> None:
+    if config.fit(freeze.value, False, freeze.name):
+        put(cfg, freeze, "backbone_lr", 0.0)
+    elif not cfg.backbone_lr:
+        put(cfg, freeze, "backbone_lr", 1.0)
+
+
+def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
+    """Warn of a `backbone_lr` that looks like a learning rate."""
+    rate = cfg.last_given("encoder_lr")
+    if 0 < cfg.backbone_lr < 1e-3 and (not rate or is_overridden(cfg, rate, "backbone_lr")):
+        result = f"the encoder trains at {cfg.lr * cfg.backbone_lr:.3g}"
+        warn(f"WARNING: backbone_lr is a factor of lr, so {result}: --encoder_lr takes a rate")
+
+
+SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS)

@@ -1,0 +1,111 @@
+"""The options that all five trainers share, translated to the keys of configs/default.yaml."""
+
+from pathlib import Path
+from typing import Any
+
+from common import config
+from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
+from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
+from common.config import Config, Given
+from common.files import storage
+
+_ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # as `convert` writes them
+_MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
+_HINTS = {
+    "length": "moge does not count epochs; --steps sets the length of the schedule",
+    "schedule": "the warm-up and the decay are in the section lr_scheduler; with own.yaml, in the"
+    " expression lr_scheduler.params.lr_lambda",
+    "ema": "--ema and --ema_decay set the moving average of the weights",
+    "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
+    " arguments, such as optimizer.betas",
+    "exclude": "data.datasets.0.exclude names a file of instances to leave out",
+    "scored": "val.images limits the validation",
+    "size": "data.image_sizes lists the sizes as [width, height]",
+    "augmentation": "data.image_augmentation lists the colour augmentations",
+    "pretrained": "backbone_weights names the encoder's pretrained weights",
+    "preserve": "preserve lists the outputs that stay as in init",
+}
+
+
+def _translate(cfg: Config) -> None:
+    check_loss_rows(cfg)
+    data = cfg.last_given("data.root")
+    if data and not is_overridden(cfg, data, "data.datasets"):
+        _set_data(cfg, data)
+    val = cfg.last_given("val.root")
+    if val and not is_overridden(cfg, val, "val.datasets"):
+        _set_val(cfg, val)
+    rate = cfg.last_given("encoder_lr")
+    if rate and not is_overridden(cfg, rate, "optimizer.params"):
+        put(cfg, rate, f"optimizer.params.{_encoder_group(cfg)}.lr", number_of(rate))
+    decay = cfg.last_given("weight_decay")
+    if decay:
+        _set_decay(cfg, decay)
+    cfg.freeze_encoder = config.fit(cfg.freeze_encoder, False, "freeze_encoder")
+
+
+def _set_data(cfg: Config, data: Given) -> None:
+    key = only_entry(cfg, data, _MEASURED)
+    if is_overridden(cfg, data, f"{key}.path"):
+        return
+    entry: Any = config.find(cfg, key)
+    former = entry.get("path")
+    root = path_of(data)
+    put(cfg, data, f"{key}.path", root)
+
+    index = entry.get("index", _ALL)
+    held_out = _listed(root, _VAL)
+    if index == _TRAIN and inside(root, _ALL) and not inside(root, _TRAIN):
+        put_default(cfg, data, f"{key}.index", _ALL)
+    elif index == _ALL and inside(root, _TRAIN) and held_out & _listed(root, _ALL):
+        put_default(cfg, data, f"{key}.index", _TRAIN)
+
+    if not follows_data(cfg, data, former):
+        return
+    if held_out and not cfg.val.datasets:
+        put(cfg, data, "val.datasets", [{"name": "own", "path": None, "split": _VAL}])
+    for scored in cfg.val.datasets or []:
+        if scored.get("path") or key != "data.datasets.0":  # null means the first training set
+            scored.path = root
+        if scored.get("split") == _VAL and inside(root, _ALL) and not held_out:
+            put(cfg, data, "val.datasets", [])
+
+
+def _set_val(cfg: Config, val: Given) -> None:
+    if val.value is None:
+        put(cfg, val, "val.datasets", [])
+        return
+    key = only_entry(cfg, val, {"name": "own"})
+    if is_overridden(cfg, val, f"{key}.path"):
+        return
+    root = path_of(val)
+    put(cfg, val, f"{key}.path", root)
+    if inside(root, _ALL) and config.find(cfg, f"{key}.split") in (config.MISSING, _VAL):
+        put_default(cfg, val, f"{key}.split", _VAL if _listed(root, _VAL) else _ALL)
+
+
+def _listed(root: str, index: str) -> set[str]:
+    """The instances in an index, which may be missing or empty."""
+    path = inside(root, index)
+    lines = storage.read_text(Path(path)).splitlines() if path else []
+    return {line.strip() for line in lines} - {""}
+
+
+def _encoder_group(cfg: Config) -> int:
+    """The index of the encoder's group in `optimizer.params`, which is added if there is none."""
+    groups = cfg.optimizer.params
+    named = groups_naming(cfg, ("backbone", "encoder", "*blocks", "lora"))
+    if named:
+        return 1 if 1 in named else named[0]
+    if len(groups) > 1 and (groups[1].get("params") or {}).get("include", ["*"]) == ["*"]:
+        return 1  # all that the first group leaves
+    return add_group(cfg, ["*backbone.*"])
+
+
+def _set_decay(cfg: Config, decay: Given) -> None:
+    for number, group in enumerate(cfg.optimizer.params):
+        section = f"optimizer.params.{number}" if "weight_decay" in group else "optimizer"
+        put(cfg, decay, f"{section}.weight_decay", number_of(decay))
+
+
+SHARED = config.Shared(("data.root", "val.root", "encoder_lr", "weight_decay"), _translate, _HINTS)

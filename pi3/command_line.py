@@ -1,0 +1,79 @@
+"""The options that all five trainers share, translated to the keys of configs/default.yaml."""
+
+from pathlib import Path
+
+from common import config
+from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
+from common.command_line import refuse_mixture
+from common.config import Config, Given
+
+_SAMPLES = 20  # to validate on if the config has none, as in own.yaml
+_HINTS = {
+    "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
+    "schedule": "pi3 has a fixed schedule, a cosine with no warm-up; change it in rate_at of"
+    " train.py",
+    "ema": "pi3 keeps no moving average of the weights",
+    "optimizer": "pi3 always uses AdamW, with --lr, --encoder_lr, --weight_decay and --betas",
+    "exclude": "each data set has its own file of sequences to leave out, as data.folder.exclude",
+    "scored": "each data set has its own number of validation samples, as val.samples.folder",
+    "size": "data.resolution sets the width and height",
+    "augmentation": "data.augment turns augmentation on or off",
+    "pretrained": "encoder_weights names the encoder's pretrained weights, with load_vggt=false",
+    "preserve": "preserve lists the outputs that stay as in init",
+}
+
+
+def _translate(cfg: Config) -> None:
+    check_steps(cfg)
+    data = cfg.last_given("data.root")
+    if data:
+        _set_data(cfg, data)
+    val = cfg.last_given("val.root")
+    if val and val.value is None:
+        for name in cfg.val.samples:
+            put(cfg, val, f"val.samples.{name}", 0)
+    elif val:
+        _set_val(cfg, val)
+
+
+def _set_data(cfg: Config, data: Given) -> None:
+    names = _in_use(cfg.data.weights)
+    if not names:
+        raise ValueError("all data.weights are 0: set data.weights.folder=1 for your own data")
+    refuse_mixture(data, len(names), [f"data.{name}.root" for name in names])
+    name = names[0]
+    if is_overridden(cfg, data, f"data.{name}.root"):
+        return
+    section = cfg.data[name]
+    former = Path(str(section.root), "val")
+    put(cfg, data, f"data.{name}.root", path_of(data))
+
+    if cfg.last_given("val.root") or "test_root" not in section:
+        return
+    if section.test_root and Path(section.test_root) != former:  # a set of its own
+        return
+    held_out = inside(section.root, "val")
+    if section.test_root or name != "folder":  # `open_split` finds that of a folder
+        put_default(cfg, data, f"data.{name}.test_root", held_out)
+    if held_out and not _in_use(cfg.val.samples):
+        put_default(cfg, data, f"val.samples.{name}", _SAMPLES)
+
+
+def _set_val(cfg: Config, val: Given) -> None:
+    names = list(dict.fromkeys(_in_use(cfg.data.weights) + _in_use(cfg.val.samples)))
+    keys = [f"data.{name}.test_root" for name in names if "test_root" in cfg.data[name]]
+    if not keys:
+        fault = f"'{val.name}' cannot replace the fixed test split of the config's data"
+        raise ValueError(f"{fault}: set data.folder.root and val.samples.folder")
+    refuse_mixture(val, len(names), keys)
+    root = path_of(val)
+    put(cfg, val, keys[0], inside(root, "val") or root)
+    if not cfg.val.samples[names[0]]:
+        put(cfg, val, f"val.samples.{names[0]}", _SAMPLES)
+
+
+def _in_use(amounts: Config) -> list[str]:
+    return [name for name, amount in amounts.items() if amount]
+
+
+SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS)

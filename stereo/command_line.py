@@ -1,0 +1,71 @@
+"""The options that all five trainers share, translated to the keys of configs/default.yaml."""
+
+from pathlib import Path
+
+from common import config
+from common.command_line import add_group, beside, check_loss_rows, follows_data, groups_naming
+from common.command_line import inside, is_overridden, number_of, only_entry, path_of, put
+from common.config import Config, Given
+
+_ENCODER = ("feature.stem", "feature.stages")  # the EdgeNeXt
+_HINTS = {
+    "length": "stereo does not count epochs; --steps sets the length of the schedule",
+    "schedule": "the warm-up and the decay are in the section lr_scheduler, usually in the"
+    " expression lr_scheduler.params.lr_lambda",
+    "ema": "--ema and --ema_decay set the moving average of the weights",
+    "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
+    " arguments, such as optimizer.betas",
+    "exclude": "data.datasets.0.exclude names the pairs to leave out",
+    "scored": "val.pairs limits the validation",
+    "size": "data.image_sizes lists the crops as [width, height]",
+    "augmentation": "data.image_augmentation lists the augmentations",
+    "pretrained": "cnn_checkpoint and vit_checkpoint name the encoders' pretrained weights",
+}
+
+
+def _translate(cfg: Config) -> None:
+    check_loss_rows(cfg)
+    data = cfg.last_given("data.root")
+    if data and not is_overridden(cfg, data, "data.datasets"):
+        _set_data(cfg, data)
+    val = cfg.last_given("val.root")
+    if val and not is_overridden(cfg, val, "val.datasets"):
+        _set_val(cfg, val)
+    rate = cfg.last_given("encoder_lr")
+    if rate and not is_overridden(cfg, rate, "optimizer.params"):
+        patterns = [f"{name}.*" for name in _ENCODER]
+        for group in groups_naming(cfg, _ENCODER) or [add_group(cfg, patterns)]:
+            put(cfg, rate, f"optimizer.params.{group}.lr", number_of(rate))
+
+
+def _set_data(cfg: Config, data: Given) -> None:
+    key = only_entry(cfg, data, {"name": "own"}) + ".path"
+    if is_overridden(cfg, data, key):
+        return
+    former = beside(str(config.find(cfg, key)), "val")
+    root = _part(path_of(data), "train")
+    put(cfg, data, key, root)
+    if not follows_data(cfg, data, former):
+        return
+    entry = cfg.val.datasets[0] if cfg.val.datasets else {"name": "own"}
+    if entry.get("path", "") is None and key == "data.datasets.0.path":
+        return  # `open_held_out` looks beside the first training set
+    held_out = Path(root).name == "train" and inside(beside(root, "") or ".", "val")
+    put(cfg, data, "val.datasets", [entry | {"path": held_out}] if held_out else [])
+
+
+def _set_val(cfg: Config, val: Given) -> None:
+    if val.value is None:
+        put(cfg, val, "val.datasets", [])
+    else:
+        key = only_entry(cfg, val, {"name": "own"})
+        put(cfg, val, f"{key}.path", _part(path_of(val), "val"))
+
+
+def _part(root: str, name: str) -> str:
+    """train/ or val/ of the output of `convert --val`; any other root as it is."""
+    parts = {part: inside(root, part) for part in ("train", "val")}
+    return str(parts[name]) if all(parts.values()) else root
+
+
+SHARED = config.Shared(("data.root", "val.root", "encoder_lr"), _translate, _HINTS)
