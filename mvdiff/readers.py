@@ -138,6 +138,16 @@ def endings_in(folder: Path) -> dict[str, str]:
     return found
 
 
+def lacks_normals(root: str | Path) -> bool:
+    """Whether no object of a folder has files of normals."""
+    if storage.is_file(open_renderings(root) / RECORD):  # prepared objects have both domains
+        return False
+    names = list_objects(root)
+    source = Renderings(root, names, ("front",), 0)
+    folders = (source.path(name, "rgb", "front").parent for name in names)
+    return not any("normals" in endings_in(folder) for folder in folders)
+
+
 class Renderings:
     """Reads the views of a folder's objects, at one resolution. crop: None: files must be square;
     "center" or "random": cut out the middle, or one random window an object.

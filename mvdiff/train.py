@@ -37,7 +37,7 @@ from common.zoo.find import find_weights
 from . import settings
 from .augment import compose
 from .baselines import repeat_input
-from .command_line import SHARED
+from .command_line import SHARED, fit_to_colours
 from .compiling import compile_regions
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import sample_others, sampler, validate
@@ -90,6 +90,7 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
+    fit_to_colours(cfg, run.saved, log.text)
     roots = weights_folders(cfg, run.resumed_folder, log.text)
     frozen = _load_frozen(cfg, roots)  # the data is prepared for these networks
 
