@@ -1,36 +1,73 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
-# make test: set up and run the tests, except the slow ones. make quick-lbm: those that concern one folder.
+# make smoke: a short check. make test: set up and run the tests, except the slow ones.
+# make quick-lbm: those that concern one folder.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo test test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
+.PHONY: demo smoke constraints test-versions test test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
 
 # glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
 # Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
 PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal
 
+SMOKE = -m "not slow" $(shell cat tests/smoke.txt)
+
+# The tested versions. `make test CONSTRAINTS=` installs the newest ones into a new .venv instead.
+CONSTRAINTS ?= constraints.txt
+IS_COVERED = $(PY) -c "import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))"
+
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install
 	@test -x $(PY) || $(PYTHON) -m venv .venv
-	@if cat $^ | cmp -s - $@; then true; else echo "installing $(1) into .venv, which takes some minutes"; \
-	if command -v uv > /dev/null; then uv pip install -q --python $(PY) -r $(1); \
-	else $(PY) -m pip install -q --disable-pip-version-check -r $(1); fi; fi
+	@if cat $^ | cmp -s - $@; then true; else echo "installing $(lastword $(1)) into .venv, which may take minutes"; \
+	if $(IS_COVERED); then pins="$(addprefix -c ,$(CONSTRAINTS))"; \
+	else pins=; echo "constraints.txt covers Python 3.10 to 3.14, not $$($(PY) -V): installing without it"; fi; \
+	if command -v uv > /dev/null; then uv pip install -q --python $(PY) $(1) $$pins; \
+	else $(PY) -m pip install -q --disable-pip-version-check $(1) $$pins; fi; fi
 	@cat $^ > $@
 endef
 
-.venv/ready: $(wildcard requirements*.txt)
-	$(call install,requirements-dev.txt)
+.venv/ready: $(wildcard requirements*.txt) $(CONSTRAINTS)
+	$(call install,-r requirements-dev.txt)
 
 # The demo does not need the 64 packages of the tests and exports
-.venv/demo: requirements.txt
-	$(call install,requirements.txt)
+.venv/demo: requirements.txt $(CONSTRAINTS)
+	$(call install,-r requirements.txt)
+
+.venv/uv: requirements-dev.txt $(CONSTRAINTS)
+	$(call install,uv)
+
+# Pins the newest release of every package that fits these two. Run `make lint test` afterwards.
+TORCH = torch==2.14.1 torchvision==0.29.1
+UV = .venv/bin/uv
+constraints: .venv/uv
+	printf '%s\n' $(TORCH) | $(UV) pip compile -q requirements-dev.txt -c - -o constraints.txt --upgrade \
+		--universal --python-version 3.10 --no-annotate --custom-compile-command "make constraints"
 
 demo: $(if $(wildcard .venv/ready),.venv/ready,.venv/demo)
 	$(PY) demo/demo.py
 
+smoke: .venv/ready
+	$(PYTEST) $(SMOKE)
+
 test: .venv/ready
 	$(PYTEST) -m "not slow"
+
+# The smoke tests on the lower bounds of requirements.txt, and on the newest releases.
+# A Python is a version, which uv finds or downloads, or the path of an interpreter.
+OLDEST_PYTHON ?= 3.10
+NEWEST_PYTHON ?= 3.14
+FOR_SMOKE = torchvision pytest pytest-xdist pytest-timeout
+test-versions: .venv/uv
+	$(UV) venv -q --clear --no-project --python $(OLDEST_PYTHON) .venv/oldest
+	$(UV) pip compile -q --python .venv/oldest --upgrade --resolution lowest-direct requirements.txt -o .venv/oldest.txt
+	$(UV) pip install -q --python .venv/oldest -r .venv/oldest.txt $(FOR_SMOKE)
+	$(UV) venv -q --clear --no-project --python $(NEWEST_PYTHON) .venv/newest
+	$(UV) pip install -q --python .venv/newest -r requirements.txt $(FOR_SMOKE)
+	@for name in oldest newest; do echo $$name: $$($(UV) pip freeze -q --python .venv/$$name | grep -E '^(torch|numpy|opencv.*|av)='); done
+	$(KEEP) .venv/oldest/bin/python -m pytest -n 2 --dist worksteal $(SMOKE)
+	$(KEEP) DEPRECATIONS=error .venv/newest/bin/python -m pytest -n 2 --dist worksteal $(SMOKE)
 
 test-long: .venv/ready
 	$(PYTEST) -m "slow and not very_slow and not blender"
@@ -78,6 +115,7 @@ stress: .venv/ready
 
 lint: .venv/ready
 	.venv/bin/ruff check .
+	.venv/bin/ruff format --check .
 	.venv/bin/pyright
 
 bench: .venv/ready
