@@ -19,7 +19,6 @@ time of a kernel is the largest of 2 us, its bytes at the memory's bandwidth, an
 the peak.
 """
 
-import atexit
 import contextlib
 import gc
 import os
@@ -68,6 +67,7 @@ class GPU(NamedTuple):
 
 VOLTA = (
     "a torch built for CUDA 12.6, as newer builds have no code for it:"
+    " pip uninstall -y torch torchvision &&"
     " pip install torch torchvision --index-url https://download.pytorch.org/whl/cu126"
 )
 GPUS = {
@@ -84,7 +84,6 @@ REACHED = 0.8  # of the public flop/s, by large products
 
 def start() -> None:
     """Start this script again with the imagined runtime, unless there is a GPU."""
-    atexit.register(gc.freeze)  # spares a last search for garbage, which takes seconds
     if "IMAGINED_CUDA" in os.environ or torch.cuda.is_available():
         return
     os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | runtime_environment())

@@ -65,7 +65,7 @@ def _write_inputs(folder: Path, command: _Command, count: int, size: tuple[int, 
 
         with av.open(folder / "clip.mp4", "w") as container:
             stream = container.add_stream("libx264", 30, {"preset": "veryfast", "g": "30"})
-            stream.width, stream.height = size
+            stream.codec_context.width, stream.codec_context.height = size
             for image in _frames(count, size):
                 container.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
             container.mux(stream.encode())

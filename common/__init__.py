@@ -2,6 +2,10 @@
 
 from pathlib import Path
 
+from .versions import check_at_import
+
+check_at_import()
+
 __version__ = "0.10"  # also here, because a copied folder has no pyproject.toml
 __path__.append(str(Path(__file__).with_name("compat")))  # module paths of released versions
 

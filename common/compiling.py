@@ -10,6 +10,19 @@ import torch
 _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many graphs begins
 
 
+def can_compile(tell: Callable[[str], None]) -> bool:
+    """Whether these versions of PyTorch and Python can. If not, `tell` gets the reason."""
+    if torch.__version__ < "2.6":
+        tell(f"compile: not used, it needs PyTorch 2.6 or newer, this is {torch.__version__}")
+        return False
+    try:
+        torch.compile(backend="eager")
+    except RuntimeError as error:  # a Python that is newer than PyTorch
+        tell(f"compile: not used, {error}")
+        return False
+    return True
+
+
 def report_failures(tell: Callable[[str], None]) -> None:
     """From now on, a region runs eagerly if it fails to compile or needs too many graphs. `tell`
     gets one line for each reason, in place of Dynamo's warning with its traceback.

@@ -24,7 +24,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from . import system, watch
+from . import system, versions, watch
 from .errors import Failure, reason_of, tell
 from .gpu import check_gpu, configure_allocator, named_device
 from .rendezvous import join
@@ -45,6 +45,8 @@ def run(main: Callable[[], None]) -> None:
     Image.MAX_IMAGE_PIXELS = 100_000_000  # Pillow refuses twice as many; phones take 200 million
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
     try:
+        if fault := versions.too_old():
+            raise Failure(fault)
         main()
         finish()
     except Exception as error:

@@ -11,7 +11,8 @@ from . import system
 
 DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
 DRIVER = "/proc/driver/nvidia/version"
-OLDER_TORCH = "pip install torch --index-url https://download.pytorch.org/whl/cu126"
+_REINSTALL = "pip uninstall -y torch && pip install torch"  # pip would keep any installed build
+OLDER_TORCH = f"{_REINSTALL} --index-url https://download.pytorch.org/whl/cu126"
 
 
 def check_gpu(device: torch.device) -> None:
@@ -27,13 +28,17 @@ def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> N
     """ValueError where the installed torch has no code for a GPU. compiled: names such as sm_80,
     for the capabilities 8.0 to 8.9, and compute_90, which the driver translates for later ones.
     """
+    newest = (0, 0)
     for target in compiled:
         kind, number = target.split("_")
         least = divmod(int(re.match(r"\d+", number)[0]), 10)
         if least <= capability and (kind == "compute" or least[0] == capability[0]):
             return
+        newest = max(newest, least)
     gpu = f"{name} (compute capability {capability[0]}.{capability[1]})"
     remedy = f"install a build that has, such as `{OLDER_TORCH}`"
+    if capability > min(newest, (9, 0)):  # the build for CUDA 12.6 ends at sm_90
+        remedy = f"install a newer build, for CUDA 12.8 or later: `{_REINSTALL}`"
     raise ValueError(f"torch {torch.__version__} has no code for {gpu}: {remedy}")
 
 

@@ -9,6 +9,7 @@ import torch
 
 from . import dist
 from .decision import BY_NAME
+from .files import pickled
 from .weights import read_tensors
 from .zoo import hub
 from .zoo.find import find_weights
@@ -70,6 +71,7 @@ def _cached(name: str) -> list[Path]:
     found = hub.NAME.fullmatch(name)
     for file in [found["file"]] if found["file"] else hub.FILES:
         path = try_to_load_from_cache(found["repo"], file, revision=found["revision"])
-        if isinstance(path, str):
+        if isinstance(path, str) and pickled.may_download(found["repo"], file, found["revision"]):
+            pickled.trust(Path(path))
             return [Path(path)]
     return []

@@ -52,9 +52,7 @@ def join(timeout: float) -> None:
         interface = interface_to(os.environ["MASTER_ADDR"])
         if interface:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-    gpu = None
-    if torch.cuda.is_available():
-        gpu = str(torch.cuda.get_device_properties(torch.cuda.current_device()).uuid)
+    gpu = _name_of_gpu() if torch.cuda.is_available() else None
     own_gpus = each_has_a_gpu(store, number, world, gpu)  # NCCL wants it
     backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"
     if gpu and not own_gpus and number == 0:
@@ -69,6 +67,16 @@ def join(timeout: float) -> None:
     with watch.waiting():
         torch.distributed.init_process_group(backend, **options)
     watch.share(store, number, world, timeout)
+
+
+def _name_of_gpu() -> str:
+    """The same for processes that share this one's GPU, and for no others."""
+    index = torch.cuda.current_device()
+    properties = torch.cuda.get_device_properties(index)
+    if hasattr(properties, "uuid"):  # from PyTorch 2.5 on
+        return str(properties.uuid)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return f"{socket.gethostname()}:{visible.split(',')[index].strip() if visible else index}"
 
 
 def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:

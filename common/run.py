@@ -28,6 +28,7 @@ from . import aside, config, data, dist, launch, ranks, source, watch
 from .checkpoint import Checkpoints
 from .command_line import warnings_of
 from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
+from .files import pickled
 from .log import Logger
 from .origin import with_digests
 from .progress import is_out_of_patience
@@ -63,6 +64,9 @@ class Run:
         self._reasons: list[Change] = []  # not to continue from the newest checkpoint
         self._keeps_config = False  # of a finished run, which `cfg` does not describe
         self._listing = self._read_listing()
+        pickled.trust(folder)
+        if self._listing and self.command.checkpoint == "latest":
+            pickled.stop_warning()
 
         self.saved, found_in, self._continues = self._find_start()
         self._source: Source = found_in

@@ -11,33 +11,28 @@ Wherever a script takes weights (`checkpoint`, `init`, eval.py, infer.py) they m
 Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA factors are merged.
 """
 
-import argparse
 import json
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from itertools import accumulate
 from pathlib import Path
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from .dist import split_like
 from .errors import misfit
+from .files import pickled
 from .files.mapped import load_safetensors, read_metadata, save_safetensors
 from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
 
 # Released versions had these here
+from .files.pickled import HARMLESS  # noqa: F401
 from .zoo.find import FORMER, find_best, find_checkpoint, scores_of  # noqa: F401
 from .zoo.messages import NAMES, advise, config_of_run, describe, tell_weights  # noqa: F401
 
-# Beside weights, official training files hold numpy scalars, whose module has had two names, and an
-# argparse.Namespace.
-_scalar = np.float64(0).__reduce__()[0]
-HARMLESS = [argparse.Namespace, np.dtype, _scalar, (_scalar, "numpy.core.multiarray.scalar")]
-HARMLESS += [type(np.dtype(kind)) for kind in "?bhilqBHILQefd"]
 # What DistributedDataParallel, torch.compile and Lightning put before every name
 PREFIXES = ("module", "_orig_mod", "model")
 _AS_JSON = ("config", "inference")  # in the metadata of a .safetensors file
@@ -86,11 +81,12 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
             if "encoder" in metadata:
                 about["encoder"] = metadata["encoder"]
             return without_prefixes(weights), about
-        with torch.serialization.safe_globals(HARMLESS):
-            content = torch.load(path, map_location="cpu", weights_only=True)
+        content = pickled.load(path)
     except PermissionError:
         raise PermissionError(f"{path}: permission denied: ask its owner for read access") from None
     except Exception as error:  # damaged files raise anything
+        if advice := pickled.old_format_advice(path, error):
+            raise ValueError(advice) from None
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         fault = "which is damaged or contains more than tensors and plain values"
         raise ValueError(f"cannot read weights from {path}, {fault}: {reason}") from None

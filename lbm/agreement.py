@@ -178,7 +178,7 @@ def fit(clip: Clip, most: int = 500) -> Fit:
     gain = along - in_place
     parts = np.bincount(points, gain - gain.mean(), count) / len(points)
     is_moving = np.linalg.norm(end - start, axis=-1) >= MOTION
-    is_plain = np.vecdot(patches[0], patches[0]) < NOISE
+    is_plain = np.einsum("...i,...i", patches[0], patches[0]) < NOISE
     is_outside = ((start < 0) | (start > frames.shape[2:0:-1])).any(-1)
     has_patches = patches[:2].any(-1).all(0)  # near the border there are none
     is_even = np.minimum(along, in_place) > 0.6  # as along an edge, where any place fits
@@ -210,8 +210,9 @@ def cut(frames: np.ndarray, times: np.ndarray, places: np.ndarray) -> np.ndarray
 
 def correlate(one: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Correlation (...) of patches (..., 121); about 0 where they are plain."""
-    power = (np.vecdot(one, one) + NOISE) * (np.vecdot(other, other) + NOISE)
-    return np.vecdot(one, other) / np.sqrt(power)
+    power = np.einsum("...i,...i", one, one) + NOISE
+    power = power * (np.einsum("...i,...i", other, other) + NOISE)
+    return np.einsum("...i,...i", one, other) / np.sqrt(power)
 
 
 def odd_places(clip: Clip) -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import cast
 
-from common.compiling import report_failures
+from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
 
@@ -15,6 +15,8 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
     model = cast(LBM, state.model)
     is_automatic = cfg.compile == "auto" and model.device.type == "cuda"
     if cfg.compile != "on" and not is_automatic:
+        return
+    if not can_compile(tell):
         return
     failures = []
 

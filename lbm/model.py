@@ -560,6 +560,8 @@ def compile_step(
     the limit of graphs later is an exception. Not compiled, a frame and its gradients take some
     1,130 kernels in the published setting. See also graphs.py.
     """
+    if torch.__version__ < "2.6":
+        return f"compile: not used, it needs PyTorch 2.6 or newer, this is {torch.__version__}"
     device = next(model.parameters()).device
     video = torch.zeros(clips, 2, model.in_channels, *model.input_size, device=device)
     queries = torch.zeros(clips, points, 3, device=device)
@@ -568,8 +570,8 @@ def compile_step(
     model.train().backbone.eval()  # an empty clip must not count in the batch norms
     with torch.no_grad(), autocast():
         model(video, queries, tracks)  # as it is: an error here is not the compiler's
-    model.transformer.compile(fullgraph=fullgraph, dynamic=False)
     try:
+        model.transformer.compile(fullgraph=fullgraph, dynamic=False)
         with autocast():
             out = model(video, queries, tracks)
         out["log_prob"].sum().backward()

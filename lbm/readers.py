@@ -24,7 +24,6 @@ import pickle
 import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -143,7 +142,7 @@ def load_frames(
     if use_copy and storage.is_file(path):
         arrays = read_npz(path)
         pictures = np.split(arrays["jpeg"], arrays["ends"][:-1])
-        read = partial(cv2.imdecode, flags=cv2.IMREAD_COLOR_RGB)
+        read = _decode_rgb
     else:
         path = folder / "frames"
         pictures = list_frames(path, (".png",))
@@ -154,6 +153,11 @@ def load_frames(
     if any(frame is None or frame.shape != frames[0].shape for frame in frames):
         raise ValueError(f"{path}: a frame is damaged or of another size than the first")
     return np.stack(frames)
+
+
+def _decode_rgb(jpeg: np.ndarray) -> np.ndarray | None:
+    image = cv2.imdecode(jpeg, cv2.IMREAD_COLOR)
+    return None if image is None else cv2.cvtColor(image, cv2.COLOR_BGR2RGB, dst=image)
 
 
 # ------------------------------------------------------------------------------ TAP-Vid

@@ -81,7 +81,7 @@ def measure(pictures: dict[str, np.ndarray], views: tuple[str, ...]) -> dict[str
     for picture, mask in enumerate(own & (normals[..., 2] > 0.25)):
         found = normals[picture, mask]
         band = np.nonzero(mask)[0] * BANDS // len(mask)
-        nearest = (found @ to_front.mT @ directions.T).argmax(-1)
+        nearest = (found @ to_front.swapaxes(-1, -2) @ directions.T).argmax(-1)
         for place in range(len(views)):
             np.add.at(areas[picture, place], (band, nearest[place]), 1 / found[:, 2])
     surfaces = {}
@@ -150,7 +150,7 @@ def judge_normals(figures: dict[str, np.ndarray], margin: float) -> Judgement:
         best = common.argmax() if is_other else 0
         return f"outlines of colours and normals differ: {OUTLINES[best]}", common[0], common[best]
     worst_axis = 3 * figures["axes"][0].diagonal().min()
-    best_axes = np.linalg.svdvals(figures["axes"]).sum(1).max()
+    best_axes = np.linalg.svd(figures["axes"], compute_uv=False).sum(1).max()
     return judge_axes(figures["axes"], margin), worst_axis / USUAL, best_axes / USUAL
 
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Callable
 
-from common.compiling import report_failures
+from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
     """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
-    if not cfg.compile:
+    if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
     state.model.compile()

@@ -39,13 +39,13 @@ def matched(first: tuple, second: tuple) -> tuple[np.ndarray, np.ndarray]:
         return np.empty(0, int), np.empty(0, int)
     features, others = first[1], second[1]
     doubled = -2 * others.T
-    norms = np.vecdot(others, others)
+    norms = np.einsum("...i,...i", others, others)
     found = []
     closest = np.full(len(others), np.inf)  # to each of the others
     # Squared distances of some at a time: the matches of cv2.BFMatcher, in a tenth of its time
     for part in np.array_split(features, len(features) // 256 + 1):
         squares = part @ doubled
-        squares += np.vecdot(part, part)[:, None]
+        squares += np.einsum("...i,...i", part, part)[:, None]
         squares += norms
         closest = np.minimum(closest, squares.min(0))
         best = squares.argmin(1)

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from common.compiling import report_failures
+from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
 
@@ -15,7 +15,7 @@ from .nets import blocks, dinov2
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
     """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
-    if not cfg.compile:
+    if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
     compile_blocks(state.model)

@@ -19,7 +19,8 @@ def misses(frames: Frames, match: Match) -> np.ndarray:
     seen = rays(match.q, second.intrinsics)
     # The inverse depth for which far + inverse_depth * shift is most nearly parallel to `seen`
     slope = np.cross(seen, shift)
-    inverse_depth = -np.vecdot(np.cross(seen, far), slope) / (np.vecdot(slope, slope) + 1e-30)
+    along = np.einsum("...i,...i", np.cross(seen, far), slope)
+    inverse_depth = -along / (np.einsum("...i,...i", slope, slope) + 1e-30)
     points = (far + inverse_depth.clip(min=0)[:, None] * shift) @ second.intrinsics.T
     pixels = points[:, :2] / points[:, 2:].clip(min=1e-9)
     return np.linalg.norm(pixels - match.q, axis=1) / second.image.shape[1]

@@ -374,7 +374,7 @@ class _NormalEquations:
             products = rows.T @ rows
             self.H[np.ix_(own, own)] += products[:8, :8]
             self.slope[own] += products[:8, 11]
-        products = J[:, :, 8:11].mT @ J
+        products = J[:, :, 8:11].swapaxes(1, 2) @ J
         sums = np.add.reduceat(products[:, :, 8:], np.cumsum(self.lengths) - self.lengths)
         self.W = products[:, :, :8]
         self.V = sums[:, :, :3]

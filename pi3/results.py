@@ -108,7 +108,7 @@ def world_normals(points: np.ndarray, mask: np.ndarray, pose: np.ndarray) -> np.
     """
     normals = point_normals(torch.from_numpy(points), torch.from_numpy(mask))[0].numpy()[mask]
     to_camera = -points[mask] / np.linalg.norm(points[mask], axis=1, keepdims=True)
-    normals[np.vecdot(normals, to_camera) < 0] *= -1
+    normals[np.einsum("...i,...i", normals, to_camera) < 0] *= -1
     is_unit = np.linalg.norm(normals, axis=1, keepdims=True) > 0.999
     return np.where(is_unit, normals, to_camera) @ pose[:3, :3].T
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from common.compiling import report_failures
+from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
 
@@ -26,7 +26,7 @@ _AUTOCAST_LAYERS = (nn.Conv2d, nn.ConvTranspose2d, nn.Linear, ConvInParts)
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
     """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
-    if not cfg.compile:
+    if not (cfg.compile and can_compile(tell)):
         return
     report_failures(tell)
     model: Any = state.model

@@ -23,6 +23,7 @@ if "PYTEST_XDIST_WORKER" not in os.environ:
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 os.environ["HF_HUB_OFFLINE"] = "1"  # but for the tests that load a published encoder
 
+import deprecations
 import forks  # names the server, before the test processes start
 import pytest
 from remember import remembered
@@ -37,6 +38,11 @@ gc.disable()  # until all is imported: see pytest_collection_finish
 def pytest_xdist_setupnodes():
     """The server imports beside the test processes, not when the first asks for it."""
     threading.Thread(target=lambda: forks.connect().close(), daemon=True).start()
+
+
+def pytest_configure(config):
+    for category in deprecations.forbidden():
+        config.addinivalue_line("filterwarnings", f"error::{category.__name__}:{deprecations.OWN}")
 
 
 @pytest.fixture
@@ -92,7 +98,7 @@ def run_opencv_once():
 
 def pytest_collection_modifyitems(items):
     """Tests marked `gpu` run where there is a GPU and are left out, not counted as skipped,
-    elsewhere.
+    elsewhere. So are those marked `torch_from` on an older PyTorch.
     """
     import torch  # not in the process that only hands out the tests
 
@@ -101,6 +107,8 @@ def pytest_collection_modifyitems(items):
     torch.backends.cudnn.allow_tf32 = False
     if not torch.cuda.is_available():
         items[:] = [item for item in items if not item.get_closest_marker("gpu")]
+    needs = lambda item: [mark.args[0] for mark in item.iter_markers("torch_from")]
+    items[:] = [item for item in items if all(torch.__version__ >= it for it in needs(item))]
 
 
 def pytest_collection_finish():

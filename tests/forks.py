@@ -27,6 +27,7 @@ from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
+import deprecations
 import pretended_gpu
 
 TESTS = Path(__file__).resolve().parent
@@ -81,29 +82,26 @@ def serve() -> None:
     listener.bind(f"{ADDRESS}.new")
     listener.listen()
     os.rename(f"{ADDRESS}.new", ADDRESS)  # from here on it can be found
-    running: dict[int, tuple[int, socket.socket]] = {}  # {file that tells the end: script}
+    running: dict[int, socket.socket] = {}  # by the process number of the script
     while Path("/proc", ADDRESS.rpartition("-")[2]).exists():
-        ready, _, _ = select.select([listener, *running], [], [], 1)
-        for file in ready:
-            if file is listener:
-                connection, _ = listener.accept()
-                job = connection.makefile().readline()
-                if not job:  # somebody only saw to it that the server starts
-                    continue
-                pid = os.fork()
-                if not pid:
-                    for open_one in (listener, connection, *(it[1] for it in running.values())):
-                        open_one.close()
-                    launch(**json.loads(job))
-                connection.sendall(b"%d\n" % pid)
-                running[os.pidfd_open(pid)] = pid, connection
-            else:
-                pid, connection = running.pop(file)
-                os.close(file)
-                code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-                with suppress(OSError):  # nobody waits any more
-                    connection.sendall(b"%d\n" % code)
-                connection.close()
+        for pid in list(running):
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if has_ended:
+                with running.pop(pid) as connection, suppress(OSError):  # if nobody waits any more
+                    connection.sendall(b"%d\n" % os.waitstatus_to_exitcode(status))
+        if not select.select([listener], [], [], 0.01 if running else 1)[0]:
+            continue
+        connection, _ = listener.accept()
+        job = connection.makefile().readline()
+        if not job:  # somebody only saw to it that the server starts
+            continue
+        pid = os.fork()
+        if not pid:
+            for open_one in (listener, connection, *running.values()):
+                open_one.close()
+            launch(**json.loads(job))
+        connection.sendall(b"%d\n" % pid)
+        running[pid] = connection
     os.unlink(ADDRESS)
     os.unlink(f"{ADDRESS}.lock")
 
@@ -129,7 +127,8 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
     # Ranks that are forked after torchrun has looked for a GPU could not use it
-    no_gpu = mock.patch("torch.accelerator.is_available", return_value=False)
+    asked = "torch.accelerator" if "torch.accelerator" in sys.modules else "torch.cuda"
+    no_gpu = mock.patch(f"{asked}.is_available", return_value=False)
     no_gpu.start()
 
     class Rank(subprocess.Popen):
@@ -179,6 +178,7 @@ def to_the_end(work) -> None:
 
 def script(words: list[str], faults: dict) -> None:
     """Put the faults in, then run what `python words` does."""
+    deprecations.forbid_if_asked()
     if faults:
         from faults import inject
 

@@ -17,9 +17,9 @@ def make_video(
     rate = Fraction(fps)
     with av.open(f"file:{path}", "w", options=muxer) as container:
         stream = container.add_stream(codec, rate, options)
-        stream.height, stream.width = images[0].shape[:2]
-        stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
-        stream.thread_count = 1
+        stream.codec_context.height, stream.codec_context.width = images[0].shape[:2]
+        stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
+        stream.codec_context.thread_count = 1
         if times is not None:
             stream.time_base = stream.codec_context.time_base = Fraction(1, 1000)
         if "matrix" in settings:

@@ -13,6 +13,7 @@ import numpy as np
 from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
 from .. import system
+from ..versions import is_older
 from . import storage
 from .disk import tell_once, write_bytes
 
@@ -36,6 +37,7 @@ except ImportError:
 NARROW = 96 / 256  # of its type's range: an image that uses less would have too few grey levels
 _PILLOW_LIMIT = 89_478_485  # its default MAX_IMAGE_PIXELS; it refuses twice as many, by the header
 _PHONE_LIMIT = 100_000_000
+_IS_OLD_OPENCV = is_older(cv2.__version__, "4.13")
 _limit_lock = threading.Lock()
 
 
@@ -68,7 +70,9 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
         if is_wide and flags != cv2.IMREAD_UNCHANGED:
             flags = flags & ~cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH  # OpenCV cannot repeat these
         text = {k: v for k, v in picture.info.items() if isinstance(v, str)}
-        image = cv2.imdecode(np.frombuffer(data, np.uint8), flags)
+        image = None
+        if not (_IS_OLD_OPENCV and _needs_pillow(picture, data, flags)):
+            image = cv2.imdecode(np.frombuffer(data, np.uint8), flags)
         if image is None and flags != cv2.IMREAD_UNCHANGED:
             if not flags & cv2.IMREAD_IGNORE_ORIENTATION:
                 picture = ImageOps.exif_transpose(picture)
@@ -88,6 +92,16 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
         image = image[::-1] if orientation in (3, 4, 6, 7) else image
         image = image[:, ::-1] if orientation in (2, 3, 7, 8) else image
     return np.ascontiguousarray(image), text
+
+
+def _needs_pillow(picture: Image.Image, data: bytes, flags: int) -> bool:
+    """Whether OpenCV before 4.13 would misread a file: it ignores the EXIF orientation of WebP.
+    OSError for a truncated JPEG, of which it may return the upper part.
+    """
+    last_scan = data.rfind(b"\xff\xda") if picture.format in ("JPEG", "MPO") else -1
+    if last_scan >= 0 and data.find(b"\xff\xd9", last_scan) < 0:  # no end marker
+        picture.load()
+    return picture.format == "WEBP" and "exif" in picture.info and flags != cv2.IMREAD_UNCHANGED
 
 
 def is_float_colour(data: bytes) -> bool:

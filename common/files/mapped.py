@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 import safetensors.torch
-import torch
 from torch import Tensor
 
 from .. import system
+from . import pickled
 from .disk import blame, tell_once
 from .outputs import replacing
 
@@ -33,10 +33,7 @@ def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
 
 def load_torch(path: str | Path) -> Any:
     """What torch.save has written, on the CPU."""
-    return mapped_or_read(
-        lambda: torch.load(path, map_location="cpu", weights_only=True, mmap=True),
-        lambda: torch.load(path, map_location="cpu", weights_only=True),
-    )
+    return mapped_or_read(lambda: pickled.load(path, mmap=True), lambda: pickled.load(path))
 
 
 def load_safetensors(path: str | Path) -> dict[str, Tensor]:

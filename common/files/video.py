@@ -23,6 +23,7 @@ import cv2
 import numpy as np
 from PIL import Image
 
+from ..versions import is_older
 from .disk import DiskFull, blame, is_full, tell_once
 from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
 
@@ -273,10 +274,10 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         url, timeout = str(path), _TIMEOUT
     else:
         url = re.sub(r"(%\d*)u", r"\1d", url)  # OpenCV's patterns may have %06u for %06d
+    # Before version 19, metadata that is not UTF-8 is an error by default
+    lenient = {"metadata_errors": "replace"} if is_older(av.__version__, "19.0") else {}
     try:
-        container = av.open(
-            url, container_options=options, metadata_errors="replace", timeout=timeout
-        )
+        container = av.open(url, container_options=options, timeout=timeout, **lenient)
     except av.FFmpegError as error:
         reason = "it may be damaged or cut short"
         if isinstance(error, FileNotFoundError | PermissionError | IsADirectoryError):
@@ -294,7 +295,7 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         is_text = container.format.name == "tty"  # FFmpeg would render it
         if is_text or not streams or streams[0].codec_context is None:
             raise ValueError(f"{path}: no video stream: it is not a video, or it is damaged")
-        streams[0].thread_type = "AUTO"
+        streams[0].codec_context.thread_type = "AUTO"
         yield container, streams[0]
 
 
@@ -395,15 +396,16 @@ class Mp4Writer:
         rate = Fraction(fps).limit_denominator(1001) or 1
         options = {"preset": "ultrafast", "crf": "20"}
         self._stream = stream = self._container.add_stream("libx264", rate, options)
-        stream.height = 2 * math.ceil(height / 2)
-        stream.width = 2 * math.ceil(width / 2)
-        stream.pix_fmt = "yuv420p"
-        stream.time_base = stream.codec_context.time_base = Fraction(1, _TICKS)
+        codec = stream.codec_context
+        codec.height = 2 * math.ceil(height / 2)
+        codec.width = 2 * math.ceil(width / 2)
+        codec.pix_fmt = "yuv420p"
+        stream.time_base = codec.time_base = Fraction(1, _TICKS)
         # What OpenCV converts to, in 3 ms at 1080p against FFmpeg's 7: BT.601 with limited range
-        stream.colorspace = 6
-        stream.color_range = 1
-        stream.color_primaries = 1  # BT.709
-        stream.color_trc = 13  # sRGB
+        codec.colorspace = 6
+        codec.color_range = 1
+        codec.color_primaries = 1  # BT.709
+        codec.color_trc = 13  # sRGB
 
     def write(self, image: np.ndarray, time: float | None = None) -> None:
         """Add an image (H, W, 3) uint8 RGB at `time` seconds; by default 1 / fps after the last."""
@@ -468,4 +470,6 @@ def _av() -> ModuleType:
         import av
     except ModuleNotFoundError:
         raise ValueError("videos need PyAV: pip install -r requirements.txt") from None
+    if is_older(av.__version__, "17.1"):
+        raise ValueError(f"videos need PyAV 17.1 or newer, this is {av.__version__}: upgrade `av`")
     return av

@@ -3,8 +3,8 @@
 import json
 from pathlib import Path
 
-import torch
 
+from ..files import pickled
 from ..files.disk import tell_once
 from . import hub
 
@@ -35,7 +35,7 @@ def find_weights(name: str | Path) -> Path:
     folder, step = found
     if step == "latest":
         try:
-            step = torch.load(folder / "latest.pt", weights_only=True)["step"]
+            step = pickled.load(folder / "latest.pt")["step"]
         except PermissionError:
             raise
         except Exception as error:  # a damaged archive raises anything

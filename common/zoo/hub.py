@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .. import dist
+from ..files import pickled
 from ..files.disk import tell_once
 
 NAME = re.compile(r"(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[\w.-]+))?(/(?P<file>.+))?")
@@ -73,12 +74,18 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
     # Cached files first: behind a firewall the hub is given 10 s for these, but minutes for others
     names = [found["file"]] if found["file"] else sorted(files, key=lambda file: not cached(file))
+    is_refused = lambda file: not pickled.may_download(repo, file, found["revision"])
     is_reached = True
     obstacle = "or HF_HUB_OFFLINE forbids it"
-    for file in names:
+    for file in sorted(names, key=is_refused):
+        if is_refused(file) and (is_reached or cached(file)):
+            remedy = f"upgrade PyTorch; or if you trust it, {by_hand} {page}, and name the file"
+            raise OSError(f"{name} is not a .safetensors file, and {pickled.RISK}: {remedy}")
         try:
             options = {"revision": found["revision"], "local_files_only": not is_reached}
-            return Path(hf_hub_download(repo, file, **options))
+            path = Path(hf_hub_download(repo, file, **options))
+            pickled.trust(path)
+            return path
         except errors.LocalEntryNotFoundError:
             is_reached = False  # another one may be in the cache
         except errors.EntryNotFoundError:

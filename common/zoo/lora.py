@@ -58,7 +58,8 @@ def add_lora(
         layer = LoRALinear(linear, rank)
         if linear in idle:
             layer.requires_grad_(False)
-        model.set_submodule(name, layer)
+        parent, _, child = name.rpartition(".")
+        model.get_submodule(parent).add_module(child, layer)
     trained = [linear for linear in found.values() if linear not in idle]
     if not trained:
         raise ValueError(f"lora_layers: no gradient reaches the layers of {', '.join(layers)}")

@@ -4,10 +4,12 @@ mode, its casts and its images. docs/python.md states the rules.
 The file is identical in all five folders, see tests/test_copies.py.
 """
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import update_wrapper
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
@@ -16,13 +18,22 @@ from torch import Tensor, nn
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
+# Those with autocast
+_DEVICES = ("cpu", "cuda", "xpu") if torch.__version__ < "2.5" else ("cpu", "cuda", "mps", "xpu")
+
+if torch.__version__ < "2.4.0.dev0":
+    _fault = f"PyTorch 2.4 or newer is needed, this is {torch.__version__}: upgrade it"
+    if Path(sys.argv[0]).name == "plain.py":
+        print(f"error: {_fault}", file=sys.stderr)
+        sys.exit(2)
+    warnings.warn(_fault, stacklevel=1)
 
 
 def in_float32(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
     """Decorator: turns the caller's autocast off, and casts 16-bit arguments to float32."""
 
     def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
-        for device in ("cpu", "cuda", "mps", "xpu"):
+        for device in _DEVICES:
             if torch.is_autocast_enabled(device):
                 with torch.autocast(device, enabled=False):
                     return wrapper(*args, **kwargs)  # it may be on for another device too

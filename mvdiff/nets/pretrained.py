@@ -1,13 +1,17 @@
 """Find, read and load weights without common/, for plain.py. Identical in all five folders.
 
-What is wrong with a file is an OSError or a ValueError of one line. Nothing in a file is executed.
+What is wrong with a file is an OSError or a ValueError of one line. Nothing in a file is executed,
+except that PyTorch before 2.6 cannot guarantee that: see `_RISK`.
 """
 
 import argparse
+import codecs
 import inspect
 import json
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
@@ -20,10 +24,30 @@ from torch import Tensor, nn
 
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")  # in the order of preference
 _REMEDY = "name other weights; those of train.py need tools/convert.py first, which merges LoRA"
-# Official training files also hold their options and numpy scalars, whose module has had two names
-SCALAR = np.float64(0).__reduce__()[0]
-HARMLESS: list[Any] = [argparse.Namespace, np.dtype, SCALAR]
-HARMLESS += [(SCALAR, "numpy.core.multiarray.scalar")]
+_RISK = "PyTorch before 2.6 can run code from a pickle file (CVE-2025-32434)"
+# The networks in the README's table, which are downloaded despite that
+_PUBLISHED = ("ZhengGuangze/LBM", "yyfz233/Pi3", "yyfz233/Pi3X", "Ruicheng/moge-vitl")
+_PUBLISHED += ("Ruicheng/moge-2-vitl", *(f"Ruicheng/moge-2-vit{size}-normal" for size in "sbl"))
+_PUBLISHED += ("flamehaze1115/wonder3d-v1.0", "lambdalabs/sd-image-variations-diffusers")
+_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # the magic number that such files pickle
+_warned: list[Path] = []
+SCALAR: Any = np.float64(0).__reduce__()[0]
+
+
+def _scalar_in(module: str) -> Callable[..., Any]:
+    """NumPy's constructor of scalars, under the name that NumPy 1 or 2 stores it by."""
+
+    def scalar(*arguments: Any) -> Any:
+        return SCALAR(*arguments)
+
+    scalar.__module__ = module
+    scalar.__qualname__ = "scalar"
+    return scalar
+
+
+# Official training files also hold their options and NumPy scalars
+HARMLESS: list[Any] = [argparse.Namespace, np.dtype, codecs.encode, set]
+HARMLESS += [_scalar_in("numpy.core.multiarray"), _scalar_in("numpy._core.multiarray")]
 HARMLESS += [type(np.dtype(kind)) for kind in "?ilqfd"]
 
 
@@ -52,7 +76,11 @@ def download(repository: str, files: Sequence[str]) -> Path:
     # Cached files first: behind a firewall, asking for another one takes minutes
     is_cached = lambda file: isinstance(try_to_load_from_cache(repository, file), str)
     reason = ""
-    for file in sorted(files, key=is_cached, reverse=True):
+    is_refused = lambda file: _is_risky(file) and repository not in _PUBLISHED
+    for file in sorted(files, key=lambda file: (is_refused(file), not is_cached(file))):
+        if is_refused(file):
+            remedy = "upgrade PyTorch, or give a local copy that you trust"
+            raise OSError(f"{repository}: found no .safetensors file, and {_RISK}: {remedy}")
         try:
             return Path(hf_hub_download(repository, file))
         except Exception as error:  # whatever the HTTP library raises
@@ -66,9 +94,26 @@ def download(repository: str, files: Sequence[str]) -> Path:
     raise FileNotFoundError(f"{repository}: {fault}: check the name, or give a local copy")
 
 
+def _is_risky(file: str) -> bool:
+    return torch.__version__ < "2.6" and not file.endswith((".safetensors", ".json"))
+
+
+def _warn_once(path: Path) -> None:
+    is_published = any(f"models--{name.replace('/', '--')}" in path.parts for name in _PUBLISHED)
+    if _is_risky(path.name) and not (is_published or _warned) and os.getenv("RANK", "0") == "0":
+        print(f"WARNING: {path}: {_RISK}: load only files that you trust, or upgrade PyTorch")
+        _warned.append(path)
+
+
 def read_file(path: Path) -> dict[str, Any]:
     """All that a .pt, .pth, .bin or .safetensors file holds, on the CPU."""
-    path.open("rb").close()  # a file that cannot be opened is not damaged
+    with path.open("rb") as raw:  # a file that cannot be opened is not damaged
+        has_old_format = _OLD_FORMAT in raw.read(32)
+    if torch.__version__ >= "2.6":
+        allowed = torch.serialization.safe_globals(HARMLESS)
+    else:
+        allowed = nullcontext()  # 2.4 can allow them only for good
+        torch.serialization.add_safe_globals(HARMLESS)
     try:
         if path.suffix == ".safetensors":
             with safe_open(path, "pt") as file:
@@ -77,15 +122,27 @@ def read_file(path: Path) -> dict[str, Any]:
             if "inference" in metadata:
                 content["inference"] = json.loads(metadata["inference"])
             return content
-        with torch.serialization.safe_globals(HARMLESS):
+        with allowed:
             return dict(torch.load(path, map_location="cpu", weights_only=True))
     except Exception as error:  # damaged files raise anything
+        if has_old_format and "zipfile format" in str(error):  # from PyTorch 2.16 on
+            raise ValueError(_old_format_advice(path)) from error
         fault = f"damaged, or holds more than tensors and plain values ({type(error).__name__})"
         raise ValueError(f"{path}: {fault}: replace or remove it") from error
 
 
+def _old_format_advice(path: Path) -> str:
+    loaded = f"torch.load({path.as_posix()!r}, 'cpu', weights_only=False)"
+    return (
+        f"{path} has the file format of PyTorch 1.5 and older, which this version cannot load"
+        " safely. If you trust the file, convert it:"
+        f" python -c \"import torch; torch.save({loaded}, 'converted.pt')\""
+    )
+
+
 def read_weights(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """A file's state dict, and the arguments of its network; {} where it does not store them."""
+    _warn_once(path)  # a run resumes through `read_file`, without it
     content = read_file(path)
     state = content.get("model") or content.get("state_dict") or content
     weights = {}

@@ -101,7 +101,7 @@ def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Poin
 
 def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     """Rows (N, 2) of features (n, 128) and their nearest ones, where the next is much farther."""
-    squares = np.vecdot(left, left)[:, None] + np.vecdot(right, right) - 2 * left @ right.T
+    squares = np.square(left).sum(1)[:, None] + np.square(right).sum(1) - 2 * left @ right.T
     rows = np.arange(len(left))
     nearest = squares.argmin(1)
     least = squares[rows, nearest]

@@ -9,7 +9,10 @@ MAX_RATIO = 1100  # compression makes nothing smaller than by this
 
 def decode_hdf5(data: bytes, name: str = "disparity") -> np.ndarray:
     """Bytes of a file -> the array (H, W) of this name, float32 or float64."""
-    import h5py  # which no other data set needs
+    try:
+        import h5py  # which no other data set needs
+    except ImportError:
+        raise ValueError("HDF5 files need an optional package: pip install h5py") from None
 
     with h5py.File(io.BytesIO(data), "r") as file:
         if name not in file:

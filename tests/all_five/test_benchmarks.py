@@ -489,15 +489,18 @@ def test_mvdiff_with_lpips(gso, evaluate, monkeypatch, random_vgg):
     assert exact["lpips"] == 0 < wrong["lpips"]
 
 
-def test_lpips_takes_images_from_0_to_1(random_vgg):
+def test_lpips_takes_images_from_0_to_1(random_vgg, monkeypatch):
     import lpips
 
+    network = lpips.LPIPS(net="vgg", pretrained=False, verbose=False)
+    monkeypatch.setattr(lpips, "LPIPS", lambda **options: network)
     images, truth = torch.rand(2, 3, 3, 16, 16)
-    torch.manual_seed(0)
     found = load_lpips(torch.device("cpu"))(images, truth)
-    torch.manual_seed(0)
-    expected = lpips.LPIPS(net="vgg", verbose=False)(2 * images - 1, 2 * truth - 1)
+    expected = network(2 * images - 1, 2 * truth - 1)
     torch.testing.assert_close(found, expected.flatten(), rtol=1e-4, atol=0)
+    sums = [layer.model[1].weight.double().sum().item() for layer in network.lins]
+    # Of the package's file, as PyTorch 2.14 loads it
+    assert sums == pytest.approx([6.9259917, 8.8583340, 17.515006, 51.521323, 47.034854], rel=1e-7)
 
 
 def test_lpips_names_the_file_that_it_cannot_download(monkeypatch):

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import torch
 import runs
 from systems import SYSTEMS, tiny_data
 
@@ -31,7 +32,10 @@ def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     assert "not in all training samples" not in output
 
 
-@pytest.mark.parametrize("program", ["scripted.py", "compiled.py"])
+SCRIPTED = ["scripted.py"] if hasattr(torch.jit, "script") else []  # removed in PyTorch 2.16
+
+
+@pytest.mark.parametrize("program", [*SCRIPTED, "compiled.py"])
 def test_losses_are_scripted_and_compiled(program):
     assert "Error" not in python(PROGRAMS / program)
 

@@ -11,6 +11,8 @@ from torch.utils.checkpoint import checkpoint
 
 from common.compiling import report_failures
 
+pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
+
 
 @pytest.fixture
 def lines():

@@ -14,6 +14,8 @@ from lbm.loss import total_loss
 from lbm.model import LBM
 from lbm.train import parse
 
+pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
+
 # Not narrower: with 4 channels oneDNN in torch 2.14 writes past the end of gradients, on AVX2.
 TINY = {"input_size": (64, 96), "embed_dim": 32, "num_layers": 2, "num_heads": 1}
 TINY |= {"num_neighbors": 3, "top_k_regions": 3, "memory_size": 3}

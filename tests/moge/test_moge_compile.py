@@ -16,6 +16,8 @@ from moge.loss_table import CONFIGS
 from moge.nets.regions import region, running
 from moge.weights import build_model
 
+pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
+
 ENCODER = "{embed_dim: 32, depth: 2, num_heads: 2, img_size: 56}"
 STACK = "{dim_in: [%d, %d], dim_res_blocks: [8, 8], dim_out: %s, resamplers: bilinear,"
 STACK += " num_res_blocks: 0}"

@@ -9,6 +9,8 @@ from test_mvdiff_model import inputs, small_unet
 
 from mvdiff.compiling import compile_regions
 
+pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
+
 
 @pytest.fixture(autouse=True)
 def fresh_compiler():

@@ -381,7 +381,7 @@ def check_train_step(case: dict, arrays: dict) -> None:
         else:
             near(gradients[name].norm(), want, 1e-3, f"norm of the gradient of {name}")
     if "grad_l2_total" in values:
-        norm = nn.utils.get_total_norm([g for g in gradients.values() if g is not None])
+        norm = torch.stack([g.norm() for g in gradients.values() if g is not None]).norm()
         near(norm, values["grad_l2_total"], 1e-3, "norm of all gradients")
     for name, want in arrays.items():
         if name.startswith("grad_"):

@@ -11,7 +11,7 @@ WAITS = {"_local_scalar_dense", "nonzero", "masked_select", "equal"}
 
 
 class Graph(TorchDispatchMode):
-    def __init__(self):
+    def __init__(self, **options):
         super().__init__()
         self.calls = []
 

@@ -15,6 +15,8 @@ from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
 from stereo.train import parse
 
+pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
+
 TINY = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
 TINY |= {"volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "cnn_depths": (1, 1, 1, 1)}
 AREAS = ["data.image_sizes=null", "data.area_range=[4096,30000]", "data.aspect_ratio_range=[0.5,2]"]

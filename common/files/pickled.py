@@ -1,0 +1,103 @@
+"""Files of torch.save, read with `weights_only=True` on every supported PyTorch.
+
+Before PyTorch 2.6 a crafted file can run code even so (CVE-2025-32434). There, only the published
+networks are downloaded in this format, and the first local file gets a warning.
+nets/pretrained.py in each folder does the same for plain.py.
+"""
+
+import argparse
+import codecs
+import os
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from .disk import tell_once
+
+# The networks in the README's table
+PUBLISHED = ("ZhengGuangze/LBM", "yyfz233/Pi3", "yyfz233/Pi3X", "Ruicheng/moge-vitl")
+PUBLISHED += ("Ruicheng/moge-2-vitl", *(f"Ruicheng/moge-2-vit{size}-normal" for size in "sbl"))
+PUBLISHED += ("flamehaze1115/wonder3d-v1.0", "lambdalabs/sd-image-variations-diffusers")
+RISK = "PyTorch before 2.6 can run code from a pickle file (CVE-2025-32434)"
+_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")  # the magic number that such files pickle
+_trusted: list[Path] = []
+_is_quiet = False
+
+
+def _scalar_in(module: str) -> Callable[..., Any]:
+    """NumPy's constructor of scalars, under the name that NumPy 1 or 2 stores it by."""
+    construct: Any = np.float64(0).__reduce__()[0]
+
+    def scalar(*arguments: Any) -> Any:
+        return construct(*arguments)
+
+    scalar.__module__ = module
+    scalar.__qualname__ = "scalar"
+    return scalar
+
+
+# Beside weights, official training files hold NumPy scalars and their options
+HARMLESS: list[Any] = [argparse.Namespace, np.dtype, codecs.encode, set]
+HARMLESS += [_scalar_in("numpy.core.multiarray"), _scalar_in("numpy._core.multiarray")]
+HARMLESS += [type(np.dtype(kind)) for kind in "?bhilqBHILQefd"]
+
+
+def is_safe() -> bool:
+    return torch.__version__ >= "2.6"
+
+
+def may_download(repository: str, file: str, revision: str | None = None) -> bool:
+    """A revision does not count as published, as it may be anybody's pull request."""
+    is_published = repository in PUBLISHED and revision in (None, "main")
+    return is_safe() or is_published or file.endswith((".safetensors", ".json"))
+
+
+def trust(path: Path) -> None:
+    """Do not warn of this file, or of those in this folder."""
+    _trusted.append(path.resolve())
+
+
+def stop_warning() -> None:
+    """For a run that resumes: it reads only its own files, and those that it began with."""
+    global _is_quiet
+    _is_quiet = True
+
+
+def load(path: str | Path, mmap: bool = False) -> Any:
+    """What a file holds, on the CPU: tensors, plain values and HARMLESS ones."""
+    if is_safe():
+        allowed = torch.serialization.safe_globals(HARMLESS)
+    else:
+        _warn(Path(path))
+        allowed = nullcontext()  # 2.4 can allow them only for good
+        known = torch.serialization.get_safe_globals()
+        torch.serialization.add_safe_globals([it for it in HARMLESS if it not in known])
+    with allowed:
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
+
+
+def _warn(path: Path) -> None:
+    if _is_quiet or any(map(path.resolve().is_relative_to, _trusted)):
+        return
+    stop_warning()
+    if os.environ.get("RANK", "0") == "0":
+        tell_once(f"WARNING: {path}: {RISK}: load only files that you trust, or upgrade PyTorch")
+
+
+def old_format_advice(path: Path, error: Exception) -> str:
+    """What to do if `load` has refused a file for its format, as PyTorch 2.16 does; else ""."""
+    if "zipfile format" not in str(error):
+        return ""
+    with path.open("rb") as file:
+        if _OLD_FORMAT not in file.read(32):
+            return ""
+    loaded = f"torch.load({path.as_posix()!r}, 'cpu', weights_only=False)"
+    return (
+        f"{path} has the file format of PyTorch 1.5 and older, which this version cannot load"
+        " safely. If you trust the file, convert it:"
+        f" python -c \"import torch; torch.save({loaded}, 'converted.pt')\""
+    )

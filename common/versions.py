@@ -1,0 +1,36 @@
+"""The oldest libraries that the code runs on."""
+
+import re
+import sys
+import warnings
+from pathlib import Path
+
+# By module, as in requirements.txt
+FLOOR = {"torch": ("PyTorch", "2.4"), "numpy": ("NumPy", "1.26"), "cv2": ("OpenCV", "4.10")}
+
+
+def is_older(version: str, needed: str) -> bool:
+    """By the first two numbers, so that a build such as 2.4.0a0+nv24.6 counts as 2.4."""
+    numbers = lambda text: [int(number) for number in re.findall(r"\d+", text)[:2]]
+    return numbers(version) < numbers(needed)
+
+
+def too_old() -> str:
+    """A line about the imported libraries that are below the floor; "" if none is."""
+    faults = []
+    for module, (name, needed) in FLOOR.items():
+        library = sys.modules.get(module)
+        if library and is_older(library.__version__, needed):
+            faults.append(f"{name} {needed} or newer is needed, this is {library.__version__}")
+    return f"{'; '.join(faults)}: pip install -r requirements.txt" if faults else ""
+
+
+def check_at_import() -> None:
+    """End one of the project's scripts before its imports fail. Another program gets a warning."""
+    fault = too_old()
+    if not fault:
+        return
+    if Path(__file__).resolve().parents[1] in Path(sys.argv[0]).resolve().parent.parents:
+        print(f"error: {fault}", file=sys.stderr)
+        sys.exit(2)
+    warnings.warn(fault, stacklevel=2)

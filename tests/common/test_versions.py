@@ -1,0 +1,206 @@
+"""What differs between the oldest and the newest libraries, on which `make test-versions` runs."""
+
+import argparse
+import io
+import re
+import shlex
+import sys
+import zipfile
+from types import SimpleNamespace
+
+import huggingface_hub
+import numpy as np
+import pytest
+import torch
+from huggingface_hub import errors
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from PIL import Image
+from runs import ROOT, run, script
+from systems import SYSTEMS, tiny_data
+from torch.torch_version import TorchVersion
+
+from common import gpu, rendezvous, versions, weights
+from common.compiling import can_compile
+from common.files import pickled
+from common.files.disk import tell_once
+from common.images import read_image
+from common.zoo import hub
+from moge.nets import pretrained
+from stereo.formats.hdf5 import decode_hdf5
+
+both_readers = pytest.mark.parametrize("reader", [weights, pretrained], ids=["common", "plain"])
+
+
+@pytest.fixture
+def unsafe_torch(monkeypatch):
+    """A process that has not warned yet, on a PyTorch before 2.6."""
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.4.1"))
+    monkeypatch.setattr(pickled, "_is_quiet", False)
+    monkeypatch.setattr(pickled, "_trusted", [])
+    monkeypatch.setattr(pretrained, "_warned", [])
+
+
+@both_readers
+@pytest.mark.parametrize("module", [b"numpy.core", b"numpy._core"])
+def test_training_files_of_either_numpy_load(reader, module, tmp_path):
+    content = {"model": {"w": torch.ones(2)}, "args": argparse.Namespace(lr=1)}
+    torch.save(content | {"config": {"score": np.float64(0.5)}}, saved := io.BytesIO())
+    with zipfile.ZipFile(saved) as old, zipfile.ZipFile(tmp_path / "w.pt", "w") as new:
+        for name in old.namelist():
+            new.writestr(name, re.sub(rb"numpy\._?core", module, old.read(name)))
+    found, about = reader.read_weights(tmp_path / "w.pt")
+    assert found["w"].tolist() == [1, 1] and about.get("config", about) == {"score": 0.5}
+
+
+@both_readers
+def test_the_format_of_pytorch_1_5_loads_or_converts_as_advised(reader, tmp_path):
+    path = tmp_path / "w.pth"
+    torch.save({"w": torch.ones(2)}, path, _use_new_zipfile_serialization=False)
+    try:
+        found, _ = reader.read_weights(path)
+    except ValueError as error:
+        assert "format of PyTorch 1.5" in str(error)
+        run(*shlex.split(str(error).partition(": python ")[2]), cwd=tmp_path)
+        found, _ = reader.read_weights(tmp_path / "converted.pt")
+    assert found["w"].tolist() == [1, 1]
+    path.write_bytes(b"something else" * 9)
+    with pytest.raises(ValueError, match="damaged"):
+        reader.read_weights(path)
+
+
+@both_readers
+def test_a_local_pickle_gets_one_warning(reader, unsafe_torch, tmp_path, capsys):
+    reader.read_weights(ROOT / "moge" / "small.safetensors")
+    assert capsys.readouterr().out == ""
+    for name in ("a.pt", "b.pt"):
+        torch.save({"w": torch.ones(2)}, tmp_path / name)
+        reader.read_weights(tmp_path / name)
+    assert capsys.readouterr().out.count("CVE-2025-32434") == 1
+
+
+def test_a_resumed_run_gets_none(unsafe_torch, tmp_path, tmp_path_factory, monkeypatch):
+    system = SYSTEMS["moge"]
+    data = tiny_data(tmp_path_factory, "moge")
+
+    def warnings_of(name, **options):
+        monkeypatch.setattr(pickled, "_is_quiet", False)
+        monkeypatch.setattr(pickled, "_trusted", [])
+        tell_once.cache_clear()
+        words = system.words(data, tmp_path / name, {"workers": 0}, options)
+        return script(*words).count("CVE-2025-32434")
+
+    assert warnings_of("first", max_steps=1) == 0
+    assert warnings_of("second", max_steps=1, init=tmp_path / "first") == 1
+    assert warnings_of("second", max_steps=2, init=tmp_path / "first") == 0
+
+
+@pytest.mark.parametrize("find", [hub.download, pretrained.find_file], ids=["common", "plain"])
+def test_only_published_pickles_are_downloaded(find, unsafe_torch, monkeypatch):
+    downloaded = []
+
+    def download(repository, file, **options):
+        if file == "model.safetensors" and repository != "anybody/safe":
+            raise errors.EntryNotFoundError(file)
+        downloaded.append(f"{repository}/{file}")
+        return file
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    for name in ("anybody/pickle", "anybody/safe/weights.ckpt"):
+        with pytest.raises(OSError, match=r"before 2\.6.*upgrade PyTorch"):
+            find(name)
+    find("anybody/safe")
+    find("Ruicheng/moge-vitl")
+    assert downloaded == ["anybody/safe/model.safetensors", "Ruicheng/moge-vitl/model.pt"]
+    assert not pickled.may_download("Ruicheng/moge-vitl", "model.pt", "1a2b3c")
+
+
+def test_the_published_networks_are_those_of_the_readme():
+    table = (ROOT / "README.md").read_text().split("## Published networks")[1].split("\n## ")[0]
+    listed = set(re.findall(r"huggingface\.co/([^)]+)\)", table))
+    assert listed == set(pickled.PUBLISHED) == set(pretrained._PUBLISHED)
+
+
+def test_a_truncated_jpeg_is_refused(tmp_path):
+    content = (ROOT / "demo" / "cup.jpg").read_bytes()
+    (tmp_path / "half.jpg").write_bytes(content[: len(content) // 2])
+    with pytest.raises(ValueError, match=r"half\.jpg"):
+        read_image(tmp_path / "half.jpg")
+    (tmp_path / "more.jpg").write_bytes(content + b"a phone's video \xff\xda")
+    assert np.array_equal(read_image(tmp_path / "more.jpg"), read_image(ROOT / "demo" / "cup.jpg"))
+
+
+@pytest.mark.parametrize("suffix", ["webp", "png"])
+def test_the_exif_orientation_counts(suffix, tmp_path):
+    stored = np.random.default_rng(0).integers(0, 256, (4, 6, 3), np.uint8)
+    exif = Image.Exif()
+    exif[274] = 6
+    Image.fromarray(stored).save(path := tmp_path / f"a.{suffix}", exif=exif, lossless=True)
+    assert np.array_equal(read_image(path), np.rot90(stored, -1))
+    assert np.array_equal(read_image(path, oriented=False), stored)
+
+
+@pytest.mark.parametrize("module", versions.FLOOR)
+def test_a_library_below_the_floor_is_named(module, monkeypatch):
+    name, needed = versions.FLOOR[module]
+    assert f">={needed}\n" in (ROOT / "requirements.txt").read_text()
+    script("moge/infer.py", "--help")
+    monkeypatch.setattr(sys.modules[module], "__version__", TorchVersion("1.9.0"))
+    (line,) = script("moge/infer.py", "--help", code=2).splitlines()
+    assert line.startswith(f"error: {name} {needed} or newer is needed, this is 1.9.0")
+
+
+def test_compiling_says_what_it_needs(unsafe_torch, monkeypatch):
+    def refuse(**options):
+        raise RuntimeError("torch.compile is not supported on Python 3.15+")
+
+    lines = []
+    assert not can_compile(lines.append)
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.14.1"))
+    monkeypatch.setattr(torch, "compile", refuse)
+    assert not can_compile(lines.append)
+    assert "PyTorch 2.6" in lines[0] and "Python 3.15" in lines[1]
+
+
+def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: SimpleNamespace())
+
+    def name(visible, index):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+        monkeypatch.setattr(torch.cuda, "current_device", lambda: index)
+        return rendezvous._name_of_gpu()
+
+    assert name("2,3", 1) == name("3", 0) != name("2", 0)
+
+
+def test_the_advised_build_fits_the_card():
+    with pytest.raises(ValueError, match=r"pip uninstall.*cu126"):
+        gpu.check_code("Tesla V100", (7, 0), ["sm_75", "sm_120"])
+    with pytest.raises(ValueError, match=r"CUDA 12\.8 or later: `pip uninstall.* torch`$"):
+        gpu.check_code("RTX 5090", (12, 0), ["sm_70", "sm_90"])
+
+
+def test_hdf5_names_its_package(monkeypatch):
+    monkeypatch.setitem(sys.modules, "h5py", None)
+    with pytest.raises(ValueError, match="pip install h5py"):
+        decode_hdf5(b"")
+
+
+def requirements_in(name):
+    for line in (ROOT / name).read_text().splitlines():
+        if line.startswith("-r "):
+            yield from requirements_in(line[3:])
+        elif not line.startswith("#"):
+            yield Requirement(line)  # which refuses an index
+
+
+@pytest.mark.parametrize("minor", range(10, 15))
+def test_the_constraints_pin_every_requirement(minor):
+    python = {"python_version": f"3.{minor}", "python_full_version": f"3.{minor}.2"}
+    pinned = {}
+    for pin in requirements_in("constraints.txt"):
+        if not pin.marker or pin.marker.evaluate(python):
+            pinned[pin.name] = str(pin.specifier).removeprefix("==")
+    for needed in requirements_in("requirements-dev.txt"):
+        assert pinned[canonicalize_name(needed.name)] in needed.specifier, "run make constraints"
+        assert all(bound.operator == ">=" for bound in needed.specifier)
