@@ -41,7 +41,7 @@ from .zoo.find import find_checkpoint
 # Released versions had these here
 from .optim import REMEDY, numbered  # noqa: F401
 
-FORMAT = 5  # docs/contributing.md says what the earlier ones lack
+FORMAT = 6  # docs/contributing.md says what the earlier ones lack
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 _DENIED = "permission denied: ask its owner for read access"

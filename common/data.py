@@ -28,6 +28,7 @@ from .errors import reason_of
 from .files import storage
 from .files.disk import tell_once
 from .files.packed import use_cache
+from .sets.user_code import prepare_workers
 
 _AHEAD = 2  # steps that all ranks still make after one of them has asked to stop
 _BRIEF_WAIT = 2  # seconds for an unreadable sample that is more likely damaged than briefly missing
@@ -496,6 +497,8 @@ class _WholeBatches:
 
 
 def _start_processes(dataset, batches, workers: int) -> Iterator[dict | Unreadable]:
+    if workers:
+        prepare_workers()
     data_loader = DataLoader(
         _WholeBatches(dataset),
         sampler=batches,

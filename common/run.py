@@ -75,6 +75,7 @@ class Run:
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
         self._now = self._ask(self.saved)
         self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
+        self._now.class_mode = self._then.class_mode if self.resumed_folder else "fixed"
         self.checkpoints.run = self._now
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
@@ -189,6 +190,14 @@ class Run:
         if steps != today:
             self._notes.append(f"an epoch stays {steps} steps; a pass over the data takes {today}")
         return steps
+
+    def class_mode(self) -> str:
+        """For `RunData.prepare_classes`: "varied" in a new run, else as when the run began. A
+        script that does not ask for it keeps "fixed".
+        """
+        if not self.resumed_folder:
+            self._now.class_mode = "varied"
+        return self._now.class_mode
 
     def decide(self, length: int, samples: int | None = None) -> int:
         """Say what the command does with the workspace, and return the step at which it ends.

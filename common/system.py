@@ -7,10 +7,12 @@ import os
 import platform
 import shlex
 import signal
+import stat
 import subprocess
 import sys
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -26,12 +28,27 @@ IS_WINDOWS = sys.platform == "win32"
 IS_NATIVE_LINUX = sys.platform == "linux" and "microsoft" not in platform.release().lower()
 # macOS has fork, but its libraries may crash after one
 CAN_FORK = sys.platform == "linux" and hasattr(signal, "pthread_sigmask")
+LISTS_OPEN_FILES = os.path.isdir("/proc/self/fd")
 # A training saves and ends on these. SIGBREAK is Ctrl-Break on Windows
 STOP_SIGNALS = [each for each in signal.Signals if each.name in ("SIGTERM", "SIGUSR1", "SIGBREAK")]
 RETRIES = (0.1, 0.2, 0.5, 1, 2, 4)  # seconds before another try at a file that is in use
 
 
 # ------------------------------------------------------------------------------ files
+
+
+def open_files() -> set[tuple[str, str]]:
+    """(descriptor, target) of the files, sockets and pipes that this process can read, without
+    PyTorch's shared tensors. Empty unless LISTS_OPEN_FILES.
+    """
+    found = set()
+    for number in os.listdir("/proc/self/fd") if LISTS_OPEN_FILES else ():
+        link = f"/proc/self/fd/{number}"
+        with suppress(OSError):  # closed by now, as that of the listing is
+            target = os.readlink(link)
+            if os.lstat(link).st_mode & stat.S_IRUSR and not target.startswith("/dev/shm/torch_"):
+                found.add((number, target))
+    return found
 
 
 def with_slashes(path: str | Path) -> str:

@@ -5,11 +5,12 @@ An item is a dict of arrays or tensors. T frames and N points may differ between
     video          (T, H, W, 3) RGB in 0..255
     tracks         (T, N, 2) x and y in pixels, with pixel centres at whole numbers; NaN: unknown
     visible        (T, N) bool, or COCO's flags: 2 visible, 1 hidden, 0 unknown
+    valid_mask     optional, (T, N) bool: False where neither position nor visibility counts
     known          optional, (T, N) bool: False where the visibility is unknown
     pixel_center   optional, 0.5 if pixel centres are at halves, as in Kubric's files
 
 Further arrays (N, ...) and (T, N, ...) follow the choice of points and frames. Anything else is
-passed on as it is.
+passed on as it is; with other arrays, a sample also gets the `frame_numbers` that it shows.
 """
 
 from collections import Counter
@@ -20,15 +21,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from common.data import Loose
-from common.sets.item import Item
+from common.sets.item import Form, Item
 from common.sets.user_set import UserSet
 
 from .readers import with_places
 
 _Axes = tuple[str, ...]
+_PER_FRAME: _Axes = ("T",)
 _PER_POINT: _Axes = ("N",)
 _PER_FRAME_AND_POINT: _Axes = ("T", "N")
 _RESERVED = ("queries", "valid", "train_visibility")  # the batch's own keys
+_OFTEN_MISNAMED = ("valid_mask", "pixel_center")
 
 
 class Clip(NamedTuple):
@@ -45,9 +48,9 @@ class Clip(NamedTuple):
         """The further keys for these frames and points, which `padding` zeros follow."""
         selected = {}
         for key, (axes, value) in self.further.items():
-            if axes == _PER_FRAME_AND_POINT:
+            if "T" in axes:
                 value = value[frames]
-            if axes:
+            if "N" in axes:
                 axis = axes.index("N")
                 widths = [(0, 0)] * value.ndim
                 widths[axis] = (0, padding)
@@ -70,7 +73,7 @@ class ClassClips:
 
         # A (3, 3) matrix looks like a row for each point in a clip of 3: most clips decide
         seen: dict[str, Counter[_Axes]] = {}
-        for further in self.items.probe(lambda index: self.open(str(index)).further):
+        for further in self.items.probe(lambda i: self.open(str(i)).further, _OFTEN_MISNAMED):
             for key, (axes, _) in further.items():
                 seen.setdefault(key, Counter())[axes] += 1
         self._axes = {key: counts.most_common(1)[0][0] for key, counts in seen.items()}
@@ -116,6 +119,9 @@ class ClassClips:
             if key in following and not axes:
                 value = value.view(Loose)
             further[key] = axes, value
+        has_arrays = any(isinstance(it, Loose) and it.ndim for _, it in further.values())
+        if has_arrays and item.add("frame_numbers", Form(_PER_FRAME, np.dtype(np.int64))):
+            further["frame_numbers"] = _PER_FRAME, np.arange(item.sizes["T"], dtype=np.int64)
         if item.path != item.where:
             further["path"] = (), item.path
         return further
@@ -134,4 +140,11 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
         known = flags > 0
     if "known" in item:
         known = item.array("known", ("T", "N"), bool)
+    if "valid" in item:
+        expected = "'valid_mask' or 'known' (T, N) for where the labels count, or another name"
+        raise item.mistake("valid", "is a name that the batch uses itself", expected)
+    valid = item.shared("valid_mask", ("T", "N"))
+    if valid is not None:
+        visible &= valid
+        known &= valid
     return visible, known

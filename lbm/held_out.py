@@ -38,7 +38,11 @@ def open_held_out(cfg: Any, root: str | None = None) -> str | None:
     if not (root or cfg.val.root):
         return None
     opened = _OpenRoot(root or cfg.val.root)
-    opened.clips = open_clips(str(opened), cfg.val.dataset, cfg.model.in_channels)
+    try:
+        opened.clips = open_clips(str(opened), cfg.val.dataset, cfg.model.in_channels)
+    except FileNotFoundError as error:
+        remedy = "correct val.keep" if root else "correct val.root, or set it to null"
+        raise FileNotFoundError(f"{error}; {remedy}") from error
     return opened
 
 

@@ -176,6 +176,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
         _check_videos(scored, cfg, run.log)
     sets = with_held_out(training_data(dataset, cfg), scored)
     sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
 

@@ -95,24 +95,34 @@ def check_alone(view: fit.View) -> Finding:
 
 def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
     """Instances together, as of `read_instance`, perhaps with a "normal". unit: metres in which
-    depth is stored; None: it is right up to scale.
+    depth is stored; None: it is right up to scale, unless an instance is "metric".
     """
     instances = [it for it in instances if (np.nan_to_num(it["depth"], posinf=0) > 0).any()]
     if not instances:
         return Finding("")
     maps = [np.nan_to_num(it["depth"], nan=0, posinf=0) for it in instances]
     middle = float(np.median([np.median(depth[depth > 0]) for depth in maps]))
-    focal = np.median([it["intrinsics"][0, 0] for it in instances])
-    line = f"median depth {middle:.3g}, {math.degrees(2 * math.atan(0.5 / focal)):.0f} degrees wide"
+    focal = float(np.median([it["intrinsics"][0, 0] for it in instances]))
+    line = f"median depth {middle:.3g}, {fit.field_of_view(focal):.0f} degrees wide"
     faults = []
     if unit and not METRES[0] < middle * unit < METRES[1]:
         faults.append(f"a median depth of {middle * unit:.3g} metres: depth_unit may be wrong")
+    metric = [depth for depth, it in zip(maps, instances, strict=True) if it.get("metric")]
+    if unit is None and metric:
+        metres = np.median([np.median(depth[depth > 0]) for depth in metric])
+        if not METRES[0] < metres < METRES[1]:
+            remedy = "it is marked as metric, so convert it to metres or set depth_unit"
+            faults.append(f"a median depth of {metres:.4g} metres: {remedy}")
+    if fit.field_of_view(focal) > fit.WIDEST:
+        faults.append(f"a field of view above {fit.WIDEST} degrees: the focal length is too short")
     if len(maps) > 1 and {depth.max() for depth in maps} == {1}:
         faults.append("the farthest depth of every map is 1, as if each had been stretched")
     found = Counter(fault for depth in maps for fault in faults_of(depth))
     faults += [fault for fault, times in found.items() if times >= len(maps) / 2]
     if fit.is_resized(maps):
         faults.append(fit.RESIZED)
+    elif fit.fades_into_holes(maps):
+        faults.append(fit.FADED)
     if max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
         faults.append("the principal point of the intrinsics is 0, never set: 0.5 is usual")
     given, proven = math.nan, False

@@ -218,6 +218,17 @@ def seen_normals(depth: np.ndarray, K: np.ndarray, T: np.ndarray) -> np.ndarray:
     return normals
 
 
+def _view_matrices(instance: dict, T: np.ndarray, R: np.ndarray, mirrored: bool) -> dict:
+    """For a loss on extra keys, if the instance asks for them: "view_warp" takes (u, v, 1) of the
+    image, in 0..1, to the view, and "view_rotation" takes vectors to the view's camera.
+    """
+    if mirrored:
+        T = np.array([[-1, 0, 1], [0, 1, 0], [0, 0, 1]]) @ T
+        R = np.diag([-1, 1, 1]) @ R
+    matrices = {"view_warp": T, "view_rotation": R}
+    return {key: matrices[key].astype(np.float32) for key in instance.get("view_keys", ())}
+
+
 def training_sample(
     instance: dict,
     width: int,
@@ -260,6 +271,7 @@ def training_sample(
         image = cv2.flip(image, 1)
         depth = cv2.flip(depth, 1)
         maps = {key: values[:, ::-1].copy() for key, values in maps.items()}
+    maps |= _view_matrices(instance, T, R, mirrored)
     if normals:
         normal = warp(seen_normals(instance["depth"], K, T), T, size, cv2.INTER_LINEAR)
         if mirrored:
@@ -337,6 +349,7 @@ def evaluation_sample(
         "is_metric": depth_unit is not None,
     }
     sample |= warp_maps(instance.get("maps", {}), T, (height, width)) | instance.get("others", {})
+    sample |= _view_matrices(instance, T, R, mirrored=False)
     if "segmentation" in instance:
         ids = cv2.resize(instance["segmentation"], (columns, rows), interpolation=cv2.INTER_NEAREST)
         sample["segmentation"] = nearest(ids)

@@ -23,7 +23,7 @@ from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
-from common.sets import verdict
+from common.sets import verdict, visits
 from common.sets.further import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
@@ -205,6 +205,7 @@ class MoGeDataset(EpochDataset):
         position, width, height = key
         key = (data.epoch_item(self.seed, position, self.samples), width, height)
         if (key, attempt) not in self.kept:
+            visits.repeat(key[0])
             self.kept[key, attempt] = self.draw(key, attempt)
         return self.kept[key, attempt]
 

@@ -6,12 +6,14 @@ Training, evaluation and the data check open either with `open_instances`. An it
     depth          (H, W) z depth; 0, negative or NaN where unknown, infinite for sky
     intrinsics     (3, 3) in pixels, whose centres are whole numbers
 and may have
-    is_metric      True: the depth is in metres; or "metric", as in meta.json
-    valid, sky     (H, W) bool: where the depth counts, and where it is infinite
+    is_metric      True: the depth is in metres; or "metric", as in meta.json, or "in_metres"
+    valid_mask     (H, W) bool: where the depth counts; or "valid"
+    sky            (H, W) bool: where it is infinite
     normal         (H, W, 3) in the camera's axes; like normal.png, it is only read by the check
     segmentation   (H, W) ids, for evaluation, with "labels", {name: id}; otherwise a further key
 
 Further keys reach the sample: arrays (H, W, ...) follow the image, and all else stays as it is.
+For vectors and maps of other sizes, samples also get `view_warp` and `view_rotation`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +26,8 @@ from common.files import storage
 from common.files.cameras import normalised
 from common.files.disk import safe_join, tell_once
 from common.files.packed import address_of
-from common.sets.item import Item
+from common.sets.consistency import WIDEST, field_of_view
+from common.sets.item import Form, Item
 from common.sets.user_set import UserSet, is_class
 
 from .readers import read_index, read_instance, read_meta, read_normal
@@ -35,6 +38,7 @@ OWN_KEYS = frozenset(
     " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
     " position bad".split()
 )
+_OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # which our configs name
 
 
@@ -79,7 +83,7 @@ class ClassInstances:
         self.user_set = UserSet(path)
         self.name = self.user_set.name
         self.location = None
-        found = self.user_set.probe(lambda index: self.read(str(index), normal=True))
+        found = self.user_set.probe(lambda i: self.read(str(i), normal=True), _OFTEN_MISNAMED)
         if any("normal" in instance for instance in found):
             tell_once(f"{path}: 'normal' is only checked; the losses compute normals from depth")
 
@@ -100,7 +104,7 @@ class ClassInstances:
         instance: dict[str, Any] = {"image": item.image("image"), "path": item.path}
         instance["depth"] = _depth_of(item)
         instance["intrinsics"] = _intrinsics_of(item)
-        instance["metric"] = bool(item.value("is_metric", item.value("metric", False)))
+        instance["metric"] = _is_metric(item)
         if "normal" in item:
             normals = item.array("normal", ("H", "W", 3), np.float32)
             instance |= {"normal": normals} if normal else {}
@@ -110,6 +114,12 @@ class ClassInstances:
         if isinstance(instance["others"].get("labels"), Mapping):  # only `_segments_of` needs them
             del instance["others"]["labels"]
             (item.forms or {}).pop("labels")
+        has_vectors = any(values.ndim > 2 for values in instance["maps"].values())
+        arrays = [value for value in instance["others"].values() if isinstance(value, np.ndarray)]
+        if has_vectors or any(array.ndim > 1 for array in arrays):
+            matrix = Form((3, 3), np.dtype(np.float32))
+            keys = ("view_warp", "view_rotation")
+            instance["view_keys"] = [key for key in keys if item.add(key, matrix)]
         return instance
 
     def meta(self, name: str) -> dict[str, Any]:
@@ -133,12 +143,20 @@ def refuse_class(path: str | Path, command: str) -> None:
         raise ValueError(f"{path} is a class, and {command} needs a folder: {remedy}")
 
 
+def _is_metric(item: Item) -> bool:
+    flag = item.value("is_metric", item.value("metric"))
+    return bool(item.shared("in_metres") if flag is None else flag)
+
+
 def _depth_of(item: Item) -> np.ndarray:
     """(H, W) float32, NaN where unknown."""
     depth = item.array("depth", ("H", "W"), np.float32)
     depth[depth <= 0] = np.nan
     if "valid" in item:
         valid = item.array("valid", ("H", "W"), bool)
+        depth[~valid & np.isfinite(depth)] = np.nan
+    valid = item.shared("valid_mask", ("H", "W"))
+    if valid is not None:
         depth[~valid & np.isfinite(depth)] = np.nan
     if "sky" in item:
         depth[item.array("sky", ("H", "W"), bool)] = np.inf
@@ -158,6 +176,9 @@ def _intrinsics_of(item: Item) -> np.ndarray:
     height, width = item.sizes["H"], item.sizes["W"]
     if max(abs(cx), abs(cy)) <= 1 and fx < width / 10:
         raise item.mistake("intrinsics", f"is normalised (fx {fx:g}, cx {cx:g})", expected)
+    if max(field_of_view(fx, width), field_of_view(fy, height)) > WIDEST:
+        found = f"has a field of view above {WIDEST} degrees (fx {fx:g}, fy {fy:g})"
+        raise item.mistake("intrinsics", found, "focal lengths in pixels, not normalised ones")
     return normalised(K, (height, width)).astype(np.float32)
 
 

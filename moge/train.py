@@ -164,6 +164,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     held_out = open_held_out(cfg, check_data)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
 

@@ -198,6 +198,7 @@ def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDat
             run.log.text(f"for validation: {held_out.check()}")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
     return sets, others
 
 

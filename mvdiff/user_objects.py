@@ -60,7 +60,7 @@ class UserObjects:
             return self.read(name, dict.fromkeys(views, domains))
 
         if len(names):
-            self.items.probe(probe)
+            self.items.probe(probe, keys=["mask"])
 
     @property
     def user_set(self) -> UserSet:

@@ -112,13 +112,17 @@ def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
     numbers = reader.numbers(item)
 
     @cache
+    def first_posed() -> int:
+        return numbers.index(next(reader.with_poses(item, numbers), numbers[0]))
+
+    @cache
     def frames(number: int) -> View:
         try:
             frame = reader.read(item, numbers[number])
         except (OSError, ValueError):  # whoever uses it tells
-            if number == 0:
+            if number == first_posed():
                 raise
-            first = frames(0)
+            first = frames(first_posed())
             return first._replace(image=0 * first.image, depth=0 * first.depth)
         depth = reader.depth(frame.depth)
         view = fit.small(frame.image, depth, frame.intrinsics, frame.pose, side)
@@ -151,17 +155,20 @@ def examine(reader: Reader, item: int) -> Finding:
         return Finding("")
     if not reader.has_depth(item):
         return examine_poses(reader, item)
-    stored = reader.read(item, numbers[0]).depth
+    stored = reader.read(item, next(reader.with_poses(item, numbers), numbers[0])).depth
     frames = frames_of(reader, item)
     poses = [*forms(reader), *POSES]
     matches = fit.find_matches(frames, len(numbers))
     given, points = fit.agreeing(frames, matches, posed=True)
     readings, better, factor = fit.find_faults(frames, len(numbers), matches, poses)
     other, _ = fit.agreeing(better, matches, posed=True)
-    some = [reader.depth(reader.read(item, n).depth) for n in numbers[:: len(numbers) // 4 + 1]]
+    spread = reader.with_poses(item, numbers[:: len(numbers) // 4 + 1])
+    some = [reader.depth(reader.read(item, number).depth) for number in spread]
     is_stretched = isinstance(reader, RGBDFolder) and reader.is_stretched(item)
     if is_stretched:
         readings = [Reading(STRETCHED)]
+    elif fit.fades_into_holes(some) and not verdict.proves(given, other, points):
+        readings = [Reading(fit.FADED)]
     elif factor != 1:
         readings.append(other_unit(reader, stored, factor, better, matches))
     elif fit.is_resized(some) and not verdict.proves(given, other, points):
@@ -243,6 +250,10 @@ def other_unit(
         units = fit.usual_unit(exact)
     factor = (units / scale) ** power
     off = f"{max(factor, 1 / factor):.4g} times too {'small' if factor > 1 else 'large'}"
+    is_float_class = isinstance(reader, UserClass) and stored.dtype.kind == "f"
+    if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
+        remedy = f"divide it by {1 / factor:.4g} in the class, as float depth must be in metres"
+        return Reading(f"depth is {off} beside the poses: {remedy}")
     return Reading(f"depth is {off} beside the poses", options={key: units})
 
 

@@ -13,6 +13,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -28,13 +29,13 @@ from common.files import storage
 from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
-from common.sets import further
+from common.sets import further, user_code
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
 from .formats import sampling
-from .formats.user_class import BATCH_KEYS, LabelledFrame, check_same_keys
+from .formats.user_class import BATCH_KEYS, LabelledFrame, LostPose, check_same_keys
 from .model import PATCH
 from .nets.geometry import unproject
 from .nets.segformer import SegFormer
@@ -138,7 +139,8 @@ class Mixture(EpochDataset):
         frames = reader.draw(rng, item, usable, views)
         rng.shuffle(frames)
         masked = reader.mask_prob > 0 and rng.random() < reader.mask_prob
-        parts = [self.view(reader, item, number, size, masked, rng) for number in frames]
+        view = lambda number: self.view(reader, item, number, size, masked, rng)
+        frames, parts = _posed_views(reader, view, frames, usable, rng)
         if user_set_of(reader):
             check_same_keys(reader.sequences[item], parts)
         sample = {name: _joined([part[name] for part in parts]) for name in parts[0]}
@@ -175,6 +177,35 @@ class Mixture(EpochDataset):
             view |= {name: crop_map(values, crop) for name, values in frame.maps.items()}
             view |= frame.others
         return view
+
+
+def _posed_views(
+    reader: Reader,
+    view: Callable[[int], dict],
+    frames: list[int],
+    usable: list[int],
+    rng: Generator,
+) -> tuple[list[int], list[dict]]:
+    """Frames and their views. A class shows only when a frame is read that its pose is lost: a
+    frame nearby then takes its place.
+    """
+    frames = list(frames)
+    views = []
+    lost = 0
+    while len(views) < len(frames):
+        frame = frames[len(views)]
+        try:
+            views.append(view(frame))
+        except LostPose:
+            usable = [number for number in usable if number != frame]
+            source = user_set_of(reader)
+            if len(usable) < 2 or (source and source.mode == "0.10"):
+                raise
+            tell_once(f"{reader.root}: frames whose pose is not finite are left out")
+            lost += 1  # the choice widens, to get out of a long gap
+            nearby = sampling.nearest_unused(frame, usable, frames)[: 2**lost]
+            frames[len(views)] = int(rng.choice(nearby or usable))
+    return frames, views
 
 
 def _joined(values: list) -> np.ndarray | list:
@@ -276,6 +307,20 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     return Mixture(readers, weights, cfg.seed, *options, names=names), held_out
 
 
+def describe_short_sequences(dataset: Mixture, cfg, log: Logger) -> None:
+    """Say which data sets have fewer frames in a typical sequence than a sample may have views."""
+    most = min(cfg.data.image_num_range[1], cfg.batch_size)
+    for reader in dataset.readers:
+        lengths = []
+        for item in range(0, len(reader), len(reader) // 4 + 1):
+            with suppress(OSError, ValueError):  # the training reports it
+                lengths.append(len(reader.numbers(item)))
+        if lengths and np.median(lengths) < most:
+            found = f"sequences of about {np.median(lengths):.0f} frames"
+            result = f"frames repeat in samples of up to {most} views"
+            log.text(f"{reader.root} has {found}, so {result}: data.image_num_range limits those")
+
+
 def open_split(name: str, section: dict, split: str) -> Reader:
     """The reader of a data set's section in the config."""
     options = dict(section)
@@ -370,10 +415,20 @@ def held_out_read(samples: Mixture, sources: list[object]) -> Callable[..., dict
     reader = samples.readers[0]
     own = user_set_of(reader)
     read = with_all_keys(samples.read, [*sources, own], lambda line: None)
-    for key in sorted(further.keys_of(sources) - further.keys_of([own])):
+    optional = {"valid_mask", "is_metric"}
+    for key in sorted(further.keys_of(sources) - further.keys_of([own]) - optional):
         if dist.is_main():
             tell_once(f"WARNING: {reader.root} has no '{key}': in validation 'has_{key}' is false")
     return read if own else partial(storage.read_patiently, reader.root, read)
+
+
+def held_out_loader(samples: Mixture, read: Callable[..., dict], keys: list, workers: int):
+    """The batches of a validation. It forks no workers if a user's class would be built again."""
+    if not user_code.forks_are_costly():
+        return data.loader(data.Guarded(read), keys, workers)
+    # Threads would take turns at a class, and cannot seed PyTorch for it
+    threads = 0 if user_set_of(samples.readers[0]) else workers
+    return data.in_threads(data.Guarded(read), keys, threads)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

@@ -51,10 +51,11 @@ from common.zoo.pretrained import included
 
 from . import agreement, baselines, metrics, protocol, settings
 from .augment import nearest, scale_intrinsics
-from .dataset import REFERENCE, Mixture, held_out_read, to_float32, unpack
+from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats.folder import AXES, DIRECTIONS
 from .formats.public import CO3D
+from .formats.user_class import LostPose
 from .model import Pi3, Pi3X, as_arrays
 from .nets.given import Given, known_views
 from .nets.geometry import inference_size, transform
@@ -173,7 +174,7 @@ def validate(
         positions = range(dist.rank(), rounds * dist.world_size(), dist.world_size())
         keys = [[(min(position, count - 1), cfg.val.image_num, *size)] for position in positions]
         read = held_out_read(samples, [*sources])
-        loader = data.loader(data.Guarded(read), keys, cfg.workers)
+        loader = held_out_loader(samples, read, keys, cfg.workers)
         for position, batch in zip(positions, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]
@@ -505,7 +506,14 @@ def main() -> None:
         with outputs.staging(drawings[item]) if args.pictures else nullcontext() as stage:
             options = copy(args)
             options.pictures = stage
-            return score_sequence(model, reader, item, *chosen[item], options, dtype)
+            try:
+                return score_sequence(model, reader, item, *chosen[item], options, dtype)
+            except LostPose:
+                drawn, frames = (list(reader.with_poses(item, some)) for some in chosen[item])
+                if min(len(drawn), len(frames)) < 2:
+                    raise
+                tqdm.write(f"{reader.name(item)}: frames whose pose is not finite are left out")
+                return score_sequence(model, reader, item, drawn, frames, options, dtype)
 
     rows, problems = score_all(items, score)
     compared = None

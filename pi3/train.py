@@ -39,7 +39,8 @@ from . import agreement, earlier, preserve, settings
 from .command_line import SHARED
 from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
 from .compiling import compile_regions, transformer_blocks
-from .dataset import open_data, plan, prepare, training_data, with_held_out
+from .dataset import describe_short_sequences, open_data, plan, prepare, training_data
+from .dataset import with_held_out
 from .draw import draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .model import Pi3
@@ -163,8 +164,10 @@ def _open_run_data(cfg, run: Run) -> RunData:
     if cfg.data.check and run.is_new:
         for line in agreement.check(dataset.readers):
             run.log.text(line)
+    describe_short_sequences(dataset, cfg, run.log)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
 

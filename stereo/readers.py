@@ -30,7 +30,7 @@ from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 
 from .formats.agreement import check
-from .formats.codes import disparity_of, read_disparity, read_values
+from .formats.codes import CODEC, disparity_of, read_disparity, read_values
 from .formats.layouts import FORMATS, IMAGES, LAYOUTS, Pair, find_pairs
 from .formats.user_pairs import UserPair, UserPairs
 from .further import is_right
@@ -405,6 +405,12 @@ def examine_pairs(pairs: Sequence[Pair], items: list[int], quick: bool = False) 
 
     def examine(item: int) -> Finding:
         pair = pairs[item]
+        finding = examine_left(item, pair)
+        if finding.fault or not pair.right_disparity:
+            return finding
+        return finding._replace(fault=_fault_of_right_view(pair))
+
+    def examine_left(item: int, pair: Pair) -> Finding:
         left, right = read_views(pair)
         values, codec = _coded_truth(pair)
         check_size(pair, values, left)
@@ -419,10 +425,51 @@ def examine_pairs(pairs: Sequence[Pair], items: list[int], quick: bool = False) 
             return finding
         if codec and not isinstance(pair, UserPair):
             return finding._replace(setting=f"codec: {result.codec}")
-        unit = f"they fit once decoded as {result.codec} (see stereo/formats/codes.py)"
-        return finding._replace(fault=f"the disparities are not in pixels: {unit}")
+        remedy = _conversion(result.codec)
+        return finding._replace(fault=f"the disparities are not in pixels: {remedy}")
 
     return [verdict.guard(pairs[item].disparity, examine, item) for item in items]
+
+
+def _conversion(codec: str) -> str:
+    """What a codec does, as advice for disparities that come from code rather than from files."""
+    code, factor, offset = CODEC.fullmatch(codec).groups()
+    kind, _, number = code.partition(":")
+    scale = float(factor or 1) / (float(number) if kind == "div" else 1)
+    steps = []
+    if kind == "pfm":
+        steps.append("they are negative, so negate them")
+    if kind == "over":
+        steps.append(f"this is depth, so return {number} / depth")
+    if scale != 1:
+        steps.append(f"multiply by {scale:.4g}" if scale > 1 else f"divide by {1 / scale:.4g}")
+    if offset:
+        steps.append(f"add {float(offset):g}")
+    return ", then ".join(steps)
+
+
+def _fault_of_right_view(pair: Pair) -> str:
+    """What is wrong with the right disparities, which horizontal flips train on; "" for nothing.
+    They are compared with the images only if they contradict the left ones.
+    """
+    left, right = read_truth(pair), read_truth(pair, "right")
+    if left.shape != right.shape:
+        return f"right_disparity is {size_of(right)}, but the images are {size_of(left)}"
+    if left.any() and not right.any():
+        return "right_disparity has no positive value: it needs the same sign as the left one"
+    rows, columns = np.nonzero(left)
+    here = left[rows, columns]
+    there = right[rows, np.rint(columns - here).clip(0).astype(int)]
+    agrees = (np.abs(there - here) <= 1 + 0.05 * here)[there > 0]
+    if len(agrees) < verdict.POINTS or agrees.mean() >= verdict.BAD:
+        return ""
+    left_image, right_image = read_views(pair)
+    mirrored = [np.ascontiguousarray(it[:, ::-1]) for it in (right_image, left_image, right)]
+    result = check(*mirrored, "value")
+    if not result.fault:
+        return ""
+    remedy = _conversion(result.codec) if result.codec else "correct it, or leave it out"
+    return f"right_disparity does not fit the images: {remedy}"
 
 
 def _coded_truth(pair: Pair) -> tuple[np.ndarray, str]:

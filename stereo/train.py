@@ -156,6 +156,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(log)
+    sets.prepare_classes(run.class_mode(), log)
     return sets
 
 

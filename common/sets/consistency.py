@@ -44,6 +44,8 @@ HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])  # of a pixel
 UNITS = (0.001, 0.01, 0.1, 1, 10, 100, 256, 1000, 4000, 5000, 10000)  # a metre, that people use
 DISTANCES = "the maps hold distances from the camera, not depth along z"
 RESIZED = "depth was resized with interpolation, which puts points between surfaces at their edges"
+FADED = "depth falls towards its holes, as if resized with interpolation: use the nearest pixel"
+WIDEST = 170  # degrees: no pinhole camera has a larger field of view
 
 
 class View(NamedTuple):
@@ -403,6 +405,25 @@ def is_resized(depths: Sequence[np.ndarray]) -> bool:
         if len(between) > 200 and (depth > 0).mean() > 0.5:
             shares.append((between < 0.3).mean())
     return bool(shares) and float(np.median(shares)) > 0.66
+
+
+def fades_into_holes(depths: Sequence[np.ndarray]) -> bool:
+    """Whether maps (H, W) were interpolated together with the zeros of their holes: the pixel
+    beside a hole is then often much nearer than the next one.
+    """
+    shares = []
+    for depth in depths:
+        rows = np.concatenate([depth, depth[:, ::-1]])
+        hole, rim, inner = rows[:, :-2], rows[:, 1:-1], rows[:, 2:]
+        at_hole = (hole == 0) & (rim > 0) & (inner > 0)
+        if at_hole.sum() > 100:
+            shares.append((rim[at_hole] < 0.8 * inner[at_hole]).mean())
+    return bool(shares) and float(np.median(shares)) > 0.25
+
+
+def field_of_view(focal: float, length: float = 1.0) -> float:
+    """In degrees, across an image side of this length."""
+    return float(np.degrees(2 * np.arctan2(length / 2, abs(focal))))
 
 
 # ------------------------------------------------------------------------------ other readings

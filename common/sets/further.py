@@ -38,7 +38,8 @@ def with_all_keys(
             is_common = len(classes) == len(sets) and all(key in it.always for it in classes)
             if not is_common and key not in partial:
                 partial[key] = form
-                warn(blank_warning(key, source, form.dtype is not None))
+                if key not in source.understood | source.added:
+                    warn(blank_warning(key, source, form.dtype is not None))
     if not partial:
         return read
 

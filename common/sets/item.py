@@ -1,6 +1,7 @@
 """One item of a user's data set: its values as arrays of the shapes and types that we need."""
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +13,8 @@ from ..data import Loose
 
 Shape = tuple[int | str, ...]  # a name, such as "H", is a size on which all keys must agree
 _PLAIN = (int, float, str, list)  # a list of these holds nothing to load
+_EXCERPT = 2**15  # values of an array
+_OVERSHOOT = 100  # by how much bicubic or Lanczos resizing may leave 0..255 at a sharp edge
 
 
 class Mistake(ValueError):
@@ -28,10 +31,21 @@ class Form(NamedTuple):
 class Item:
     """A dict of the user's. Its methods take keys one by one, and `further` takes the rest.
     They return arrays of their own, so the user's are never changed.
+
+    source: its FILE.py:NAME. shared_keys: False in a run that version 0.10 began, to which
+    `valid_mask` and the like were ordinary extra keys.
     """
 
-    def __init__(self, values: dict[str, Any], where: str) -> None:
+    def __init__(
+        self, values: dict[str, Any], where: str, source: str = "", shared_keys: bool = True
+    ) -> None:
         self.where = where
+        self.source = source
+        self.understood: set[str] = set()  # extra keys that the reader uses, too
+        self.required: Collection[str] = ()  # those that it has used in other items
+        self.added: set[str] = set()  # extra keys that the reader has added
+        self.warnings: list[str] = []  # they are reported for the items of `UserSet.probe`
+        self._shared_keys = shared_keys
         self.sizes: dict[str, int] = {}  # by name, from the first key that has it
         self.forms: dict[str, Form] | None = None  # of the keys that `further` has found
         self._values = {key: value for key, value in values.items() if value is not None}
@@ -80,6 +94,40 @@ class Item:
             raise self.mistake(key, "has other values than 0 and 1", "a mask of bool")
         return np.array(array, dtype, order="C")
 
+    def shared(self, key: str, shape: Shape = ()) -> np.ndarray | None:
+        """A mask or flag that several systems know by this key, as bool; None without one. It also
+        remains an extra key, and is only that if it has another form.
+        """
+        if key not in self or not self._shared_keys:
+            return None
+        array = None
+        with suppress(Mistake):
+            array = self.array(key, shape, bool)
+        self._taken.discard(key)
+        if array is None:
+            expected = f"a bool mask {self._describe(shape)}" if shape else "True or False"
+            if key in self.required:
+                raise self.mistake(key, "has another form than in other items", expected)
+            self.warnings.append(f"'{key}' is ignored, as it is not {expected}")
+            return None
+        self.understood.add(key)
+        return array
+
+    def add(self, key: str, form: Form) -> bool:
+        """After `further`, declare an extra key of the reader's own. False: the user has one."""
+        if key in self or self.forms is None:
+            return False
+        self.forms[key] = form
+        self.added.add(key)
+        return True
+
+    def excerpts(self, keys: Collection[str] | None = None) -> list[np.ndarray]:
+        """Evenly spaced values of the arrays with these keys, or of all, to compare items by."""
+        names = sorted(self._values if keys is None else self._values.keys() & keys)
+        arrays = [_as_numbers(self._values[name]) for name in names]
+        # An odd step meets all channels of RGBA
+        return [it.flat[:: it.size // _EXCERPT | 1] for it in arrays if it is not None and it.size]
+
     def image(self, key: str, lead: Shape = (), channels: int | None = 3) -> np.ndarray:
         """Images (*lead, H, W, C) uint8, of any numbers in 0..255; grey ones become RGB. channels:
         3 drops alpha; 4 needs it; None takes RGB and RGBA as they are.
@@ -100,8 +148,13 @@ class Item:
         if array.dtype != np.uint8:
             low, high = float(array.min()), float(array.max())
             is_unit = array.dtype.kind in "fb" and 0 < high <= 1.5  # resizing overshoots 1
-            if is_unit or not 0 <= low <= high <= 255:
+            is_inside = 0 <= low <= high <= 255
+            if is_unit or not (is_inside or _overshoots(array, low, high)):
+                expected += ": undo any normalisation, then scale and clip to that range"
                 raise self.mistake(key, f"has values in {low:.3g}..{high:.3g}", expected)
+            if not is_inside:
+                self.warnings.append(f"'{key}' has a few values outside 0..255: they are clipped")
+                array = array.clip(0, 255)
             array = array.round() if array.dtype.kind == "f" else array
         return np.array(array, np.uint8, order="C")
 
@@ -185,6 +238,13 @@ class Item:
         lengths = ", ".join(str(self.sizes.get(str(size), size)) for size in shape)
         origins = " and ".join(dict.fromkeys(f"'{self._origins[size]}'" for size in known))
         return f"{text} = ({lengths}) as in {origins}"
+
+
+def _overshoots(image: np.ndarray, low: float, high: float) -> bool:
+    """Whether an image was in 0..255 before it was resized. A normalised one stays below 16."""
+    if not (low > -_OVERSHOOT and 16 < high < 255 + _OVERSHOOT):
+        return False
+    return bool(((image < -2) | (image > 257)).mean() < 0.1)
 
 
 def _in_colours(value: Any) -> Any:

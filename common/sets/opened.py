@@ -4,6 +4,7 @@
     sets.train_on(dataset, ...)            the training data, and that of `data.replay_from`
     sets.hold_out(held_out, ...)           the validation data, and that of `val.keep`
     sets.describe(log)
+    sets.prepare_classes(run.class_mode(), log)
     run.compare(model, sets.names())
     batches = data.Batches(sets.reader(log), ...)
 
@@ -12,6 +13,7 @@ accepted: those to replay by `reader`, those to score by the validation.
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -21,7 +23,9 @@ from ..ranks import Names
 from ..replay import Open, with_named_replay
 from ..state import begins_trained
 from ..validation import warn_if_shared
+from . import user_code, visits
 from .further import Read, keys_of, with_all_keys
+from .user_checks import OverlapCheck, RepeatCheck
 from .user_set import UserSet
 
 Role = Literal["train", "replay", "val", "keep"]
@@ -60,6 +64,8 @@ class RunData:
         self.replay: Any = None
         self.held_out: Any = None
         self.reference: Any = None
+        self._repeats: list[RepeatCheck] = []  # of the classes that are trained on
+        self._overlap: OverlapCheck | None = None
 
     def train_on(
         self,
@@ -138,10 +144,11 @@ class RunData:
 
     def describe(self, log: Logger) -> None:
         """Log the extra keys of each class, and warn of validation samples that are trained on."""
-        keys = {str(it.user_set): it.user_set.further for it in self.opened if it.user_set}
-        for name, extra in keys.items():
+        for source in _classes_of(self.opened):
+            extra = [key for key in source.further if key not in source.understood]
             if extra:
-                log.text(f"{name} has the extra keys {', '.join(extra)}")
+                log.text(f"{source} has the extra keys {', '.join(extra)}")
+            log.early_lines += source.warnings  # only for log.txt: they have been printed
         for it in self.validated:
             log.text(self._describe_scored(it))
         if self.validated:
@@ -156,9 +163,43 @@ class RunData:
         more = sum(1 for _ in paths)
         return f"validation data ({source}): {first}" + (f" and {more} more" if more else "")
 
+    def prepare_classes(self, mode: str, log: Logger) -> None:
+        """Set how the user's classes are read, see `Record.class_mode`, and check their items. All
+        ranks call this.
+        """
+        for it in self.opened:
+            if it.user_set:
+                it.user_set.mode = mode
+        for source in _classes_of(self.opened):
+            _describe_mode(source, log)
+        if mode != "varied":
+            return
+        repeats = {source.path: RepeatCheck(source, log) for source in _classes_of(self.opened)}
+        for source in _classes_of(self.trained):
+            self._repeats.append(repeats[source.path])
+            if self.cfg.workers and user_code.is_built_by_each_worker(source.file):
+                log.text(f"{source} keeps files or threads open: each worker builds its own copy")
+        if dist.is_main():  # in time, its samples cover the training data
+            trained = [(it.user_set, it.names()) for it in self.trained if it.user_set]
+            validated = [(it.user_set, it.names()) for it in self.validated if it.user_set]
+            self._overlap = OverlapCheck(trained, validated, log)
+
     def reader(self, log: Logger) -> Read:
         """read(key, attempt) of the training samples: mixed with replay, all with the same keys."""
-        return self.completed(self.mixed(log), log.text)
+        read = self.completed(self.mixed(log), log.text)
+        return partial(self._visit, read) if self._repeats else read
+
+    def _visit(self, read: Read, key: int | tuple[int, ...], attempt: int = 0) -> dict[str, Any]:
+        """A sample for which the user's classes make new random choices."""
+        for check in self._repeats:
+            check.check_worker()
+        position = key[0] if isinstance(key, tuple) else key
+        with visits.visit(self.cfg.seed, position, attempt) as items:
+            sample = read(key, attempt)
+        if self._overlap:
+            for item in items:
+                self._overlap.check(item)
+        return sample
 
     def mixed(self, log: Logger) -> Read:
         """read(key, attempt) of `train`, with the share `data.replay` of samples from `replay`."""
@@ -176,3 +217,18 @@ class RunData:
         """The `reference` of a `Validation`."""
         system, options, _ = self._reference_scenes
         return system, options, self._open_reference
+
+
+def _classes_of(sets: Iterable[Opened]) -> list[UserSet]:
+    """Each FILE.py:NAME among some sets, once."""
+    return list({it.user_set.path: it.user_set for it in sets if it.user_set}.values())
+
+
+def _describe_mode(source: UserSet, log: Logger) -> None:
+    if source.mode != "varied":
+        log.text(f"{source}: any random choices stay fixed for each item, as when the run began")
+    for key in sorted(source.understood):
+        if source.mode == "0.10":
+            log.text(f"WARNING: {source}: '{key}' is ignored as in 0.10; a new run would apply it")
+        else:
+            log.text(f"{source}: '{key}' is applied to the ground truth")

@@ -1,7 +1,8 @@
 """Runs the code of a user's data set, FILE.py:NAME.
 
-Open files, such as those of HDF5 and LMDB, must not cross a fork. So the data sets are released
-before every fork, and each process runs the file and builds NAME again when it first needs it.
+Forked workers inherit the data set and share its memory, as under a plain DataLoader. But open
+files, such as those of HDF5 and LMDB, and threads must not cross a fork. A data set that holds any
+is released before the fork, and each process builds it again when it first needs it.
 """
 
 import gc
@@ -10,8 +11,8 @@ import random
 import sys
 import threading
 import traceback
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -20,17 +21,28 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import get_worker_info
+from tqdm import TMonitor
 
+from .. import system
 from ..errors import ROOT
+from .user_imports import import_folders, import_package, name_clash, project_root
 
 
 @dataclass
 class _File:
     path: Path
     source: bytes  # read once, so that an edit does not reach the workers of a running training
-    module_name: str
+    private_name: str  # of its module, if it has no package or its real name is taken
+    folders: list[Path]  # that it imports from
+    root: Path  # of its project
+    module: ModuleType | None = None
     neighbours: dict[str, Path] = field(default_factory=dict)  # that it has imported, by name
     built: dict[str, Any] = field(default_factory=dict)  # in this process, by NAME
+    builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # by NAME
+    handles: set[object] = field(default_factory=set)  # that its code has opened, see `_handles`
+    opens_when_built: bool = False  # and not just when an item is read
+    was_released: bool = False
 
 
 _files: dict[Path, _File] = {}
@@ -51,26 +63,66 @@ def open_file(path: Path) -> None:
         if path in _files and _files[path].source == source:
             return
         number = [*_files, path].index(path)
-        _files[path] = _File(path, source, f"_user_data_{number}")
-        sys.modules.pop(_files[path].module_name, None)
+        if path in _files:
+            _drop_module(_files[path])
+        root = project_root(path, source)
+        _files[path] = _File(path, source, f"_user_data_{number}", import_folders(path), root)
 
 
 def module_of(path: Path) -> ModuleType:
     """The module of an opened file. Call it inside `running`."""
     file = _files[path]
-    if file.module_name in sys.modules:
-        return sys.modules[file.module_name]
-    _forget_namesakes(path.parent)
-    folders = [str(path.parent)]  # for `from . import neighbour`
-    spec = spec_from_file_location(file.module_name, path, submodule_search_locations=folders)
+    if file.module is None:
+        file.module = _load(file)
+    return file.module
+
+
+def _load(file: _File) -> ModuleType:
+    _forget_namesakes(file)
+    known = set(sys.modules)
+    package = import_package(file.path, file.root)
+    if not package:  # as a package of its own, for `from . import neighbour`
+        return _execute(file, file.private_name, [str(file.path.parent)])
+    name = package if file.path.stem == "__init__" else f"{package}.{file.path.stem}"
+    if name in known or "." in file.path.stem:
+        return _execute(file, f"{package}.{file.private_name}")
+    if name not in sys.modules:  # otherwise __init__.py has just imported it
+        vars(sys.modules[package]).setdefault(file.path.stem, _execute(file, name))
+    return sys.modules[name]
+
+
+def _execute(file: _File, name: str, folders: list[str] | None = None) -> ModuleType:
+    spec = spec_from_file_location(name, file.path, submodule_search_locations=folders)
     assert spec is not None
-    module = sys.modules[file.module_name] = module_from_spec(spec)
+    module = sys.modules[name] = module_from_spec(spec)
     try:
-        exec(compile(file.source, path, "exec", dont_inherit=True), vars(module))
+        exec(compile(file.source, file.path, "exec", dont_inherit=True), vars(module))
     except BaseException:
-        del sys.modules[file.module_name]
+        del sys.modules[name]
         raise
     return module
+
+
+def _drop_module(file: _File) -> None:
+    if file.module is None:
+        return
+    sys.modules.pop(file.module.__name__, None)
+    package, _, name = file.module.__name__.rpartition(".")
+    if package in sys.modules and vars(sys.modules[package]).get(name) is file.module:
+        delattr(sys.modules[package], name)
+    file.module = None
+
+
+def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
+    """The result of `builder` for a NAME of an opened file, which is kept until it is released."""
+    with _lock:
+        file = _files[path]
+        if name not in file.built:
+            before = set(file.handles)
+            file.built[name] = builder()
+            file.builders[name] = builder
+            file.opens_when_built |= bool(file.handles - before)
+        return file.built[name]
 
 
 def built_of(path: Path) -> dict[str, Any]:
@@ -88,28 +140,21 @@ def running(path: Path, where: str, seed: int) -> Iterator[None]:
     """A block with code of an opened file: it can import its neighbours, and draws the same random
     numbers in every process. Any exception becomes a ValueError with `where`, its file and line.
     """
-    folders = [str(folder) for folder in _import_folders(path)]
-    with _lock, _seeded(seed):
+    folders = [str(folder) for folder in _files[path].folders]
+    with _lock, _seeded(seed), _noting_handles(_files[path]):
         known = set(sys.modules)
         sys.path[:0] = folders
         _inside.depth = getattr(_inside, "depth", 0) + 1
         try:
             yield
         except (Exception, SystemExit) as error:  # the latter: argparse at the top of the file
-            raise ValueError(f"{where}: {_describe(error, path)}") from error
+            reason = _describe(error, path) + name_clash(error, path)
+            raise ValueError(f"{where}: {reason}") from error
         finally:
             _inside.depth -= 1
             for folder in set(folders).intersection(sys.path):
                 sys.path.remove(folder)
             _note_neighbours(_files[path], sys.modules.keys() - known)
-
-
-def _import_folders(path: Path) -> list[Path]:
-    """The file's folder; if that is in a package, also the folder above the package."""
-    above = path.parent
-    while (above / "__init__.py").is_file() and above != above.parent:
-        above = above.parent
-    return list(dict.fromkeys([path.parent, above]))
 
 
 def reseed(seed: int) -> None:
@@ -139,25 +184,25 @@ def _seeded(seed: int) -> Iterator[None]:
 
 
 def _note_neighbours(file: _File, imported: set[str]) -> None:
-    for name in sorted(imported - {file.module_name}):
+    for name in sorted(imported - {file.private_name}):
         location = getattr(sys.modules[name], "__dict__", {}).get("__file__")
         if not isinstance(location, str) or not location.endswith(".py"):
             continue
-        top = name.removeprefix(f"{file.module_name}.").partition(".")[0]
+        top = name.removeprefix(f"{file.private_name}.").partition(".")[0]
         path = Path(location)
-        for folder in _import_folders(file.path):
+        for folder in file.folders:
             if path == folder / f"{top}.py" or path.is_relative_to(folder / top):
                 file.neighbours[name] = path
 
 
-def _forget_namesakes(folder: Path) -> None:
+def _forget_namesakes(new: _File) -> None:
     """Let a file import its own `utils`, though a file of another folder has imported one."""
     for file in _files.values():
-        if file.path.parent == folder:
-            continue
-        for name in file.neighbours:
+        for name, path in file.neighbours.items():
             top = name.partition(".")[0]
-            if (folder / f"{top}.py").is_file() or (folder / top).is_dir():
+            places = [folder / it for folder in new.folders for it in (top, f"{top}.py")]
+            own = [place for place in places if place.exists() and place != new.path]
+            if own and file.folders != new.folders and not path.is_relative_to(own[0]):
                 sys.modules.pop(name, None)
 
 
@@ -166,7 +211,7 @@ def _describe(error: BaseException, path: Path) -> str:
     text = " ".join(f"{type(error).__name__}: {error}".split())
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}: SyntaxError: {error.msg}"
-    folder = _import_folders(path)[-1]
+    folder = _files[path].root
     for call in reversed(traceback.extract_tb(error.__traceback__)):
         file = Path(call.filename)
         is_library = "-packages" in call.filename or file.is_relative_to(ROOT / "common")
@@ -175,18 +220,79 @@ def _describe(error: BaseException, path: Path) -> str:
     return text
 
 
+# ------------------------------------------------------------------------------ forks
+
+
+def _handles() -> set[object]:
+    """This process's open files and threads, except the thread that any progress bar leaves."""
+    threads = [thread for thread in threading.enumerate() if not isinstance(thread, TMonitor)]
+    return {*system.open_files(), *threads}
+
+
+@contextmanager
+def _noting_handles(file: _File) -> Iterator[None]:
+    if get_worker_info() is not None:  # it starts no workers itself
+        yield
+        return
+    before = _handles()
+    try:
+        yield
+    finally:
+        after = _handles()
+        file.handles = (file.handles & after) | (after - before)
+
+
+def _holds_handles(file: _File) -> bool:
+    if not system.LISTS_OPEN_FILES:
+        return file.module is not None
+    return bool(file.handles and file.handles & _handles())
+
+
+def is_built_by_each_worker(path: Path) -> bool:
+    """Whether the workers cannot share the data sets of an opened file."""
+    return system.CAN_FORK and _files[path].opens_when_built
+
+
+def forks_are_costly() -> bool:
+    """Whether starting workers would make this process or them build a data set again."""
+    return any(file.was_released or _holds_handles(file) for file in _files.values())
+
+
+def prepare_workers() -> None:
+    """Call it before workers are forked. A data set that opens its files when it is first read is
+    replaced by an unread one, which they can share.
+    """
+    with _lock:
+        for file in _files.values():
+            if _release_file(file) and not file.opens_when_built:
+                for name, builder in file.builders.items():
+                    with suppress(ValueError):  # the workers try again, and report it
+                        build(file.path, name, builder)
+
+
+def _release_file(file: _File) -> bool:
+    """Drop as much of a file's objects as it takes to close its handles. False: it has none."""
+    for name in file.built.keys() - file.builders.keys():  # the last item may have opened them
+        del file.built[name]
+    if not _holds_handles(file):
+        return False
+    file.built.clear()
+    gc.collect()
+    if _holds_handles(file):
+        _drop_module(file)
+        gc.collect()  # a module and its classes refer to each other
+    file.handles = set()
+    file.was_released = True
+    return True
+
+
 def _release() -> None:
-    """Before a fork, drop the data sets and their modules, which closes what they have opened."""
+    """Before any fork, also that of a user's own DataLoader."""
     if getattr(_inside, "depth", 0):  # the user's code starts processes of its own
         return
     with _lock:
-        modules = [sys.modules.pop(file.module_name, None) for file in _files.values()]
-        was_used = any(modules)
-        del modules
         for file in _files.values():
-            file.built.clear()
-        if was_used:
-            gc.collect()  # a module and its classes refer to each other
+            _release_file(file)
 
 
 def _unlock() -> None:

@@ -5,21 +5,24 @@ command line, a config file or a caller names one: stored weights and runs never
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from inspect import isclass, isfunction
+from inspect import isclass, isfunction, signature
 from pathlib import Path
 from typing import Any, TypeVar, overload
 
 import numpy as np
 from torch.utils.data import IterableDataset
 
-from . import user_code
+from .. import dist
+from ..files.disk import tell_once
+from . import user_code, visits
 from .item import Form, Item, Mistake
 from .user_code import source_files as source_files
+from .vocabulary import misnamed_keys
 
 T = TypeVar("T")
-_CLASS = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*))?")
+_CLASS = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*|\w+\(.*\)))?")
 _PROBED = 4  # items that are read when a set is opened
 _MAP_STYLE = "a map-style data set, with __len__ and __getitem__"
 
@@ -71,6 +74,10 @@ class UserSet:
         self.names = Numbers(self._count)
         self.further: dict[str, Form] = {}  # the further keys that `probe` has seen
         self.always: set[str] = set()  # those that every probed item has
+        self.understood: set[str] = set()  # those that the reader uses, too
+        self.added: set[str] = set()  # those that the reader adds
+        self.warnings: list[str] = []  # of `probe`, which has printed them
+        self.mode = "fixed"  # see `Record.class_mode`
         self._probed: list[Item] | None = None
 
     def __len__(self) -> int:
@@ -107,22 +114,38 @@ class UserSet:
         frames = {}
         with self._reading(index) as raw:
             for number in dict.fromkeys(numbers) if _is_sequence(raw) else []:
-                user_code.reseed(int(index) * 100_003 + number)
+                user_code.reseed(visits.seed_for(int(index) * 100_003 + number))
                 frames[number] = _values_of(raw[number])
         if not _is_sequence(raw):
             raise self._no_frames(index, raw)
         return [self._as_item(frames[n], f"{self.where(index)}[{n}]") for n in numbers]
 
-    def probe(self, read: Callable[[int], T]) -> list[T]:
+    def peek(self, index: int, frames: int = 1) -> list[Item]:
+        """An item, read afresh, or so many of its frames; [] if it cannot be read."""
+        user_code.built_of(self.file).pop(f"{self.name}[]", None)
+        try:
+            with self._reading(index) as raw:
+                count = len(raw) if _is_sequence(raw) else None
+                values = _values_of(raw)
+            if count is None:
+                return [self._as_item(values, self.where(index))]
+            return self.frames(index, _spread(count, frames))
+        except (OSError, ValueError):
+            return []
+
+    def probed_indices(self) -> list[int]:
+        return _spread(len(self), _PROBED)
+
+    def probe(self, read: Callable[[int], T], keys: Collection[str] = ()) -> list[T]:
         """`read` of a few items from all over the set, so that mistakes show before the first step.
         An item that cannot be read is left to the training, which replaces it, unless all fail.
+        keys: the reader's own that are easily misnamed, see vocabulary.py.
         """
-        indices = np.linspace(0, len(self) - 1, min(len(self), _PROBED)).round().astype(int)
         results = []
         errors = []
         probed = self._probed = []
         try:
-            for index in indices.tolist():
+            for index in self.probed_indices():
                 try:
                     results.append(read(index))
                 except Mistake:
@@ -137,7 +160,20 @@ class UserSet:
         for found in forms:
             self.further = found | self.further
         self.always = {key for key in self.further if all(key in found for found in forms)}
+        for item in probed:
+            self.understood |= item.understood
+            self.added |= item.added
+            for text in [*item.warnings, *misnamed_keys(item, keys)]:
+                self.warn(text)
         return results
+
+    def warn(self, text: str) -> None:
+        """Print a warning about the class, and keep it for a run's log."""
+        line = f"WARNING: {self}: {text}"
+        if line not in self.warnings:
+            self.warnings.append(line)
+            if dist.is_main():
+                tell_once(line)
 
     @contextmanager
     def _reading(self, index: int) -> Iterator[Any]:
@@ -146,21 +182,24 @@ class UserSet:
         if count != self._count:
             fault = f"has {count} items now, and had {self._count} when it was opened"
             raise ValueError(f"{self} {fault}: it must be the same every time it is built")
-        with user_code.running(self.file, self.where(index), int(index)):
+        seed = visits.seed_for(int(index))
+        with user_code.running(self.file, self.where(index), seed):
             # The last sequence is kept, as its frames are asked for one by one; not after an error
             built = user_code.built_of(self.file)
-            last_index, raw = built.pop(f"{self.name}[]", (None, None))
-            if last_index != index:
+            last, raw = built.pop(f"{self.name}[]", (None, None))
+            if last != (index, seed):
                 raw = dataset[int(index)]
             yield raw
             if _is_sequence(raw):
-                built[f"{self.name}[]"] = index, raw
+                built[f"{self.name}[]"] = (index, seed), raw
 
     def _as_item(self, values: Any, where: str) -> Item:
         if not isinstance(values, dict):
             expected = "a dict of arrays or tensors; docs/changing.md lists the keys"
             raise Mistake(f"{where} is a {type(values).__name__}, expected {expected}")
-        item = Item(values, where)
+        item = Item(values, where, self.path, shared_keys=self.mode != "0.10")
+        item.required = self.understood
+        visits.note(item)
         if self._probed is not None:
             self._probed.append(item)
         return item
@@ -171,21 +210,34 @@ class UserSet:
 
     def _build(self) -> tuple[Any, int]:
         """The user's data set in this process, and its length."""
-        with user_code.lock():
-            built = user_code.built_of(self.file)
-            if self.name not in built:
-                dataset = self._find()
-                if isclass(dataset) or (callable(dataset) and not hasattr(dataset, "__getitem__")):
-                    with user_code.running(self.file, f"{self}()", 0):
-                        dataset = dataset()
-                built[self.name] = dataset, self._length_of(dataset)
-            return built[self.name]
+        return user_code.build(self.file, self.name, self._create)
+
+    def _create(self) -> tuple[Any, int]:
+        dataset = self._find()
+        if isclass(dataset) or (callable(dataset) and not hasattr(dataset, "__getitem__")):
+            try:
+                with user_code.running(self.file, f"{self}()", 0):
+                    dataset = dataset()
+            except ValueError as error:
+                needed = ", ".join(f"{name}=..." for name in _required_arguments(dataset))
+                if not (needed and isinstance(error.__cause__, TypeError)):
+                    raise
+                remedy = self._how_to_call(f"{self.name}({needed})")
+                raise ValueError(f"{error}: {remedy}") from error
+        return dataset, self._length_of(dataset)
+
+    def _how_to_call(self, call: str) -> str:
+        """A config passes no arguments, because it could then call any function with any values."""
+        path = self.path.removesuffix(self.name)
+        return f"add `def my_set(): return {call}` to the file, and use {path}my_set"
 
     def _find(self) -> Any:
         with user_code.running(self.file, self.path, 0):
             module = user_code.module_of(self.file)
         if hasattr(module, self.name):
             return getattr(module, self.name)
+        if "(" in self.name:
+            raise ValueError(f"{self}: a name takes no arguments: {self._how_to_call(self.name)}")
         defined = []
         for name, value in vars(module).items():
             if (isclass(value) or isfunction(value)) and value.__module__ == module.__name__:
@@ -209,6 +261,19 @@ class UserSet:
         if count == 0:
             raise Mistake(f"{self} has the length 0, expected at least one item")
         return count
+
+
+def _spread(length: int, count: int) -> list[int]:
+    return np.linspace(0, length - 1, min(length, count)).round().astype(int).tolist()
+
+
+def _required_arguments(function: Any) -> list[str]:
+    try:
+        parameters = signature(function).parameters.values()
+    except (TypeError, ValueError):  # it is written in C
+        return []
+    named = [it for it in parameters if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]
+    return [it.name for it in named if it.default is it.empty]
 
 
 def _is_indexed(value: Any) -> bool:

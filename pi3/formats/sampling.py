@@ -4,7 +4,7 @@ Functions that choose frames take a generator, the number of frames n and how ma
 return frame numbers, not sorted.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 from numpy.random import Generator
@@ -56,6 +56,10 @@ class Reader(rgbd.Reader):
         """All frames of a sequence, usable or not: benchmarks choose among these."""
         return self.numbers(item)
 
+    def with_poses(self, item: int, frames: Iterable[int]) -> Iterator[int]:
+        """These frames without any whose pose is lost, if `numbers` could not leave those out."""
+        return iter(frames)
+
     def posed_image(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray]:
         """The image of a frame as it is stored, and its pose: what scores of cameras need."""
         frame = self.read(item, number)
@@ -69,6 +73,20 @@ class Reader(rgbd.Reader):
 def draw(rng: Generator, frames: np.ndarray, count: int) -> np.ndarray:
     """`count` of these frames. One repeats only where there are fewer."""
     return rng.choice(frames, count, replace=len(frames) < count)
+
+
+def without_repeats(frames: list[int], usable: list[int]) -> list[int]:
+    """The frames of a sample, with the nearest unused one in place of each repeat, while any is."""
+    frames = list(frames)
+    for place, frame in enumerate(frames):
+        if frame in frames[:place]:
+            frames[place] = next(iter(nearest_unused(frame, usable, frames)), frame)
+    return frames
+
+
+def nearest_unused(frame: int, usable: list[int], used: Iterable[int]) -> list[int]:
+    """The usable frames that are not used, by their distance from a frame."""
+    return sorted(set(usable).difference(used), key=lambda other: (abs(other - frame), other))
 
 
 def window_around(frame: int, n: int, reach: int) -> np.ndarray:

@@ -6,19 +6,22 @@ depth        (H, W) metres, or whole numbers in the unit of `depth_scale`; 0, ne
 intrinsics   (3, 3) or fx fy cx cy, in pixels whose centres are at whole numbers
 pose         (4, 4) or (3, 4), camera to world, OpenCV's axes
 
-Optional are `mask` (H, W), false where the depth is not to be used; `sky` (H, W), where the
-confidence learns 0; and three flags, the same in all frames of a sequence, which are true by
-default: `has_depth` (false: no depth is needed, and the cameras alone are trained), `has_normals`
-and `in_metres`. All other keys go into the batch, those of the image's size cropped like it.
+Optional are `valid_mask` or `mask` (H, W), false where the depth is not to be used; `sky` (H, W),
+where the confidence learns 0; and three flags, the same in all frames of a sequence, which are true
+by default: `has_depth` (false: no depth is needed, and the cameras alone are trained),
+`has_normals`, and `is_metric` or `in_metres`. All other keys go into the batch, those of the
+image's size cropped like it. A frame whose pose is not finite is left out.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from statistics import median_low
 from typing import Any
 
 import numpy as np
 
+from common.sets.consistency import WIDEST, field_of_view
 from common.sets.item import Item, Mistake
 from common.sets.rgbd import Frame
 from common.sets.user_set import UserSet
@@ -33,7 +36,13 @@ BATCH_KEYS = frozenset(
     | {"uses", "given_depth", "units", "pose_noise", "conditions", "with_depth", "with_pose"}
 )
 _FLAGS = ("has_depth", "has_normals", "in_metres")
+_OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
+_FAR = 500  # metres: a larger median depth suggests another unit
 _UNSET = {"mask_bg": "rand", "frame_window": 80}  # options for files whose default is not null
+
+
+class LostPose(ValueError):
+    """The pose of a frame is not finite, as where tracking failed. Other frames remain usable."""
 
 
 class LabelledFrame(Frame):
@@ -81,16 +90,32 @@ class UserClass(sampling.Reader):
         self.indices: Sequence[int] = range(len(self.source))  # the user's, of each sequence
         self._flags: tuple[int, dict[str, bool]] = (-1, {})  # of the last frame, and its item
         self._lengths: dict[int, int] = {}  # of the probed sequences, by the user's index
-        self.probed = self.source.probe(self._probe)  # the flags of each of those
+        self.probed = self.source.probe(self._probe, _OFTEN_MISNAMED)  # the flags of each
 
     def _probe(self, item: int) -> dict[str, bool]:
         count = self.source.frame_count(item)
         if count < 2:
             raise ValueError(f"{self.source.where(item)} has {count} frames, expected at least 2")
-        ends = [self.frame(item, number) for number in (0, count - 1)]
+        ends = [self._first_posed(item, order) for order in (range(count), range(count)[::-1])]
         check_same_keys(self.source.where(item), [end.maps | end.others for end in ends])
         self._lengths[item] = count
-        return self._flags[1]
+        flags = self._flags[1]
+        self._check_unit(ends[0].depth, flags["in_metres"])
+        return flags
+
+    def _first_posed(self, item: int, numbers: range) -> LabelledFrame:
+        for number in numbers:
+            with suppress(LostPose):
+                return self.frame(item, number)
+        raise ValueError(f"{self.source.where(item)}: 'pose' is not finite in any frame")
+
+    def _check_unit(self, depth: np.ndarray, in_metres: bool) -> None:
+        known = depth[np.isfinite(depth) & (depth > 0)]
+        if depth.dtype.kind != "f" or not known.size:
+            return
+        if self.depth_scale != 1000 or (in_metres and np.median(known) > _FAR):
+            fault = "float 'depth' is read as metres, and depth_scale applies only to integers"
+            self.source.warn(f"{fault}: if it has another unit, such as mm, divide it in the class")
 
     def __len__(self) -> int:
         return len(self.indices)
@@ -112,6 +137,20 @@ class UserClass(sampling.Reader):
 
     def usable(self, item: int) -> list[int]:
         return list(range(self.source.frame_count(self.indices[item])))
+
+    def with_poses(self, item: int, frames: Iterable[int]) -> Iterator[int]:
+        for number in frames:
+            try:
+                _pose_of(*self.source.frames(self.indices[item], [number]))
+            except LostPose:
+                continue
+            except ValueError:  # it is reported when the frame is used
+                pass
+            yield number
+
+    def draw(self, rng: np.random.Generator, item: int, usable: list[int], count: int) -> list[int]:
+        frames = super().draw(rng, item, usable, count)
+        return sampling.without_repeats(frames, usable) if self.source.mode == "varied" else frames
 
     def likely_lengths(self) -> list[int]:
         """The frames of each sequence, without reading any more: as the probed ones suggest."""
@@ -190,6 +229,9 @@ def _flags_of(values: Item) -> dict[str, bool]:
     for name, flag in flags.items():
         if not np.isscalar(flag) or flag not in (0, 1):
             raise values.mistake(name, f"is a {type(flag).__name__}", "True or False")
+    is_metric = None if "in_metres" in values else values.shared("is_metric")
+    if is_metric is not None:
+        flags["in_metres"] = is_metric
     return {name: bool(flag) for name, flag in flags.items()}
 
 
@@ -203,21 +245,33 @@ def _depth_of(values: Item, has_depth: bool) -> np.ndarray:
         depth = values.array("depth", ("H", "W"), dtype)
     if "mask" in values:
         depth[~values.array("mask", ("H", "W"), bool)] = 0
+    valid = values.shared("valid_mask", ("H", "W"))
+    if valid is not None:
+        depth[~valid] = 0
     return depth
 
 
 def _intrinsics_of(values: Item) -> np.ndarray:
     if _length_of(values, "intrinsics") == 4:
+        if np.size(values.value("intrinsics")[0]) == 4:
+            expected = "(3, 3), such as K[:3, :3], or fx fy cx cy"
+            raise values.mistake("intrinsics", "has the shape (4, 4)", expected)
         fx, fy, cx, cy = values.array("intrinsics", (4,), float)
         K = np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]])
     else:
         K = values.array("intrinsics", (3, 3), float)
     if not np.allclose(K[2], (0, 0, 1)):
         raise values.mistake("intrinsics", f"has the last row {K[2].tolist()}", "0 0 1")
+    focal = f"has the focal lengths fx {K[0, 0]:.4g} and fy {K[1, 1]:.4g}"
+    if not np.isfinite(K).all() or K[0, 0] <= 0 or K[1, 1] == 0:
+        expected = "[[fx, 0, cx], [0, fy, cy], [0, 0, 1]]; do not transpose portrait images"
+        raise values.mistake("intrinsics", focal, expected)
     width, height = values.sizes["W"], values.sizes["H"]
     if not (1 < K[0, 2] < width and 1 < K[1, 2] < height):
         found = f"has the principal point ({K[0, 2]:.4g}, {K[1, 2]:.4g})"
         raise values.mistake("intrinsics", found, f"pixels of the image of {width}x{height}")
+    if max(field_of_view(K[0, 0], width), field_of_view(K[1, 1], height)) > WIDEST:
+        raise values.mistake("intrinsics", focal, "them in pixels, not normalised")
     return K
 
 
@@ -225,8 +279,8 @@ def _pose_of(values: Item) -> np.ndarray:
     pose = np.eye(4)
     rows = 3 if _length_of(values, "pose") == 3 else 4
     pose[:rows] = values.array("pose", (rows, 4), float)
-    if not np.isfinite(pose).all():  # as where tracking failed: only this frame is unusable
-        raise ValueError(f"{values.where}: 'pose' is not finite")
+    if not np.isfinite(pose).all():
+        raise LostPose(f"{values.where}: 'pose' is not finite")
     if not np.allclose(pose[3], (0, 0, 0, 1), atol=1e-4):
         raise values.mistake("pose", f"has the last row {pose[3].tolist()}", "0 0 0 1")
     return pose

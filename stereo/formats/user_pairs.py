@@ -6,7 +6,8 @@
 and, if the data has them,
 
     right_disparity           (H, W) the same of the right view: allows horizontal flips
-    disparity_mask            (H, W) bool, where `disparity` counts; also right_disparity_mask
+    valid_mask                (H, W) bool, where `disparity` counts; or disparity_mask
+    right_valid_mask          the same for `right_disparity`; or right_disparity_mask
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
     sparse                    True if the disparities are single points, as a laser gives them
 
@@ -27,6 +28,7 @@ from ..further import twin_of
 from .codes import disparity_of, is_known
 
 _RESERVED = ("label",)  # what a sample has beside the keys above
+_OFTEN_MISNAMED = ("valid_mask", "right_valid_mask", "right_disparity")
 
 
 class Arrays(NamedTuple):
@@ -132,15 +134,15 @@ class UserPairs(Sequence):
             _check_unit(item, disparities["left"])
             return "right" in disparities
 
-        self.has_right_disparity = all(self.items.probe(read))
+        self.has_right_disparity = all(self.items.probe(read, _OFTEN_MISNAMED))
 
 
 def _arrays_of(item: Item) -> Arrays:
     left = item.image("left_image")
     right = item.image("right_image")
-    disparities = {"left": _masked(item, "disparity")}
+    disparities = {"left": _masked(item, "disparity", "valid_mask")}
     if "right_disparity" in item:
-        disparities["right"] = _masked(item, "right_disparity")
+        disparities["right"] = _masked(item, "right_disparity", "right_valid_mask")
     sparse = item.value("sparse", False)
     if not isinstance(sparse, int | np.bool_):
         raise item.mistake("sparse", f"is a {type(sparse).__name__}", "True or False")
@@ -151,10 +153,13 @@ def _arrays_of(item: Item) -> Arrays:
     return Arrays(left, right, disparities, bool(sparse), maps, others, item.path)
 
 
-def _masked(item: Item, key: str) -> np.ndarray:
+def _masked(item: Item, key: str, mask_key: str) -> np.ndarray:
     disparity = item.array(key, ("H", "W"), np.float32)
     if f"{key}_mask" in item:
         disparity[~item.array(f"{key}_mask", ("H", "W"), bool)] = 0
+    valid = item.shared(mask_key, ("H", "W"))
+    if valid is not None:
+        disparity[~valid] = 0
     return disparity
 
 

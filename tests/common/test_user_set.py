@@ -81,6 +81,8 @@ def test_every_kind_of_name(tmp_path, name):
         ("def Set(): return {'train': []}", "with the keys 'train'"),
         ("def Set(): return []", "has the length 0"),
         ("def Set(root): pass", "missing 1 required positional argument: 'root'"),
+        ("def Set(root, n=1): pass", "`def my_set(): return Set(root=...)`"),
+        ("from common import mine", "`common` is this repository's package"),
         ("import not_installed", "mine.py:4: ModuleNotFoundError"),
         ("def Set(:", "mine.py:4: SyntaxError"),
         ("raise SystemExit(2)", "mine.py:4: SystemExit"),
@@ -126,6 +128,74 @@ def test_files_import_their_own_neighbours(tmp_path):
     kept = {path.name for path in source_files() if path.parent == tmp_path / "2"}
     assert kept == {"mine.py", "near.py", "late2.py"}
     assert loaded(sources[0], workers=1)["x"] == [10] * 4
+
+
+@pytest.mark.parametrize(
+    ("name", "line", "packages"),
+    [
+        ("p1/data/rooms", "from ..tools import X", {"p1": "", "p1/data": ""}),
+        ("p2/data/rooms", "from ..tools import X", {}),
+        ("p3/rooms", "from p3.tools import X", {}),
+        ("p4/p4", "from p4.tools import X", {}),
+        ("p5/rooms", "from . import X", {"p5": "X = 7\nfrom .rooms import Set"}),
+        ("p6/rooms", "from .tools import X", {"p6": "import not_installed"}),
+        ("common/rooms", "from .tools import X", {"common": ""}),
+    ],
+)
+def test_a_file_imports_as_in_its_project(tmp_path, monkeypatch, capsys, name, line, packages):
+    monkeypatch.chdir(tmp_path)
+    file = Path(f"{name}.py")
+    file.parent.mkdir(parents=True)
+    file.write_text(f"{line}\nprint('executed')\nSet = [dict(x=X)]")
+    Path(file.parts[0], "tools.py").write_text("X = 7")
+    for folder, text in packages.items():
+        Path(folder, "__init__.py").write_text(text)
+    assert UserSet(f"{file}:Set").item(0).value("x") == 7
+    assert capsys.readouterr().out.count("executed") == 1
+
+
+def test_a_name_passes_no_arguments(tmp_path):
+    with pytest.raises(ValueError, match=r"def my_set\(\): return Set\('a/b'\)"):
+        opened(tmp_path, "def Set(root): return [{}]", "Set('a/b')")
+
+
+BUILDER = """
+from concurrent.futures import ThreadPoolExecutor
+from tqdm import tqdm
+class Set:
+    def __init__(self):
+        self.builder, self.held, self.opener = os.getpid(), {}, None
+    def __len__(self): return 2
+    def __getitem__(self, i):
+        if self.opener is None:
+            self.opener, self.lazy = os.getpid(), {}
+        assert self.lazy is None or self.opener == os.getpid()
+        return dict(inherited=self.builder != os.getpid())
+"""
+
+
+@pytest.mark.parametrize(
+    ("at_once", "at_first_read", "inherited"),
+    [
+        ("list(tqdm(open(__file__).readlines()))", "None", True),
+        ("torch.ones(2).share_memory_()", "None", True),
+        ("None", "open(__file__)", True),
+        ("open(__file__)", "None", False),
+        ("(pool := ThreadPoolExecutor(1), pool.submit(int))", "None", False),
+    ],
+)
+def test_workers_share_a_set_unless_it_holds_handles(tmp_path, at_once, at_first_read, inherited):
+    source = opened(tmp_path, BUILDER.format(at_once, at_first_read))
+    source.probe(source.item)
+    assert loaded(source, workers=1) == {"inherited": [inherited] * 2}
+
+
+def test_the_overshoot_of_bicubic_resizing_is_clipped():
+    image = RGB.astype(np.float32)
+    image[0, 0] = -12, 100, 270
+    assert item_of(image=image).image("image")[0, 0].tolist() == [0, 100, 255]
+    with pytest.raises(Mistake, match="undo any normalisation"):
+        item_of(image=(RGB / 255 - 0.45) / 0.22).image("image")
 
 
 def test_random_numbers_depend_only_on_the_index(tmp_path):

@@ -11,7 +11,7 @@ from test_pi3_train import NET
 
 from common import data
 from pi3 import eval as evaluation
-from pi3 import train
+from pi3 import agreement, train
 from pi3.dataset import Mixture, open_split, unpack
 from pi3.draw import draw_batch
 from pi3.readers import find_reader, open_reader
@@ -103,6 +103,8 @@ transposed = lambda: changed(lambda it: it | {"pose": it["pose"].T})
 reserved = lambda: changed(lambda it: it | {"local_points": 1})
 some_frames = lambda: [[frame(0, part=1), frame(1)]]
 no_sequence = lambda: [frame(0)]
+lost = lambda: [[frame(0, pose=np.full((4, 4), -np.inf)), *same()[0]]]
+millimetres = lambda: changed(lambda it: it | {"depth": it["depth"].astype(float)})
 inverted = lambda: changed(lambda it: it | {"pose": np.linalg.inv(it["pose"])})
 """
 OPTIONS = """data.weights.tartanair=0 data.weights.folder=1 val.samples.tartanair=0
@@ -247,6 +249,19 @@ def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
     words = ["--data", name, "--no_check", "--metrics", "pose", "--width", 56]
     output = script("pi3/eval.py", "--checkpoint", "small", *words, code=1)
     assert "left out: " in output and "2 sequences" in output
+
+
+def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
+    name = f"{home}/mine.py:lost"
+    (line,) = agreement.check([find_reader(name)])
+    assert "poses and depth fit" in line and "cannot tell" not in line
+    words = ["--data", name, "--no_check", "--metrics", "pose", "--width", 56]
+    assert "1 sequences" in script("pi3/eval.py", "--checkpoint", "small", *words)
+
+
+def test_float_millimetres_are_not_blamed_on_the_poses(home):
+    finding = agreement.examine(find_reader(f"{home}/mine.py:millimetres"), 0)
+    assert "divide it by 1000" in finding.fault and not finding.setting
 
 
 MISTAKES = {

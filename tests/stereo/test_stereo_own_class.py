@@ -316,7 +316,7 @@ def test_check_of_a_class(file, tmp_path):
     kept = list_pairs(f"{file}:Damaged", exclude=str(tmp_path / "Damaged.txt"))
     assert [pair.name for pair in kept] == ["0", "2", "3"]
     assert (read_truth(kept[1]) == np.where(read_truth(kept[1]) > 10, 14, 5)).all()
-    with pytest.raises(ValueError, match=r"Doubled\[.\]: .* not in pixels: .* div:2"):
+    with pytest.raises(ValueError, match=r"Doubled\[.\]: .* not in pixels: divide by 2"):
         StereoSet(f"{file}:Doubled").check(64)
 
 

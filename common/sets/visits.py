@@ -1,0 +1,54 @@
+"""A visit is the reading of one training sample. During a visit, the random choices of a user's
+class depend on the run's seed and the sample's position; at other times only on the item's index.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from .item import Item
+
+
+class _Visit(NamedTuple):
+    seed: int
+    position: int
+    attempt: int
+    items: list[Item]
+
+
+_current: ContextVar[_Visit | None] = ContextVar("visit", default=None)  # of each thread
+
+
+@contextmanager
+def visit(seed: int, position: int, attempt: int) -> Iterator[list[Item]]:
+    """A block that reads one training sample. The list collects the items that it reads."""
+    items: list[Item] = []
+    token = _current.set(_Visit(int(seed), int(position), attempt, items))
+    try:
+        yield items
+    finally:
+        _current.reset(token)
+
+
+def repeat(position: int) -> None:
+    """Let the rest of this visit make the choices of another position, whose sample it repeats."""
+    current = _current.get()
+    if current:
+        _current.set(current._replace(position=int(position)))
+
+
+def seed_for(number: int) -> int:
+    """The seed of the global generators for the item or frame with this number."""
+    current = _current.get()
+    if current is None:
+        return number
+    text = f"{current.seed} {current.position} {current.attempt} {number}"
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
+
+
+def note(item: Item) -> None:
+    current = _current.get()
+    if current:
+        current.items.append(item)
