@@ -156,4 +156,5 @@ def _link_or_copy(path: Path, target: Path) -> None:
             return
         except OSError:  # some file systems have no hard links
             pass
+    target.touch(path.stat().st_mode & 0o666 | 0o600)  # no more readable than the source
     shutil.copyfile(path, target)  # without its mode: the source may be read-only

@@ -44,6 +44,7 @@ class Config(dict):
     files: tuple[Path, ...] = ()
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
     given: tuple[Given, ...] = ()  # in the order in which they override each other
+    as_parsed: "Config | None" = None  # a copy from before the program changed any option
     defaults: "Config"
 
     def __init__(self, values=()):
@@ -316,6 +317,7 @@ def parse(
         value = find(config, key)
         if value is not MISSING and (value or 0) < 1:
             raise ValueError(f"{key} must be at least 1, not {value}")
+    object.__setattr__(config, "as_parsed", Config(config))
     return config
 
 

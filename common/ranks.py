@@ -63,11 +63,11 @@ def compare_inputs(
     sets: Mapping[str, Names],
     weights: Mapping[str, Tensor],
 ) -> None:
-    """Compare the data, the options as data and weights have completed them, and the weights."""
+    """Compare the data and the weights; only the weights' shapes where the seeds differ."""
     if dist.world_size() == 1:
         return
     whole = {name: value for name, value in weights.items() if _is_whole(value)}
-    notes = {"code": source.digests(data_code), "options": _options(cfg, kinds)}
+    notes: dict[str, Any] = {"code": source.digests(data_code), "seed": str(cfg.get("seed"))}
     notes["counts"] = {key: len(names) for key, names in sets.items()}
     notes["names"] = {key: _chunk_digests(names) for key, names in sets.items()}
     notes["shapes"] = {name: list(value.shape) for name, value in whole.items()}
@@ -76,9 +76,9 @@ def compare_inputs(
     for first, other in pairs:
         _compare_data_code(first, other)
         _compare_sets(first, other, sets)
-        _compare_options(first, other)
         _compare_shapes(first, other)
-    _compare_values(pairs, whole)
+    alike = [(first, other) for first, other in pairs if first.notes["seed"] == other.notes["seed"]]
+    _compare_values(alike, whole)
 
 
 def check_workspace(workspace: Path, launch: dict[str, Any] | None, hosts: list[str]) -> str | None:
@@ -158,10 +158,10 @@ def _compare_data_code(first: _Rank, other: _Rank) -> None:
 
 def _options(cfg: config.Config, kinds: OptionKinds) -> dict[str, list[str]]:
     """{dotted key: [its value, what that means on any machine]} of the options that must agree.
-    Not among them are keys that a script has added by itself, such as its device.
+    They are taken as typed and read, so a program may derive its own from the rank.
     """
-    known = getattr(cfg, "defaults", None) or cfg
-    plain = json.loads(json.dumps({key: cfg[key] for key in cfg if key in known}))
+    parsed = cfg.as_parsed if isinstance(cfg, config.Config) else None
+    plain = json.loads(json.dumps(parsed or cfg))
     options = {}
     for key, value in config.flatten(plain, lists=True).items():
         if not matches(key, _MAY_DIFFER):

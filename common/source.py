@@ -12,8 +12,11 @@ import inspect
 import io
 import json
 import os
+import stat
+import subprocess
 import sys
 import sysconfig
+import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -28,37 +31,40 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 from . import config, system
 from .errors import ROOT, tell
-from .files.disk import write_whole
+from .files.disk import tell_once, write_whole
 
 Code = dict[str, bytes]  # the content of source files, by names such as lbm/loss.py
 LAUNCHES = "source/launches.jsonl"  # in a workspace
 _ARCHIVES = "source/" + 12 * "[0-9a-f]" + ".zip"
 _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib")).resolve()
 _SHOWN = 8  # files that a line names
+_FOLDERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "synth")
+
+
+class _Private(bytes):
+    """The content of a file that not every user of the machine can read."""
 
 
 # ------------------------------------------------------------------------------ what a launch runs
 
 
 def of_scripts(scripts: Iterable[Mapping[str, Any]]) -> Code:
-    """common/, some scripts, given by their globals, and what these import from beside themselves
-    or from beside common/. Packages are taken whole.
+    """Some scripts, given by their globals, and all of common/ and of the trainers' folders that
+    they use. Nothing else of a host project is taken, as it may be private.
     """
-    places = {Path(__file__).resolve().parent}
+    folders: set[Path | None] = {Path(__file__).resolve().parent}
+    paths = {}
     for script in scripts:
         if not script.get("__file__"):  # a notebook, or python -c
             continue
         path = Path(script["__file__"]).resolve()
-        home = path.parent.parent if _is_package(path.parent) else path.parent
-        for file in [path, *_imported_files(script)]:
-            place = _place_of(file, home)
-            if place:
-                places.add(place)
+        folders.update(map(_own_folder_of, [path, *_imported_files(script)]))
+        if not (_own_folder_of(path) or is_library(path) or _is_ignored(path)):
+            paths[path.name] = path
 
-    paths = {}
-    for place in sorted(places):
-        for path in _python_files(place):
-            paths[path.relative_to(place.parent).as_posix()] = path
+    for folder in sorted(filter(None, folders)):
+        for path in _python_files(folder):
+            paths[path.relative_to(folder.parent).as_posix()] = path
     return _read(paths)
 
 
@@ -66,6 +72,8 @@ def of_data(files: Iterable[Path]) -> Code:
     """The files of a user's data sets, as data/NAME.py; namesakes keep their folders."""
     paths = {}
     for path in files:
+        if _is_ignored(path.resolve()):
+            continue
         depth = 1
         while "/".join(["data", *path.parts[-depth:]]) in paths and depth < len(path.parts) - 1:
             depth += 1
@@ -96,26 +104,37 @@ def _imported_files(script: Mapping[str, Any]) -> Iterator[Path]:
             yield Path(file).resolve()
 
 
-def _place_of(file: Path, home: Path) -> Path | None:
-    """The package of a file, or else the file itself; None if it belongs to a library."""
-    is_ours = file.is_relative_to(ROOT)
-    if is_library(file) and not (is_ours and is_library(ROOT)):
-        return None
-    base = ROOT if is_ours else home
-    if not file.is_relative_to(base):
-        return None
-    top = base / file.relative_to(base).parts[0]
-    return top if _is_package(top) else file
+def _own_folder_of(file: Path) -> Path | None:
+    """The folder of this project that a file is in. A renamed one is known by its __init__.py."""
+    for folder in file.parents[:2]:
+        if folder.parent == ROOT and folder.name in _FOLDERS:
+            return folder
+        with suppress(OSError):
+            if b"use_common_beside" in (folder / "__init__.py").read_bytes():
+                return folder
+    return None
 
 
-def _is_package(folder: Path) -> bool:
-    return (folder / "__init__.py").is_file()
+def _is_ignored(file: Path) -> bool:
+    """Whether git ignores a file. In a repository that git cannot be asked about, it may."""
+    if not any(os.path.exists(folder / ".git") for folder in file.parents):
+        return False
+    code = None
+    with suppress(OSError, subprocess.TimeoutExpired):
+        command = ["git", "check-ignore", "--quiet", "--", file.name]
+        code = subprocess.run(command, cwd=file.parent, capture_output=True, timeout=30).returncode
+    if code not in (0, 1):
+        tell_once(f"{file} is not kept in source/: cannot ask git whether it is ignored")
+    return code != 1
+
+
+def _is_public(file: Path) -> bool:
+    can_enter = all(folder.stat().st_mode & stat.S_IXOTH for folder in file.resolve().parents)
+    return can_enter and file.stat().st_mode & 0o044 == 0o044
 
 
 def _python_files(place: Path) -> Iterator[Path]:
     """Folders without Python files are not searched further: they may hold data, or workspaces."""
-    if place.is_file():
-        yield place
     for folder, inner, names in os.walk(place):
         found = [name for name in names if name.endswith(".py") and not name.startswith(".")]
         inner[:] = [name for name in inner if found and not name.startswith(".")]
@@ -126,7 +145,8 @@ def _read(paths: dict[str, Path]) -> Code:
     code = {}
     for name, path in paths.items():
         with suppress(OSError):  # such as a broken link, which no launch can have run
-            code[name] = path.read_bytes().replace(b"\r\n", b"\n")
+            content = path.read_bytes().replace(b"\r\n", b"\n")
+            code[name] = content if _is_public(path) else _Private(content)
     return code
 
 
@@ -143,9 +163,22 @@ def keep(code: Code, workspace: Path, launch: dict[str, Any]) -> None:
         with zipfile.ZipFile(content, "w") as file:
             for name in sorted(code):
                 file.writestr(zipfile.ZipInfo(name), code[name], zipfile.ZIP_DEFLATED)
-        write_whole(archive, [content.getvalue()])
+        if any(isinstance(text, _Private) for text in code.values()):
+            _write_private(archive, content.getvalue())
+        else:
+            write_whole(archive, [content.getvalue()])
     launches = [*launches_of(workspace), launch | {"code": archive.name}]
     write_whole(workspace / LAUNCHES, [f"{json.dumps(each)}\n".encode() for each in launches])
+
+
+def _write_private(path: Path, content: bytes) -> None:
+    """Write a file that only its owner can read, at any moment."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+        new = Path(folder, path.name)
+        new.touch(0o600)
+        new.write_bytes(content)
+        system.replace(new, path)
 
 
 def launches_of(workspace: Path) -> list[dict[str, Any]]:

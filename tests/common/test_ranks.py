@@ -104,6 +104,7 @@ ACCEPTED = {
     "machine": words("", "workers=3 keep_last=1 remote_cache=cache"),
     "paths": words("data.root=local val.root=/a/b", "data.root=../1/local/ val.root=/c/d"),
     "own_key": ({"more": {"device": "cuda:0"}}, {"more": {"device": "cuda:1"}}),
+    "own_seed": ({}, {"more": {"seed": 1}, "seed": 1}),
     "array": ({"names": ["a", "bü"]}, {"names": ["a", "bü"], "form": "array"}),
     "rounding": ({}, {"change": 3e-7}),
     "renamed": ({"own": "same.py:Set"}, {"own": "copy.py:Set"}),

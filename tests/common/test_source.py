@@ -36,7 +36,8 @@ def train(tmp_path, monkeypatch):
     monkeypatch.setattr(user_code, "_files", {})
     Path("mine/nets").mkdir(parents=True)
     shutil.copy(trivial.__file__, "mine/train.py")
-    for name in ("__init__.py", "loss.py", "nets/head.py"):
+    shutil.copy(ROOT / "lbm" / "__init__.py", "mine")
+    for name in ("loss.py", "nets/head.py"):
         Path("mine", name).write_text("WEIGHT = 1\n")
     Path("train.json").write_text("[3, 5, 4, 6]")
     copy = runpy.run_path(str(tmp_path / "mine" / "train.py"))
@@ -125,7 +126,7 @@ def test_the_folder_common_and_the_data_files_are_kept_and_nothing_else(train):
     assert train() == ["code changed since step 2: data/labels.py"]
 
 
-def test_a_fork_elsewhere_is_kept_with_what_it_imports(tmp_path):
+def test_a_fork_elsewhere_is_kept_with_the_folders_that_it_imports(tmp_path):
     import lbm.loss
 
     for name in ("fork.py", "helpers.py", "unrelated.py"):
@@ -134,8 +135,25 @@ def test_a_fork_elsewhere_is_kept_with_what_it_imports(tmp_path):
     helpers.__file__ = str(tmp_path / "helpers.py")
     names = {"helpers": helpers, "loss": lbm.loss.total_loss, "torch": torch, "json": json}
     code = source.of_scripts([{"__file__": str(tmp_path / "fork.py")} | names, {}])
-    assert {name.split("/")[0] for name in code} == {"fork.py", "helpers.py", "lbm", "common"}
+    assert {name.split("/")[0] for name in code} == {"fork.py", "lbm", "common"}
     assert "lbm/nets/backbone.py" in code
+
+
+def test_ignored_data_files_are_left_out_and_private_ones_stay_private(train):
+    subprocess.run(["git", "init", "-q"], check=True)
+    Path(".gitignore").write_text("labels.py\nmine/\n")
+    Path("my_data.py").write_text(DATA)
+    Path("my_data.py").chmod(0o600)
+    Path("labels.py").write_text("CAT = 1\n")
+    UserSet("my_data.py:Set")
+    sys.modules.pop("labels")
+    train(max_steps=4)
+    train()
+    train(checkpoint=4)  # which copies the archive
+    for archive in (*archives(), archives("run/earlier_1")[0]):
+        names = kept(archive).keys()
+        assert {"data/my_data.py", "mine/loss.py"} <= names and "data/labels.py" not in names
+        assert archive.stat().st_mode & 0o777 == 0o600
 
 
 def test_data_files_of_the_same_name_are_both_kept(tmp_path):
