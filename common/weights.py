@@ -14,6 +14,7 @@ Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA fact
 import json
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 
@@ -151,12 +152,30 @@ def fit_weights(
 
 def round_layers(parts: Iterable[nn.Module], dtype: torch.dtype) -> None:
     """Store linear layers and convolutions in the dtype to which autocast rounds them, and freeze
-    them. parts: modules that will only run under that autocast, and never turn it off around such a
-    layer; their results stay the same. Subclasses are left alone: they may compute in float32.
+    them. Results stay the same: a layer that is called outside that autocast gets its exact weights
+    back, which stay in host memory. Subclasses are left alone: they may compute in float32.
     """
     for layer in nn.ModuleList(parts).modules():
         if type(layer) in (nn.Linear, nn.Conv2d, nn.Conv3d, nn.ConvTranspose2d):
+            exact = {name: weight.detach().cpu() for name, weight in layer.named_parameters()}
             layer.to(dtype).requires_grad_(False)
+            layer.register_forward_pre_hook(partial(_undo_rounding, exact, dtype), prepend=True)
+
+
+def _undo_rounding(exact: dict[str, Tensor], dtype: torch.dtype, layer: nn.Module, inputs) -> None:
+    """Restore a layer's exact weights, for good, unless this call computes in `dtype`."""
+    device = layer.weight.device.type
+    if torch.is_autocast_enabled(device):
+        is_fitting = torch.get_autocast_dtype(device) == dtype
+    else:
+        is_fitting = bool(inputs) and inputs[0].dtype == dtype
+    while exact and not is_fitting:
+        name, value = exact.popitem()
+        weight = layer.get_parameter(name)
+        with torch.inference_mode(False):
+            value = value.to(weight.device)
+            is_current = torch.equal(value.to(dtype).to(weight.dtype), weight)  # none loaded since
+            weight.data = value if is_current else weight.data.to(value.dtype)
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:

@@ -243,7 +243,8 @@ def main() -> None:
     words = "a TAP-Vid pickle, or a folder of them (kinetics, robotap); a folder of training"
     words += " sequences; or FILE.py:NAME, a data set class"
     add("--data", required=True, help=words)
-    add("--dataset", default="davis", choices=sorted(MEMORY_SIZE))
+    words = "the TAP-Vid set; naming it also selects its published memory size; default: davis"
+    add("--dataset", choices=sorted(MEMORY_SIZE), help=words)
     add("--query_mode", default="first", choices=["first", "strided"])
     words = "frames that a point remembers; default: as the weights were validated, or as published"
     add("--memory_size", type=positive, help=words)
@@ -255,6 +256,8 @@ def main() -> None:
     add("--baselines", action="store_true", help="also score Lucas-Kanade, and points that stay")
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each video")
     args = parse_with_benchmark(parser, BENCHMARKS)
+    args.memory_size = args.memory_size or MEMORY_SIZE.get(args.dataset)
+    args.dataset = args.dataset or "davis"
     check_results([args.out], args.data, args.config, file_of(args.checkpoint))
 
     device = dist.start(chosen=args.device)

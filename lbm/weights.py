@@ -57,7 +57,7 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
 
 def round_weights(model: LBM, dtype: torch.dtype) -> LBM:
     """Store in `dtype` what autocast would round to it, in place. The model then gives the same
-    results under that autocast, and runs under no other.
+    results under that autocast: see `round_layers`.
     """
     round_layers([model.backbone, model.transformer], dtype)
     return model

@@ -115,7 +115,7 @@ def load_model(name: str | Path, device="cpu", version: str | None = None) -> Mo
 
 def round_weights(model: MoGe, dtype: torch.dtype) -> MoGe:
     """Store in `dtype` what autocast would round to it, in place. The model then gives the same
-    results under that autocast, and runs under no other. The decoder may run in float32, and stays.
+    results under that autocast: see `round_layers`. The decoder may run in float32, and stays.
     """
     round_layers([model.backbone if model.version == "v1" else model.encoder], dtype)
     return model

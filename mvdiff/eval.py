@@ -341,7 +341,8 @@ def main() -> None:
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     (unet, frozen), size, dtype = open_networks(args, device, rounded=True)
     lpips = open_lpips(device, benchmark) if args.lpips else None
-    guidances = args.guidance or sorted({1.0, unet.guidance})
+    validated = unet.inference_settings.get("trained", {}).get("guidance", 1.0)
+    guidances = args.guidance or sorted({1.0, validated, unet.guidance})
     choose_settings(args, settings.DEFAULTS, unet.inference_settings)
     names = list_objects(args.data, args.object_list, args.invalid_list)
     if benchmark:

@@ -5,7 +5,8 @@
     condition_view           the view that the input image is taken for
     crop_size                the share of the image that an object's longer side takes
     trained                  what the run has covered, for `untrained`: "one_step" and "dropout"
-                             (bool), the condition "views", the smallest and the largest "sizes"
+                             (bool), the condition "views", the smallest and the largest "sizes";
+                             the "guidance" that chose the best weights, if it is a third one
 
 All but the last are options of infer.py. Any may be missing, as in published weights.
 """
@@ -80,16 +81,33 @@ def untrained(stored: Settings, asked: Settings) -> list[str]:
 # ------------------------------------------------------------------------------ a run's
 
 
+def guidance_of_run(cfg: Any, resumed: Settings) -> float:
+    """The largest of `val.guidance`, as published. resumed: what the run has stored so far, which
+    it keeps: version 0.10 stored the first, or that of the initial weights.
+    """
+    is_default = cfg.val.guidance == cfg.defaults.val.guidance
+    if "guidance" in resumed and (is_default or resumed["guidance"] in cfg.val.guidance):
+        return resumed["guidance"]
+    return max(cfg.val.guidance)
+
+
 def settings_of_run(
-    cfg: Any, inherited: Settings, is_validated: bool, sizes: list[float]
+    cfg: Any,
+    inherited: Settings,
+    is_validated: bool,
+    sizes: list[float],
+    guidance: float | None = None,
 ) -> Settings:
     """The settings to store: those of the validation, or without one those of the initial weights,
     as far as the run trains them. sizes: see `measure_objects`; without any, the inherited ones.
+    guidance: see `guidance_of_run`.
     """
     if is_validated:
         settings = {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0], "eta": cfg.val.eta}
     else:
         settings = _without_validation(cfg, inherited)
+    if guidance is not None:
+        settings["guidance"] = guidance
     has_dropout = bool(cfg.noise.drop_conditions and cfg.noise.drop_rate)
     if not has_dropout:
         settings["guidance"] = 1.0
@@ -101,6 +119,8 @@ def settings_of_run(
     settings["condition_view"] = cfg.data.condition_view
     views = view_names(cfg.model.num_views) if cfg.data.augment else [cfg.data.condition_view]
     trained = {"one_step": cfg.noise.one_step, "dropout": has_dropout, "views": list(views)}
+    if is_validated and has_dropout and cfg.val.guidance[0] not in (1, settings["guidance"]):
+        trained["guidance"] = cfg.val.guidance[0]
     if sizes:
         settings["crop_size"] = round(float(np.mean(sizes)), 3)
         trained["sizes"] = [round(min(sizes), 3), round(max(sizes), 3)]
@@ -140,7 +160,8 @@ def validate_as_trained(cfg: Any, settings: Settings, log: Logger) -> None:
     if cfg.val.steps != settings["steps"] and "steps" not in cfg.val.typed:
         cfg.val.steps = settings["steps"]
         log.text("val.steps is 1, as noise.one_step trains no other number")
-    if cfg.val.guidance[0] != settings["guidance"] and "guidance" not in cfg.val.typed:
+    has_dropout = settings.get("trained", {}).get("dropout", True)
+    if not has_dropout and cfg.val.guidance[0] != 1 and "guidance" not in cfg.val.typed:
         cfg.val.guidance = [settings["guidance"]]
         log.text("val.guidance is 1, as any other needs noise.drop_conditions")
     asked = settings | {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]}

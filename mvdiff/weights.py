@@ -262,7 +262,7 @@ def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -
 
 def round_weights(unet: UNet, dtype: torch.dtype) -> UNet:
     """Store in `dtype` what autocast would round to it, in place. The UNet then gives the same
-    results under that autocast, and runs under no other. For the encoders, see `Frozen.cast`.
+    results under that autocast: see `round_layers`. For the encoders, see `Frozen.cast`.
     """
     round_layers([unet], dtype)
     return unet
@@ -351,7 +351,7 @@ def build_unet(
         for line in initial_weights(unet, roots["unet"], cfg.init_allow):
             log.text(line)
     if cfg.lora:
-        log.text(add_lora(unet, cfg.lora, cfg.lora_layers))
+        log.text(add_lora(unet, cfg.lora, cfg.lora_layers, batch_statistics=False))
     if cfg.trainable_modules:
         train_only(unet, cfg.trainable_modules)
     return unet

@@ -111,7 +111,7 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
 
 def round_weights(model: Pi3, dtype: torch.dtype, conditions: bool = False) -> Pi3:
     """Store in `dtype` what autocast would round to it, in place. The model then gives the same
-    results under that autocast, and runs under no other. The last layers run in float32, and stay.
+    results under that autocast: see `round_layers`. The last layers run in float32, and stay.
     conditions: Pi3X will be given some, so load its part for them first.
     """
     if conditions and isinstance(model, Pi3X):

@@ -27,7 +27,7 @@ from .nets.depth_anything import vit_input_size
 from .weights import file_of, load_model
 
 LIMITS = {"disparity": (1e-3, 0)}  # largest difference from PyTorch, pixels
-_SETTINGS = {"iters": 16}  # for weights that do not say how they are to be run
+_SETTINGS = {"iters": 16}  # unless the weights store fewer: each one is a part of the file
 
 
 class Graph(nn.Module):
@@ -89,7 +89,7 @@ def main() -> None:
     positive = config.number(int, 1)
     words = "image size, padded to multiples of 32; default: 480 640"
     add("--size", type=positive, nargs=2, default=(480, 640), metavar=("H", "W"), help=words)
-    words = "iterations of the network; default: as the weights were validated, else 16"
+    words = "iterations of the network; default: as the weights were validated, at most 16"
     add("--iters", type=positive, help=words)
     add("--max_disp", type=positive, help="largest disparity; default: that of the weights")
     args = parser.parse_args()
@@ -97,11 +97,11 @@ def main() -> None:
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, **changes)
     tell_weights(file_of(args.checkpoint))
-    print(settings.describe(_SETTINGS, model.inference_settings, vars(args)))
+    has_fewer = model.inference_settings.get("iters", 0) <= _SETTINGS["iters"]
+    print(settings.fill_in(args, _SETTINGS, model.inference_settings if has_fewer else {}))
     if model.inference_settings.get("refine"):
         print("these weights are run with refinement, which is not in the file: infer.py --refine")
-    iters = settings.choose(_SETTINGS, model.inference_settings, vars(args))["iters"]
-    export_model(model, args.out, args.size, iters, str(args.checkpoint))
+    export_model(model, args.out, args.size, args.iters, str(args.checkpoint))
 
 
 if __name__ == "__main__":

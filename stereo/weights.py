@@ -74,7 +74,7 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
 
 def round_weights(model: FoundationStereo, dtype: torch.dtype) -> FoundationStereo:
     """Store in `dtype` what autocast would round to it, in place. The model then gives the same
-    results under that autocast, and runs under no other.
+    results under that autocast: see `round_layers`.
     """
     round_layers([model.feature, model.cost_agg, model.cnet, model.update_block], dtype)
     return model

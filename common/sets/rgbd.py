@@ -41,6 +41,7 @@ class Reader:
     z_far: float | None = None  # metres; depth from there on is not used
     sought = ""  # what a data set must have, in words
     fewest = 0  # sequences with fewer usable frames do not count
+    _counts: dict[int, int] | None = None  # of the usable frames, by row of the index
 
     def __init__(self, root: str | Path, name: str, keep: Callable[[Path], bool] = bool):
         self.root = storage.open_root(root)
@@ -51,7 +52,8 @@ class Reader:
         rows = [row for row, folder in enumerate(folders) if keep(folder)]
         summaries = [json.loads(fields[row][1]) for row in rows]
         counts = [every - missing for missing, every, _ in summaries]
-        self.rows = [row for row, n in zip(rows, counts, strict=True) if n >= self.fewest]
+        self._counts = dict(zip(rows, counts, strict=True))
+        self.rows = [row for row, n in self._counts.items() if n >= self.fewest]
         self.sequences = [folders[row] for row in self.rows]
         self.left_out = ""  # in words, how much of the data set cannot be used
         missing = sum(count for count, _, _ in summaries)
@@ -92,6 +94,12 @@ class Reader:
         if parsed[0] != item:  # it takes long for 30,000 frames, and a sample asks for each view
             parsed = self.parsed = (item, json.loads(self.found[self.rows[item]].split("\t")[1]))
         return parsed[1]
+
+    def indexed_lengths(self) -> list[int] | None:
+        """The number of frames of each sequence, without parsing them; None without an index."""
+        if self._counts is None or len(self.rows) != len(self):
+            return None
+        return [self._counts.get(row, 0) for row in self.rows]
 
     def numbers(self, item: int) -> list[int]:
         """The frames of a sequence that can be used, in order."""

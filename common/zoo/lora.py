@@ -38,13 +38,13 @@ def add_lora(
     rank: int,
     layers: Sequence[str],
     unused: Sequence[nn.Module] = (),
-    batch_statistics: bool = False,
+    batch_statistics: bool = True,
 ) -> str:
     """Freeze a model, but for new factors on the linear layers that match; `*` crosses dots.
 
     unused: parts that no gradient reaches. Their factors are frozen too, as DistributedDataParallel
-    would wait for them. Batch norms keep their statistics, and stay in eval mode so that training
-    sees the network that inference runs. batch_statistics: they normalise by each batch instead.
+    would wait for them. Batch norms keep their running statistics. batch_statistics: they normalise
+    by each batch; False keeps them in eval mode, so that training sees the network of inference.
     """
     found = {}
     for name, module in model.named_modules():

@@ -26,7 +26,7 @@ val:
   root: null                         # use the first of this folder or FILE.py:NAME instead, and train on all
   train_objects: 32                  # number of training objects to score as well
   pictures: null                     # also sample from every image of this folder
-  steps: 50                          # of the sampler. Stored with the weights as their default, like eta and the first guidance
+  steps: 50                          # of the sampler. Stored with the weights as their default, like eta and the largest guidance
   guidance: [1.0, 3.0]               # the first one chooses the best weights; the others are only logged
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
   batch_size: 4                      # objects at a time

@@ -50,7 +50,7 @@ def test_batch_norms_train_with_the_statistics_of_inference():
     build = lambda: nn.Sequential(network(), nn.BatchNorm1d(4))
     model, x = build(), 5 + torch.randn(8, 6)
     wanted = model.eval()(x)
-    assert "WARNING" not in lora.add_lora(model, 2, ["*"])
+    assert "WARNING" not in lora.add_lora(model, 2, ["*"], batch_statistics=False)
     assert torch.equal(model.train()(x), wanted) and model[0].training
     assert torch.equal(copy.deepcopy(model).train()(x), wanted)
 

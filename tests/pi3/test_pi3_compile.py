@@ -13,7 +13,7 @@ from pi3 import train
 from pi3.compiling import compile_regions
 from pi3.dataset import plan
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.torch_from("2.14")]
 
 ON = "compile: on, for the transformer blocks"
 
