@@ -34,7 +34,7 @@ _AHEAD = 2  # steps that all ranks still make after one of them has asked to sto
 _BRIEF_WAIT = 2  # seconds for an unreadable sample that is more likely damaged than briefly missing
 _ATTEMPTS_LIMIT = 240  # seconds for all attempts at a sample: a failing store takes 64 for each
 _SOCKET_FOLDER_BYTES = 70  # a socket's path holds 107, of which multiprocessing adds up to 36
-_NUMBERS = (np.ndarray, np.generic, int, float, torch.Tensor)  # what `stack` makes a tensor of
+_NUMBERS = (np.ndarray, np.generic, int, float)  # what `stack` makes a tensor of
 
 # ------------------------------------------------------------------------------ positions
 
@@ -334,8 +334,8 @@ def _with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) -
 
 
 def stack(samples: list[dict]) -> dict:
-    """Collate: arrays, tensors and numbers become tensors, uint8 too, all else lists; "bad" is
-    joined. A key that only some samples have is filled in, see `with_blanks`.
+    """Collate: arrays and numbers become tensors, uint8 too; tensors and all else become lists;
+    "bad" is joined. A key that only some samples have is filled in, see `with_blanks`.
     """
     blanks = _blanks_of(samples)
     samples = [with_blanks(sample, blanks) for sample in samples]
@@ -344,10 +344,7 @@ def stack(samples: list[dict]) -> dict:
         if key == "bad":
             out[key] = [reason for sample in samples for reason in sample.get(key, [])]
             continue
-        if key in ("path", "set"):  # for the log; a subclass may add samples without them
-            out[key] = [sample.get(key, "unnamed") for sample in samples]
-            continue
-        values = [sample[key] for sample in samples]
+        values = [sample.get(key, "unnamed") for sample in samples]  # "path" and "set" are optional
         is_array = all(isinstance(value, _NUMBERS) for value in values)
         out[key] = _stack_arrays(key, values) if is_array else values
     return out
@@ -375,19 +372,18 @@ def _blanks_of(samples: list[dict]) -> dict:
     for key in dict.fromkeys(key for sample in samples for key in sample):
         given = [sample[key] for sample in samples if key in sample]
         if len(given) < len(samples) and key not in ("bad", "path", "set"):
-            is_array = all(isinstance(value, _NUMBERS) for value in given)
-            blanks[key] = torch.zeros_like(torch.as_tensor(given[0])) if is_array else None
+            is_array = all(isinstance(value, (*_NUMBERS, torch.Tensor)) for value in given)
+            zeros_like = torch.zeros_like if torch.is_tensor(given[0]) else np.zeros_like
+            blanks[key] = zeros_like(given[0]) if is_array else None
             tell_once(blank_warning(key, "the data", is_array))
     return blanks
 
 
 def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[torch.Tensor]:
     shapes = {tuple(np.shape(value)) for value in values}
-    if len(shapes) == 1 and all(map(torch.is_tensor, values)):
-        return torch.stack(values)
     if len(shapes) == 1:
         return for_the_trainer(np.asarray(np.stack(values)))
-    if any(isinstance(value, Loose | torch.Tensor) for value in values):
+    if any(isinstance(value, Loose) for value in values):
         return [torch.as_tensor(value) for value in values]
     raise ValueError(f"cannot batch '{key}' of shapes {sorted(shapes)}")
 

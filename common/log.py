@@ -311,7 +311,10 @@ class Logger:
             start = 0
         place = slice(start, start + len(values))
         self._losses[place] = values
-        self._batches.append(_Batch(step, data.sample_names(batch), batch.get("set", []), place))
+        sets = batch.get("set", [])
+        if torch.is_tensor(sets):  # a user's own numbers
+            sets = [str(number) for number in sets.tolist()]
+        self._batches.append(_Batch(step, data.sample_names(batch), sets, place))
 
     def _read_batches(self) -> None:
         """Fetch what `add_batch` has left on the device, for `_worst` and `window`."""

@@ -61,6 +61,7 @@ class Record:
     # How a user's data set class is read. "varied": with new random choices for each sample;
     # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
     class_mode: str = "0.10"
+    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see settings.py
 
     # How later commands have changed it
     replaced: dict[str, Any] = field(default_factory=dict)  # the first values of changed options

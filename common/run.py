@@ -263,6 +263,11 @@ class Run:
     def restore(self, state: TrainState) -> int:
         """Load `saved` into the state, and return its step."""
         saved, self.saved = self.saved, None  # its tensors are parts of files
+        if saved and not self.is_new:
+            is_early = saved.about.get("format", 1) < 5
+            self._now.stores_settings = self._then.stores_settings and not is_early
+        if not self._now.stores_settings:
+            state.inference = {}
         return self.checkpoints.restore(saved, state)
 
     def compare(self, model: nn.Module, sets: Mapping[str, ranks.Names]) -> None:

@@ -52,6 +52,8 @@ from .weights import settings_of_run
 from common.sets.user_set import is_class  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from .dataset import reference_source, with_replay, without_replay  # noqa: F401
+from common.replay import named  # noqa: F401
+from .readers import find_files, list_videos  # noqa: F401
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")
 _KINDS = OptionKinds(
@@ -273,6 +275,9 @@ def _validation_note(cfg, settings: dict) -> str:
     options = {}
     if settings.get("refine"):
         options["--no-refine"] = "is not refined by OpenCV"
+    is_implied = "memory_size" in settings and cfg.val.dataset == "davis"
+    if cfg.val.memory_size and not is_implied:
+        options[f"--memory_size {cfg.val.memory_size}"] = "has its own memory size"
     if cfg.val.videos:
         options[f"--limit {cfg.val.videos}"] = "is limited by val.videos"
     if not options:

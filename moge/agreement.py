@@ -19,6 +19,11 @@ from common.sets.verdict import Finding
 
 from .draw import normals_of, unproject
 from .instances import Instances, open_instances
+from .readers import read_instance, read_normal
+
+# Released versions had these here
+from common.files import storage  # noqa: F401
+from common.files.disk import safe_join  # noqa: F401
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
 USUAL = (0.5, 15.0)  # and where that of most lies
@@ -40,7 +45,7 @@ def check_set(
     """Figures and warnings for a data set. ValueError on proof of a fault, see `verdict.decide`.
     warn: gets the result too, if there is a warning in it.
     """
-    some = partial(examine, open_instances(root, depth), names, depth, unit)
+    some = partial(examine, _open(root, depth), names, depth, unit)
     findings = verdict.sample(len(names), some, RUNS, RUN).values()
     figures = figures_of(findings) + verdict.extent(len(findings), len(names))
     warnings = verdict.decide(findings, way_out)
@@ -48,6 +53,10 @@ def check_set(
     if warnings and warn:
         warn(line)
     return line
+
+
+def _open(root: str | Path | Instances, depth: str) -> Instances:
+    return open_instances(root, depth, read_instance=read_instance, read_normal=read_normal)
 
 
 def figures_of(findings: Iterable[Finding]) -> str:
@@ -62,7 +71,7 @@ def examine(
     items: list[int],
 ) -> list[Finding]:
     """The findings for some instances of a set, looked at together and one by one."""
-    source = open_instances(root, depth)
+    source = _open(root, depth)
     instances = []
 
     def read(name: str) -> Finding:

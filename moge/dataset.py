@@ -32,10 +32,12 @@ from common.sets.user_set import UserSet, is_class
 from .agreement import check_set
 from .augment import AUGMENTATIONS, INTERPOLATIONS, training_sample
 from .instances import Instances, open_instances
-from .readers import unit_of
+from .readers import read_index, read_instance, read_meta, unit_of
 
 # Released versions had these here
 from common import replay  # noqa: F401
+from common.files.disk import safe_join  # noqa: F401
+from common.files.packed import address_of  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
@@ -87,7 +89,8 @@ class Source:
 
     @property
     def instances(self) -> Instances:
-        return open_instances(self._opened or self.root, self.depth)
+        readers = {"read_index": read_index, "read_instance": read_instance, "read_meta": read_meta}
+        return open_instances(self._opened or self.root, self.depth, **readers)
 
     @property
     def user_set(self) -> UserSet | None:

@@ -54,7 +54,7 @@ from .inputs import further_inputs, input_keys_of
 from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
-from .readers import unit_of
+from .readers import read_index, read_instance, unit_of
 from .weights import file_of, load_model, round_weights, tell_tokens
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -101,7 +101,7 @@ def open_set(entry: dict, way_out: str = "") -> dict:
     entry = KEYS | entry
     if bool(entry["width"]) != bool(entry["height"]):
         raise ValueError(f"{entry['path']}: give width and height, or neither")
-    instances = open_instances(entry["path"], entry["depth"])
+    instances = instances_of(entry)
     if instances.user_set:  # it is opened once
         entry["opened"] = instances
     entry["name"] = entry["name"] or instances.name
@@ -114,7 +114,8 @@ def open_set(entry: dict, way_out: str = "") -> dict:
 
 def instances_of(entry: dict) -> Instances:
     """Those of a set of `open_set`."""
-    return open_instances(entry.get("opened") or entry["path"], entry["depth"])
+    readers = {"read_index": read_index, "read_instance": read_instance}
+    return open_instances(entry.get("opened") or entry["path"], entry["depth"], **readers)
 
 
 def reference_source() -> tuple[str, str, replay.Open]:

@@ -16,7 +16,8 @@ Further keys reach the sample: arrays (H, W, ...) follow the image, and all else
 For vectors and maps of other sizes, samples also get `view_warp` and `view_rotation`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -40,12 +41,18 @@ OWN_KEYS = frozenset(
 )
 _OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # which our configs name
+_ORIGINAL = (read_index, read_instance, read_meta, read_normal)
 
 
 class FolderInstances:
-    """The instance folders below a root. depth: the name of their depth maps."""
+    """The instance folders below a root. depth: the name of their depth maps.
 
-    def __init__(self, root: str | Path, depth: str = "depth.png") -> None:
+    readers: `read_instance` and its siblings as the calling module has them. A user may have
+    replaced them there, or here.
+    """
+
+    def __init__(self, root: str | Path, depth: str = "depth.png", **readers: Callable) -> None:
+        self._replaced = {name: read for name, read in readers.items() if read not in _ORIGINAL}
         self.root = root
         self.depth = depth
         self.name = Path(root).name
@@ -53,7 +60,7 @@ class FolderInstances:
         self.user_set: UserSet | None = None
 
     def names(self, index: str = ".index.txt") -> Sequence[str]:
-        return read_index(self.root, index)
+        return self._replaced.get("read_index", read_index)(self.root, index)
 
     def where(self, name: str) -> str:
         """What messages call an instance."""
@@ -62,14 +69,27 @@ class FolderInstances:
     def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
         """See `read_instance`. normal: with its "normal", if it has one."""
         folder = safe_join(self.root, name)
-        instance = read_instance(folder, self.depth, segmentation)
+        read: Callable = self._replaced.get("read_instance", read_instance)
+        if "read_instance" in self._replaced and not (segmentation or _needs_three(read)):
+            instance = read(folder, self.depth)  # enough for training
+        else:
+            instance = read(folder, self.depth, segmentation)
         if normal and storage.is_file(folder / "normal.png"):
-            instance["normal"] = read_normal(folder / "normal.png")
+            read = self._replaced.get("read_normal", read_normal)
+            instance["normal"] = read(folder / "normal.png")
         return instance
 
     def meta(self, name: str) -> dict[str, Any]:
         """At least the "intrinsics" of an instance, and "metric" if it has that."""
-        return read_meta(safe_join(self.root, name) / "meta.json")
+        return self._replaced.get("read_meta", read_meta)(safe_join(self.root, name) / "meta.json")
+
+
+def _needs_three(read: Callable) -> bool:
+    try:
+        signature(read).bind("folder", "depth")
+    except TypeError:
+        return True
+    return False
 
 
 class ClassInstances:
@@ -129,11 +149,15 @@ class ClassInstances:
 Instances = FolderInstances | ClassInstances
 
 
-def open_instances(root: str | Path | Instances, depth: str = "depth.png") -> Instances:
+def open_instances(
+    root: str | Path | Instances, depth: str = "depth.png", **readers: Callable
+) -> Instances:
     """The instances of a folder or of FILE.py:NAME; those that are open already as they are."""
     if isinstance(root, Instances):
         return root
-    return ClassInstances(root, depth) if is_class(root) else FolderInstances(root, depth)
+    if is_class(root):
+        return ClassInstances(root, depth)
+    return FolderInstances(root, depth, **readers)
 
 
 def refuse_class(path: str | Path, command: str) -> None:

@@ -182,7 +182,7 @@ def _initialise(model: MoGe, cfg, run: Run) -> None:
         initial_weights(model, cfg, run.log.text)
     if cfg.lora:
         unread = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread))
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread, batch_statistics=False))
 
 
 def _unread_blocks(model: MoGe) -> list[nn.Module]:

@@ -232,7 +232,8 @@ def _choose_settings(run: Run, roots: dict[str, str], sets: RunData) -> dict:
         inherited = settings.from_config(saved.config) | inherited
     elif not cfg.from_scratch and not (is_validated and sizes):  # otherwise nothing is inherited
         *_, inherited = read_trained(roots["unet"])
-    return settings.settings_of_run(cfg, inherited, is_validated, sizes)
+    guidance = settings.guidance_of_run(cfg, inherited if is_resumed else {})
+    return settings.settings_of_run(cfg, inherited, is_validated, sizes, guidance)
 
 
 def _keep_pipeline(pipeline: Path, run: Run) -> None:

@@ -393,7 +393,7 @@ def _paths_of(reader: Reader) -> Iterator[str]:
 
 
 def _names_with_lengths(reader: Reader) -> list[str]:
-    lengths = enumerate(lengths_of(reader))
+    lengths = enumerate(reader.indexed_lengths() or lengths_of(reader))
     return [f"{reader.name(item)} ({frames} frames)" for item, frames in lengths]
 
 

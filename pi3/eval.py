@@ -66,6 +66,7 @@ from .x.loss import total_loss
 
 # Released versions had this here
 from .refine import is_wanted  # noqa: F401
+from common.files import storage  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views

@@ -54,6 +54,8 @@ from .x.loss import total_loss
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
 from .dataset import with_all_keys, with_replay  # noqa: F401
+from common.progress import Measure  # noqa: F401
+from .nets import blocks, dinov2  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 _NULLABLE = (*config.NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint")
@@ -187,7 +189,7 @@ def _initialise(model: Pi3, cfg, run: Run) -> None:
             run.log.text(line)
     preserve.freeze_preserved(model, cfg)
     if cfg.lora:
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers))
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, batch_statistics=False))
 
 
 def _batch_preparer(cfg, device: torch.device):

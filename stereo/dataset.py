@@ -33,6 +33,7 @@ from .readers import left_images, read_further, read_truth, read_views, spread
 from common import dist  # noqa: F401
 from common.sets.further import with_all_keys  # noqa: F401
 from common.state import begins_trained  # noqa: F401
+from common.files.packed import address_of  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (

@@ -47,8 +47,12 @@ from common.sets.held_out import split
 from .. import agreement
 from ..draw import instance_row
 from ..instances import open_instances, refuse_class
+from ..readers import read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
+
+# Released versions had these here
+from common.files.disk import safe_join  # noqa: F401
 
 
 def check(
@@ -62,7 +66,7 @@ def check(
     """Read every instance, draw twelve, and test the depth of those in `scope`. Prints and returns
     the problems.
     """
-    instances = open_instances(root, depth)
+    instances = open_instances(root, depth, read_index=read_index, read_instance=read_instance)
     names = instances.names(index)
     drawn = set(names[:: math.ceil(len(names) / 12)])
 

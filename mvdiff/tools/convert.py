@@ -34,6 +34,9 @@ from ..nets.vae import AutoencoderKL
 from ..weights import folder_of, folders_of, load_frozen, read_config, read_trained, unet_arguments
 from ..weights import part_folder, pipeline_item, start_pipeline, unet_file, write_json, write_part
 
+# Released versions had these here
+from ..weights import read_unet  # noqa: F401
+
 _FILE_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 
 

@@ -328,12 +328,12 @@ def test_further_keys_reach_the_batch():
     assert batch["caption"] == ["a cat"] * 2 and batch["weight"].shape == (2,)
 
 
-def test_tensors_are_stacked_and_no_key_is_dropped():
+def test_tensors_stay_in_lists_and_no_key_is_dropped():
     plain = {"x": torch.ones(2)}
     more = plain | {"part": np.ones(2, np.uint8), "text": "a"}
     for samples, has in ([plain, more], [False, True]), ([more, plain], [True, False]):
         batch = data.stack(samples)
-        assert batch["x"].shape == (2, 2) and batch["has_part"].tolist() == has
+        assert torch.stack(batch["x"]).shape == (2, 2) and batch["has_part"].tolist() == has
         assert batch["part"].dtype == torch.uint8 and batch["part"][:, 0].tolist() == has
         assert batch["text"] == ["a" if flag else None for flag in has]
 

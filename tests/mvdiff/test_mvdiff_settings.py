@@ -131,7 +131,7 @@ def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_p
     words = without(words, "val.steps", "val.guidance")
     script(*words, "--max_steps=1")
     first = weights.load_model(tmp_path / "run").inference_settings
-    assert [first[key] for key in ("steps", "guidance", "eta", "domain")] == [3, 1, 0.5, "joint"]
+    assert [first[key] for key in ("steps", "guidance", "eta", "domain")] == [3, 3, 0.5, "joint"]
     assert 0.4 < first["crop_size"] < 0.7 and first["trained"]["dropout"]
     for file in (tmp_path / "start" / "unet").glob("*.safetensors"):
         file.unlink()
