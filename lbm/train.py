@@ -240,8 +240,8 @@ def _names_other_weights(cfg, saved: Saved | None) -> bool:
 
 def _score_only(model: LBM, sets: RunData, cfg, step: int, log: Logger) -> None:
     """What `validation: true` asks for in place of a training."""
-    named = cfg.init or cfg.checkpoint not in (None, "latest", "none")
-    if not cfg.val.root or not (step or named):
+    is_named = cfg.init or cfg.checkpoint not in (None, "latest", "none")
+    if not cfg.val.root or not (step or is_named):
         raise ValueError("validation needs val.root, and a checkpoint or init to score")
     result = validate(model, sets.held_out, cfg)
     log.text(table({cfg.val.dataset: result.means}))

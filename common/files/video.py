@@ -295,7 +295,10 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
         is_text = container.format.name == "tty"  # FFmpeg would render it
         if is_text or not streams or streams[0].codec_context is None:
             raise ValueError(f"{path}: no video stream: it is not a video, or it is damaged")
-        streams[0].codec_context.thread_type = "AUTO"
+        # With PyAV's log on, as importing an older torchvision leaves it, closing a decoder
+        # deadlocks while one of its frame threads waits for the interpreter's lock to log
+        is_logging = av.logging.get_level() is not None
+        streams[0].codec_context.thread_type = "SLICE" if is_logging else "AUTO"
         yield container, streams[0]
 
 
