@@ -13,7 +13,6 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
     raise SystemExit
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -311,10 +310,7 @@ def describe_short_sequences(dataset: Mixture, cfg, log: Logger) -> None:
     """Say which data sets have fewer frames in a typical sequence than a sample may have views."""
     most = min(cfg.data.image_num_range[1], cfg.batch_size)
     for reader in dataset.readers:
-        lengths = []
-        for item in range(0, len(reader), len(reader) // 4 + 1):
-            with suppress(OSError, ValueError):  # the training reports it
-                lengths.append(len(reader.numbers(item)))
+        lengths = reader.indexed_lengths() or (lengths_of(reader) if user_set_of(reader) else [])
         if lengths and np.median(lengths) < most:
             found = f"sequences of about {np.median(lengths):.0f} frames"
             result = f"frames repeat in samples of up to {most} views"
