@@ -226,7 +226,7 @@ def _average_in_order(_, bucket: torch.distributed.GradBucket) -> torch.futures.
 def is_split(value: object) -> bool:
     """Whether a tensor is split (fully_shard). Before its module, slow to import, there is none."""
     module = sys.modules.get("torch.distributed.tensor")
-    return module is not None and isinstance(value, module.DTensor)
+    return hasattr(module, "DTensor") and isinstance(value, module.DTensor)  # not there in 2.4
 
 
 def split_like(value: Tensor, target: Tensor) -> Tensor:
