@@ -409,16 +409,18 @@ def is_resized(depths: Sequence[np.ndarray]) -> bool:
 
 def fades_into_holes(depths: Sequence[np.ndarray]) -> bool:
     """Whether maps (H, W) were interpolated together with the zeros of their holes: the pixel
-    beside a hole is then often much nearer than the next one.
+    beside a hole is then often much nearer than the next one. Shrinking by an even factor averages
+    four pixels, of which sparse depth has one or two: so some are exactly half as far.
     """
-    shares = []
+    faded = []
     for depth in depths:
         rows = np.concatenate([depth, depth[:, ::-1]])
         hole, rim, inner = rows[:, :-2], rows[:, 1:-1], rows[:, 2:]
         at_hole = (hole == 0) & (rim > 0) & (inner > 0)
-        if at_hole.sum() > 100:
-            shares.append((rim[at_hole] < 0.8 * inner[at_hole]).mean())
-    return bool(shares) and float(np.median(shares)) > 0.25
+        ratios = rim[at_hole] / inner[at_hole]
+        if len(ratios) > 100:
+            faded.append((ratios < 0.8).mean() > 0.25 or (abs(ratios - 0.5) < 0.015).mean() > 0.03)
+    return bool(2 * sum(faded) > len(faded))
 
 
 def field_of_view(focal: float, length: float = 1.0) -> float:

@@ -200,9 +200,9 @@ def test_metric_depth_in_millimetres(write):
     assert not agreement.check(instances, 0.001).fault and not agreement.check(instances, 0).fault
 
 
-@pytest.mark.parametrize("size", [(112, 84), (280, 210)])
+@pytest.mark.parametrize("size", [(80, 60), (112, 84), (280, 210)])
 def test_sparse_depth_that_was_interpolated(size):
-    depth = np.linspace(1, 3, 160) * (np.random.default_rng(0).random((120, 160)) < 0.2)
+    depth = np.linspace(1, 3, 160) * (np.random.default_rng(0).random((120, 160)) < 0.1)
     for method in (cv2.INTER_NEAREST, cv2.INTER_LINEAR):
         resized = cv2.resize(depth, size, interpolation=method)
         assert consistency.fades_into_holes([resized]) == (method == cv2.INTER_LINEAR)
