@@ -35,6 +35,10 @@ from typing import NamedTuple
 from unittest import mock
 
 import torch
+
+if torch.__version__ < "2.10":  # the imports below would fail
+    sys.exit(f"error: bench/ needs PyTorch 2.10 or newer, this is {torch.__version__}")
+
 import torch._subclasses.fake_tensor as fake_tensor
 import torch.distributed.fsdp._fully_shard._fully_shard as fully_shard_module
 import torch.utils._foreach_utils as foreach_utils
