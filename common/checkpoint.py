@@ -125,10 +125,12 @@ class Checkpoints:
         moments = saved.training.get("optimizer")
         if moments and "param_names" not in moments["param_groups"][0]:
             saved = Saved(migrate(saved, state.model, state.optimizer))
-        fit_weights(state.model, saved.weights, origin=f"step {saved.step}")
+        is_plain = not (saved.resumes or any(".lora_" in name for name in saved.weights))
+        factors = ["*.lora_A", "*.lora_B"] if is_plain else []  # which stay as they are
+        fit_weights(state.model, saved.weights, factors, origin=f"step {saved.step}")
         state.guard.keep_statistics()
         if state.ema is not None:
-            fit_weights(state.ema, saved.averaged, origin=f"step {saved.step}, averaged")
+            fit_weights(state.ema, saved.averaged, factors, origin=f"step {saved.step}, averaged")
         if not saved.resumes:
             self.say(f"weights from {self.run.checkpoint}, starting at step 0")
             return 0

@@ -1,7 +1,10 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from torch.optim import Optimizer
 
 from common import config
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
@@ -106,6 +109,25 @@ def _set_decay(cfg: Config, decay: Given) -> None:
     for number, group in enumerate(cfg.optimizer.params):
         section = f"optimizer.params.{number}" if "weight_decay" in group else "optimizer"
         put(cfg, decay, f"{section}.weight_decay", number_of(decay))
+
+
+def check_encoder(model: Any, cfg: Config) -> None:
+    """ValueError if the encoder trains, but an option needs it frozen."""
+    if not any(weight.requires_grad for weight in model.backbone.parameters()):
+        return
+    if cfg.freeze_encoder:
+        raise ValueError("freeze_encoder leaves lora no linear layer to adapt: leave one out")
+    if cfg.checkpointing == "features" and model.version != "v1":
+        remedy = "set checkpointing=false, or freeze_encoder=true without lora"
+        raise ValueError(f"checkpointing=features needs a frozen encoder: {remedy}")
+
+
+def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
+    """Warn of a typed `lr` whose group has nothing to train, as with `lora`."""
+    rate = cfg.last_given("optimizer.params.0.lr")
+    if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
+        remedy = "--encoder_lr sets the rate of the encoder and its LoRA factors"
+        warn(f"WARNING: --lr has no effect, as no parameter of its group trains: {remedy}")
 
 
 SHARED = config.Shared(("data.root", "val.root", "encoder_lr", "weight_decay"), _translate, _HINTS)

@@ -61,6 +61,14 @@ def outputs_to_preserve(
         return None
     loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
     preserved = _unjudged(loaded, sets, cfg)
+    rows = [cfg.loss[it.source.label_type] for it in sets.trained]
+    has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
+    by_teacher = [name for name in preserved if name != "mask"]
+    if has_own_loss and by_teacher:
+        reason = "as a teacher might work against your own loss"
+        remedy = f"preserve=[{','.join(preserved)}] turns it on"
+        say(f"{' and '.join(by_teacher)}: not preserved, {reason}; {remedy}")
+        preserved = [name for name in preserved if name == "mask"]
     for name in preserved:
         say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
     return preserved or None
@@ -87,8 +95,6 @@ def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
         judged = {"mask", "normal"} & _trained_by(cfg.loss.get("synthetic", {}))
     for source in sources:
         row = cfg.loss[source.label_type]
-        if any(term["function"] not in _PUBLISHED for term in row.values()):
-            judged |= {"normal", "metric_scale"}  # a teacher might work against the user's loss
         wanted = _trained_by(row).intersection(outputs)
         for shown in _shown_by(source) if wanted - judged else ():
             judged |= shown & wanted

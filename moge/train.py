@@ -34,11 +34,11 @@ from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation
-from common.zoo.lora import add_lora
+from common.zoo.lora import add_lora, frozen_layers
 
 from . import earlier, official
 from .baselines import constant_plane
-from .command_line import SHARED
+from .command_line import SHARED, check_encoder, warn_of_idle_rate
 from .compiling import compile_regions
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
@@ -90,6 +90,7 @@ def main() -> None:
     # Optimizer
     warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
+    warn_of_idle_rate(cfg, state.optimizer, log.text)
 
     # Resume
     step = run.restore(state)
@@ -181,8 +182,12 @@ def _initialise(model: MoGe, cfg, run: Run) -> None:
     if run.saved is None:
         initial_weights(model, cfg, run.log.text)
     if cfg.lora:
-        unread = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, unread, batch_statistics=False))
+        idle = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
+        training = run.saved.training if run.saved else {}
+        idle += frozen_layers(model, cfg.lora_layers, training, run.log.text)
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False))
+    if run.is_new:
+        check_encoder(model, cfg)
 
 
 def _unread_blocks(model: MoGe) -> list[nn.Module]:

@@ -21,3 +21,10 @@ def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
             log.text(f"init stays {_FILE}, as when this run began")
     elif cfg.name == "pi3_own" and Path(_FILE).is_file():
         cfg.init = _FILE
+
+
+def trained_only_confidence(saved: Saved | None) -> bool:
+    """Whether a resumed run froze all but the confidence head. Up to 0.10, a stage did so whenever
+    its initial weights had such a head.
+    """
+    return bool(saved and saved.resumes and saved.record.options.get("conf_freeze", True))

@@ -12,6 +12,7 @@ resume         the same command again
 import math
 import re
 import sys
+import warnings
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -33,7 +34,7 @@ from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation
-from common.zoo.lora import add_lora
+from common.zoo.lora import add_lora, frozen_layers
 
 from . import agreement, earlier, preserve, settings
 from .command_line import SHARED
@@ -177,7 +178,10 @@ def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that the initial weights decide."""
     if cfg.init:
         stored = stored_arguments(cfg.init, run.saved)
+        is_stage_3 = cfg.model.train_conf or cfg.last_given("conf_freeze")
         config.adopt(cfg.model, cfg.defaults.model, stored)
+        if cfg.model.train_conf and not is_stage_3:  # only the weights have a confidence head
+            cfg.conf_freeze = earlier.trained_only_confidence(run.saved)
     elif cfg.encoder_weights and not cfg.load_vggt:
         adopt_encoder(cfg, run.saved, run.log.text)
 
@@ -189,7 +193,12 @@ def _initialise(model: Pi3, cfg, run: Run) -> None:
             run.log.text(line)
     preserve.freeze_preserved(model, cfg)
     if cfg.lora:
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, batch_statistics=False))
+        training = run.saved.training if run.saved else {}
+        idle = frozen_layers(model, cfg.lora_layers, training, run.log.text)
+        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False))
+    trains_encoder = any(weight.requires_grad for weight in model.encoder.parameters())
+    if cfg.keep_features and trains_encoder and run.is_new:
+        raise ValueError("keep_features needs a frozen encoder: take it out of lora_layers")
 
 
 def _batch_preparer(cfg, device: torch.device):
@@ -244,6 +253,8 @@ def shard(model: Pi3, cfg) -> bool:
     dtype = dist.autocast_dtype(cfg.amp, device)
     if dtype == torch.float16:
         raise ValueError("parallel fsdp needs amp bf16 or off: no process sees every overflow")
+    # No loss changes an output in place, which is what this warns of
+    warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view")
     sent = torch.bfloat16 if cfg.bf16_gradients else torch.float32
     frozen = {parameter for parameter in model.parameters() if not parameter.requires_grad}
     options = {"mesh": dist.machines(device), "ignored_params": frozen}

@@ -17,7 +17,7 @@ from common.weights import fit_weights, read_named, read_weights, round_layers, 
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
-from common.zoo.lora import add_lora
+from common.zoo.lora import add_lora, frozen_layers
 from common.zoo.pretrained import fitting, start_lines
 
 from .model import FoundationStereo
@@ -157,6 +157,7 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
             log.text(line)
     if cfg.lora:
         unused = [] if _optimizes_monocular_factors(saved) else [model.feature.dino]
+        unused += frozen_layers(model, cfg.lora_layers, saved.training if saved else {}, log.text)
         log.text(add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics=not frozen))
     if dist.world_size() > 1 and torch.cuda.is_available():
         # On the GPU first: a later move would part the buffers of a norm that has two names.

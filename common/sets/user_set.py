@@ -87,6 +87,7 @@ class UserSet:
         return self.path
 
     def __setstate__(self, state: dict[str, Any]) -> None:  # in a spawned worker
+        vars(self).update(understood=set(), added=set(), warnings=[], mode="fixed")  # not in 0.10
         vars(self).update(state)
         user_code.open_file(self.file)
 

@@ -6,7 +6,7 @@ X.lora_B.weight beside X.weight. `common.weights.read_weights` merges them, so t
 inference, export and `init` get plain weights. tools/convert.py writes the factors alone.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 
@@ -46,10 +46,7 @@ def add_lora(
     would wait for them. Batch norms keep their running statistics. batch_statistics: they normalise
     by each batch; False keeps them in eval mode, so that training sees the network of inference.
     """
-    found = {}
-    for name, module in model.named_modules():
-        if type(module) is nn.Linear and any(fnmatchcase(name, pattern) for pattern in layers):
-            found[name] = module
+    found = _matching(model, layers)
     if not found:
         raise ValueError(f"lora_layers: no linear layer's name matches {', '.join(layers)}")
     model.requires_grad_(False)
@@ -75,6 +72,34 @@ def add_lora(
         fault = "batch norms train on each batch's statistics, but infer with the old running ones"
         line += f"\nWARNING: {fault}; `bn: frozen` uses those in both"
     return line
+
+
+def _matching(model: nn.Module, layers: Sequence[str]) -> dict[str, nn.Linear]:
+    found = {}
+    for name, module in model.named_modules():
+        if type(module) is nn.Linear and any(fnmatchcase(name, pattern) for pattern in layers):
+            found[name] = module
+    return found
+
+
+def frozen_layers(
+    model: nn.Module, layers: Sequence[str], training: dict, warn: Callable[[str], None]
+) -> list[nn.Module]:
+    """The matching layers that are to stay frozen, for `unused` of `add_lora`.
+
+    training: `Saved.training` of a resumed run, else {}. Up to 0.10 the factors of frozen layers
+    trained too, and such a run goes on so.
+    """
+    found = _matching(model, layers)
+    frozen = {name: linear for name, linear in found.items() if not linear.weight.requires_grad}
+    groups = training.get("optimizer", {}).get("param_groups", [])
+    if any("param_names" not in group for group in groups):
+        return []
+    trained = {name for group in groups for name in group["param_names"]}
+    if frozen and len(frozen) == len(found) and not trained:
+        warn("WARNING: lora_layers matches only frozen layers, so LoRA adapts those")
+        return []
+    return [linear for name, linear in frozen.items() if name + A not in trained]
 
 
 def _stay_in_eval_mode(norm: nn.Module, mode: bool = True) -> nn.Module:

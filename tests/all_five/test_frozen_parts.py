@@ -1,0 +1,83 @@
+"""What trains where LoRA, freezing and the initial weights meet."""
+
+import json
+
+import pytest
+import torch
+from runs import checkpoint, script
+from systems import MOGE, SYSTEMS, tiny_data
+from test_moge_fine_tuning import V2
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    def command(name: str, *words: str, run: str = "run", code: int = 0) -> str:
+        options = {"workers": 0, "max_steps": 1, "accumulation": 1, "vis_every": 0}
+        first = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path / run, options)
+        return script(*first, *words, code=code)
+
+    return command
+
+
+def trained(run, step: int = 1) -> list[str]:
+    groups = checkpoint(run, step, "optimizer")["optimizer"]["param_groups"]
+    return [name for group in groups for name in group["param_names"]]
+
+
+LAST_BLOCK = MOGE | {"encoder_options": MOGE["encoder_options"] | {"trained_blocks": 1}}
+
+
+@pytest.mark.parametrize(
+    "name, option, frozen",
+    [
+        ("pi3", "--freeze_encoder", "encoder."),
+        ("stereo", "--freeze_encoder", "feature.stages."),
+        ("moge", f"model={json.dumps(LAST_BLOCK)}", "backbone.blocks.0."),
+    ],
+    ids=["pi3", "stereo", "moge"],
+)
+def test_lora_leaves_frozen_parts_frozen(name, option, frozen, train, tmp_path):
+    for step in (1, 2):
+        train(name, "lora=2", f"max_steps={step}", option)
+        names = trained(tmp_path / "run", step)
+        assert names and not [it for it in names if it.startswith(frozen)]
+
+
+def test_a_run_of_0_10_goes_on_adapting_them(train, tmp_path):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("common.zoo.lora.frozen_layers", lambda *arguments: [])
+        train("pi3", "lora=2", "freeze_encoder=true")
+    train("pi3", "lora=2", "freeze_encoder=true", "max_steps=2")
+    assert trained(tmp_path / "run", 2)[0].startswith("encoder.")
+
+
+@pytest.mark.parametrize(
+    "name, words, remedy",
+    [
+        ("moge", ["lora=2", "freeze_encoder=true"], "leave one out"),
+        ("moge", [f"model={json.dumps(V2)}", "checkpointing=features"], "checkpointing=false"),
+        (
+            "pi3",
+            "lora=2 lora_layers=encoder* freeze_encoder=true keep_features=true".split()
+            + ["data.augment=false"],
+            "out of lora_layers",
+        ),
+    ],
+)
+def test_an_encoder_that_must_not_train(name, words, remedy, train):
+    assert remedy in train(name, *words, code=2)
+
+
+def test_lora_from_plain_weights_and_a_rate_without_parameters(train, tmp_path):
+    train("moge")
+    torch.save({"model": checkpoint(tmp_path / "run", 1)["model"]}, tmp_path / "plain.pt")
+    words = ["lora=2", f"checkpoint={tmp_path}/plain.pt", "lr=0.01", "encoder_lr=0.001"]
+    assert "--lr has no effect" in train("moge", *words, run="next")
+    assert all(".lora_" in name for name in trained(tmp_path / "next"))
+
+
+def test_a_confidence_head_in_the_weights_freezes_nothing(train, tmp_path):
+    train("pi3", "model.train_conf=true", "conf_freeze=false", "sky.ckpt=null")
+    for step in (1, 2):
+        train("pi3", f"init={tmp_path}/run", "sky.ckpt=null", f"max_steps={step}", run="next")
+        assert any(name.startswith("decoder.") for name in trained(tmp_path / "next", step))
