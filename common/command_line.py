@@ -115,7 +115,7 @@ def number_of(option: Given) -> float:
 def check_steps(cfg: Config) -> None:
     """Check the type of `steps` where its default is null."""
     cfg.steps = config.fit(cfg.steps, 1, "steps")
-    if cfg.steps is not None and cfg.steps < 1:
+    if isinstance(cfg.steps, int) and cfg.steps < 1:
         raise ValueError(f"steps must be at least 1, not {cfg.steps}")
 
 

@@ -165,7 +165,7 @@ def _with_one_length(differences: list[Change], then: Record, now: Record) -> li
     before, after = (_length(record.options, steps_per_epoch) for record in (then, now))
     if not after:  # the length of an epoch is not known yet
         after = before
-    spellings = list(LENGTH)
+    spellings: list[str] = list(LENGTH)
     if now.options.get("data.num_resolution", 0) <= 0:  # else pi3's epochs also choose image sizes
         spellings.append("iters_per_epoch")
     others = [change for change in differences if change.key not in spellings]
