@@ -156,5 +156,6 @@ def _link_or_copy(path: Path, target: Path) -> None:
             return
         except OSError:  # some file systems have no hard links
             pass
-    target.touch(path.stat().st_mode & 0o666 | 0o600)  # no more readable than the source
+    if path.suffix == ".zip":  # an archive of the code may be private
+        target.touch(path.stat().st_mode & 0o666 | 0o600)
     shutil.copyfile(path, target)  # without its mode: the source may be read-only

@@ -39,7 +39,7 @@ def _translate(cfg: Config) -> None:
     if val and not is_overridden(cfg, val, "val.datasets"):
         _set_val(cfg, val)
     rate = cfg.last_given("encoder_lr")
-    if rate and not is_overridden(cfg, rate, "optimizer.params"):
+    if rate and rate.value is not None and not is_overridden(cfg, rate, "optimizer.params"):
         put(cfg, rate, f"optimizer.params.{_encoder_group(cfg)}.lr", number_of(rate))
     decay = cfg.last_given("weight_decay")
     if decay:

@@ -295,7 +295,7 @@ def test_the_recipe_is_that_of_train(name, config, trained, frozen):
     count = lambda trains: sum(p.numel() for p in ours.parameters() if p.requires_grad == trains)
     assert (round(count(True) / 1e6, 1), round(count(False) / 1e6, 1)) == (trained, frozen)
     assert (recipe["batch_size"], recipe["grad_clip"]) == (cfg.batch_size, cfg.grad_clip)
-    assert recipe["steps"] == cfg.get("steps", 100_000)
+    assert recipe["steps"] == (cfg.steps or 100_000)
     assert recipe.get("ema_decay") == cfg.get("ema_decay")
 
     optimizer = plain.build_optimizer(ours, recipe)

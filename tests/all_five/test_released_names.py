@@ -13,6 +13,11 @@ HERE = ROOT / "tests" / "released"
 sys.path.append(str(HERE))
 from signatures import arguments, resolve
 
+# Where a version changed the behaviour of those before it, which is back: see CHANGELOG.md
+RESTORED = {
+    "d59a467": ["common.zoo.lora:add_lora: batch_statistics=False is batch_statistics=True"]
+}
+
 
 def changes(before: list[str], today: list[str]) -> list[str]:
     """What keeps a call with the arguments of before from doing the same today."""
@@ -65,7 +70,7 @@ def test_names_take_the_same_arguments(version):
             continue
         if before is not None:
             faults += [f"{name}: {fault}" for fault in changes(before, arguments(today))]
-    assert faults == []
+    assert faults == RESTORED.get(version, [])
 
 
 @pytest.mark.parametrize(
