@@ -45,6 +45,11 @@ def pytest_configure(config):
         config.addinivalue_line("filterwarnings", f"error::{category.__name__}:{deprecations.OWN}")
 
 
+def pytest_unconfigure():
+    """Triton 3.9 would report its frozen objects as leaks."""
+    gc.unfreeze()
+
+
 @pytest.fixture
 def root() -> Path:
     """The repository root."""

@@ -269,7 +269,8 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
     av = _av()
     url, options, timeout = _url(path), {}, None
     if os.path.lexists(path):
-        options = {"pattern_type": "none"}
+        if "%" in url and Path(path).suffix.lower() not in VIDEOS:  # PyAV warns of unused options
+            options = {"pattern_type": "none"}
     elif re.match(r"[a-z][a-z0-9+]+:", str(path)):
         url, timeout = str(path), _TIMEOUT
     else:

@@ -198,7 +198,7 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
     """A run resumes from it, and `cache` keeps its entries. Keys have changed twice."""
     home = tmp_path / "home"
     script, *words = stored_run(version, "mvdiff", data, home)
-    shutil.unpack_archive(home / "cache.tar.xz", home)
+    shutil.unpack_archive(home / "cache.tar.xz", home, filter="data")
     runs.script(script, *words, f"data.cache={home}/cache", "max_steps=3")
     check_third_step(home)
     output = runs.script("mvdiff/tools/data.py", "cache", home / "cache", *words)
@@ -242,7 +242,7 @@ def test_weights_give_what_they_gave(version, system, data, tmp_path, monkeypatc
         for name, size in outputs.SIZES[system].items():
             monkeypatch.setitem(defaults, name, size)
     home = tmp_path / "home"
-    shutil.unpack_archive(HERE / version / system / "stored.tar.xz", home)
+    shutil.unpack_archive(HERE / version / system / "stored.tar.xz", home, filter="data")
     commands = (HERE / version / system / "infer.txt").read_text().splitlines()
     for number, command in enumerate(commands):
         out = tmp_path / str(number)

@@ -317,7 +317,7 @@ def test_no_file_of_the_data_is_an_output(command, start, home, tmp_path):
 @pytest.mark.parametrize("command", WEIGHTS, ids=lambda it: f"{name_of(it)} {it.split()[-1]}")
 def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start, tmp_path):
     system = command.partition("/")[0]
-    shutil.unpack_archive(RELEASED / "5285555" / system / "stored.tar.xz", tmp_path)
+    shutil.unpack_archive(RELEASED / "5285555" / system / "stored.tar.xz", tmp_path, filter="data")
     run = tmp_path / "run"
     exported = Path(shutil.copy(run / "checkpoint/00000002.pt", tmp_path / "exported.pt"))
     before = files_in(tmp_path)
@@ -333,7 +333,7 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
     paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
-    shutil.unpack_archive(stored / "results.tar.xz", paths["home"])
+    shutil.unpack_archive(stored / "results.tar.xz", paths["home"], filter="data")
     before = {name for name in files_in(paths["home"]) if not re.search("/tb/|files.json", name)}
     for command in (stored / "results.txt").read_text().splitlines():
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too
@@ -650,11 +650,13 @@ def test_plain_refuses_weights_that_would_hide_its_own(system, other, start, tmp
 
 
 def test_an_export_that_hides_a_run_is_named(start, tmp_path):
-    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path)
+    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", tmp_path, filter="data")
     assert start("pi3/tools/convert.py -i run -o run/model.safetensors")[0] == 0
     _, output = start("pi3/tools/convert.py -i run -o again.safetensors")
     assert "loading model.safetensors, not the weights trained there" in output
-    shutil.unpack_archive(RELEASED / "5285555/mvdiff/stored.tar.xz", tmp_path / "mvdiff")
+    shutil.unpack_archive(
+        RELEASED / "5285555/mvdiff/stored.tar.xz", tmp_path / "mvdiff", filter="data"
+    )
     code, output = start("mvdiff/tools/convert.py -i small -o mvdiff/run")
     assert code == 2 and "holds a run's checkpoints" in output
 
@@ -728,7 +730,7 @@ def protected(home, tmp_path_factory) -> dict[str, Path]:
     paths = {name: shutil.copytree(home / name, folder / name) for name in ("in", "data")}
     for system in SETS:
         shutil.copy(ROOT / system / "small.safetensors", folder / f"in/{system}.safetensors")
-    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", folder / "in")
+    shutil.unpack_archive(RELEASED / "5285555/pi3/stored.tar.xz", folder / "in", filter="data")
     runs.script("mvdiff/tools/convert.py", "-i", "small", "-o", folder / "in/pipeline")
     write_protect(folder)
     return paths
@@ -762,7 +764,7 @@ def test_outputs_follow_the_umask_and_inputs_may_be_read_only(command, protected
 )
 def test_a_run_follows_the_umask_and_resumes_from_read_only_inputs(system, protected, tmp_path):
     stored = shutil.copytree(RELEASED / "5285555" / system, tmp_path / "home")
-    shutil.unpack_archive(stored / "stored.tar.xz", stored)
+    shutil.unpack_archive(stored / "stored.tar.xz", stored, filter="data")
     shutil.copytree(ROOT / "mvdiff/tiny", stored / "tiny")
     config = stored / "config.yaml"
     config.write_text(config.read_text().replace("mvdiff/tiny", str(stored / "tiny")))

@@ -5,6 +5,7 @@ import io
 import re
 import shlex
 import sys
+import warnings
 import zipfile
 from types import SimpleNamespace
 
@@ -19,11 +20,13 @@ from PIL import Image
 from runs import ROOT, run, script
 from systems import SYSTEMS, tiny_data
 from torch.torch_version import TorchVersion
+from videos import make_video
 
 from common import gpu, rendezvous, versions, weights
 from common.compiling import can_compile
 from common.files import pickled
 from common.files.disk import tell_once
+from common.files.video import VideoReader
 from common.images import read_image
 from common.zoo import hub
 from moge.nets import pretrained
@@ -138,6 +141,13 @@ def test_the_exif_orientation_counts(suffix, tmp_path):
     Image.fromarray(stored).save(path := tmp_path / f"a.{suffix}", exif=exif, lossless=True)
     assert np.array_equal(read_image(path), np.rot90(stored, -1))
     assert np.array_equal(read_image(path, oriented=False), stored)
+
+
+def test_a_video_opens_without_a_warning(tmp_path):
+    path = make_video(tmp_path / "50%d.mp4", [np.zeros((16, 16, 3), np.uint8)] * 3)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert VideoReader(path).count() == 3
 
 
 @pytest.mark.parametrize("module", versions.FLOOR)

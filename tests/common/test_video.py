@@ -229,7 +229,7 @@ def test_a_written_video_is_h264_with_its_index_at_the_front(fps, tmp_path):
     path = write(tmp_path / "a.mp4", IMAGES, fps)
     with av.open(path) as container:
         stream = container.streams.video[0]
-        assert (stream.codec_context.name, stream.pix_fmt) == ("h264", "yuv420p")
+        assert (stream.codec_context.name, stream.codec_context.pix_fmt) == ("h264", "yuv420p")
     content = path.read_bytes()
     assert content.index(b"moov") < content.index(b"mdat")
     assert VideoReader(path).fps == pytest.approx(fps)

@@ -171,7 +171,7 @@ def store(checkout: Path, version: str, system: str) -> None:
     (place / "infer.txt").write_text("".join(f"{line}\n" for line in commands))
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder, "home")
-        shutil.unpack_archive(place / "stored.tar.xz", home)
+        shutil.unpack_archive(place / "stored.tar.xz", home, filter="data")
         for name in ("weights", "outputs"):
             shutil.rmtree(home / name, ignore_errors=True)
             (home / name).mkdir()

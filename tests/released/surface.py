@@ -28,10 +28,10 @@ def filled(text: str, home: Path, data: Path, run: Path) -> list[str]:
 
 def unpack(stored: Path, home: Path, data: Path, finished: bool = False) -> None:
     """The stored run, or the finished one, and what belongs to it, with today's paths."""
-    shutil.unpack_archive(stored / "stored.tar.xz", home)
+    shutil.unpack_archive(stored / "stored.tar.xz", home, filter="data")
     if finished:
         shutil.rmtree(home / "run")
-        shutil.unpack_archive(stored / "finished.tar.xz", home)
+        shutil.unpack_archive(stored / "finished.tar.xz", home, filter="data")
     for path in (home / "run" / "progress.json", home / "run" / "config.yaml"):
         if path.exists():
             text = path.read_text().replace("{data}", str(data))
