@@ -58,14 +58,15 @@ class Record:
     stride: int | None = None  # and as reached, which depends on the number of GPUs
     shift: int = 0  # step n reads the samples from (n + shift) * stride on
     scored_on: str = ""  # unused; format 3 has it
-    # How a user's data set class is read. "varied": with new random choices for each sample;
-    # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
-    class_mode: str = "0.10"
-    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see settings.py
 
     # How later commands have changed it
     replaced: dict[str, Any] = field(default_factory=dict)  # the first values of changed options
     changed_at: int | None = None  # the last step at which a command has begun or extended it
+
+    # How a user's data set class is read. "varied": with new random choices for each sample;
+    # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
+    class_mode: str = "0.10"
+    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see settings.py
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

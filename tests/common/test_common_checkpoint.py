@@ -233,7 +233,7 @@ def test_a_part_that_is_missing_from_a_released_run_is_found(tmp_path, version):
     """Its latest.pt says which files there were."""
     stored = ROOT / "tests" / "released" / version / "moge" / "stored.tar.xz"
     for part in ("", "_ema", "_optimizer"):
-        shutil.unpack_archive(stored, tmp_path / part)
+        shutil.unpack_archive(stored, tmp_path / part, filter="data")
         folder = tmp_path / part / "run" / "checkpoint"
         assert Checkpoints(folder).load()["step"] == 2
         (folder / f"00000002{part}.pt").unlink()
