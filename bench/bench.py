@@ -74,8 +74,9 @@ def _probe_step(step, state: TrainState, lines: Counter | None) -> Probe:
     probe.hold(state.model.state_dict().values())
     for moments in state.optimizer.state.values():
         probe.hold(moments.values())
-    if state.ema is not None:
-        probe.hold(state.ema.state_dict().values())
+    for network in (state.ema, state.teacher):
+        if network is not None:
+            probe.hold(network.state_dict().values())
 
     def before_update(*_) -> None:
         probe.peak_of_passes = probe.peak

@@ -18,13 +18,15 @@ import torch
 from torch import Tensor, nn
 
 from bench.imagined_gpu import imagined_ranks
-from common import data, dist
+from common import data, dist, optim
 from common.config import Config
 from common.log import Logger
 from common.state import TrainState
 from common.system import stop_signals
+from common.zoo.lora import add_lora, frozen_layers
 from lbm.nets.deform_attn import describe_kernel
 from lbm.model import LBM
+from moge.preserve import has_output
 from moge.weights import build_model as build_moge
 from mvdiff.model import Frozen
 from mvdiff.nets.clip import CLIPVision
@@ -234,9 +236,16 @@ def configured_step(
     log = Logger("unused", main=False)
     model, batch, options = PARTS[system](cfg, move, log)
     batch |= {"position": torch.arange(cfg.batch_size), "bad": []}
+    if cfg.lora and system in ("lbm", "moge", "pi3"):  # the other two are built with it
+        idle = frozen_layers(model, cfg.lora_layers, {}, log.text)
+        add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False)
     model = move(model).train()
+    teacher = _teacher(system, model, cfg)
     sharded = system == "pi3" and train.shard(model, cfg)
     state = train.build_state(model, cfg, log)
+    state.teacher = teacher
+    if system == "pi3":
+        options["teacher"] = teacher
     if system == "mvdiff":
         options["frozen"].cast(state.dtype)
     if system == "lbm":  # tries the kernels before the first step, as train.py does
@@ -248,3 +257,17 @@ def configured_step(
     net = model if sharded else dist.parallel(model, torch.device(device))
     options |= {"micro_batches": [batch] * cfg.accumulation, "state": state, "cfg": cfg, "step": 0}
     return partial(train.train_step, net, **options), state, batch
+
+
+def _teacher(system: str, model: nn.Module, cfg: Config) -> nn.Module | None:
+    """That of a fine-tuning, see preserve.py, as if the data had no unit. Sets `cfg.preserve`."""
+    outputs = []
+    if system == "moge":
+        outputs = [name for name in ("normal", "metric_scale") if has_output(model, name)]
+    is_pi3x = system == "pi3" and cfg.model.network == "pi3x" and not cfg.conf_freeze
+    if is_pi3x and cfg.init != "official":  # Pi3 has no scale to preserve
+        outputs = ["metric_scale"]
+    if outputs and cfg.init and cfg.preserve is None:
+        cfg.preserve = outputs
+    is_needed = any(name in (cfg.preserve or ()) for name in outputs)
+    return optim.make_ema(model) if is_needed else None  # a copy that shares what is frozen

@@ -4,7 +4,7 @@ That happens once, while parsing, so a run stores the same config for either spe
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,9 @@ from . import config
 from .config import Config, Given
 from .files import storage
 from .sets.user_set import is_class
+from .weights import matches
+
+Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect
 
 
 def put(cfg: Config, option: Given, key: str, value: Any) -> None:
@@ -162,6 +165,34 @@ def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None])
             needs.append("conf_freeze=false")
         fault = "encoder_lr has no effect, as the encoder is frozen"
         warn(f"WARNING: {fault}: it trains with {' '.join(needs)}")
+
+
+def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None]) -> None:
+    """Warn of each typed option that another one makes ineffective. idle: the folder's own."""
+    typed = {it.key: it.value for it in cfg.given if it.typed}
+    changed = [key for key, value in typed.items() if value != config.find(cfg.defaults, key)]
+    for patterns, reason in [*_idle_in_all(cfg), *idle]:
+        if keys := [key for key in changed if matches(key, patterns.split())]:
+            verb = "has" if len(keys) == 1 else "have"
+            warn(f"WARNING: {', '.join(keys)} {verb} no effect, as {reason}")
+
+
+def _idle_in_all(cfg: Config) -> Iterator[Idle]:
+    if not cfg.get("ema"):
+        yield "ema_*", "ema is off"
+    if not cfg.lora:
+        yield "lora_layers", "lora is not set"
+    if not cfg.data.replay:
+        yield "data.replay_from", "data.replay is 0"
+
+
+def section_lines(cfg: Config) -> Iterator[str]:
+    """Which section of the config files applies, if they have any."""
+    section = cfg.get("init_section", "auto")
+    if section == "none":
+        yield "recipe: the config's values for published weights, without section small or base"
+    elif section != "auto":
+        yield f"recipe: section `{section}` of the config, for the weights of {cfg.init}"
 
 
 def warnings_of(cfg: Config) -> Iterator[str]:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from . import hints
+from . import hints, sections
 from .files.disk import decode_text, read_file, write_whole
 
 
@@ -230,6 +230,7 @@ class Shared(NamedTuple):
     keys: tuple[str, ...]  # those that its defaults lack
     translate: Callable[[Config], None]  # sets its own keys from `Config.given`
     answers: Mapping[str, str]  # for `hints.answer`
+    ancestor_of: Callable[[str], str] | None = None  # of weights, see zoo/ancestry.py
 
 
 class _UnknownKey(ValueError):
@@ -251,8 +252,8 @@ def parse(
     where nested. free: sections that a file replaces whole, with keys of its own. --help prints
     `doc` and the defaults file. Names that the options have elsewhere stand in aliases.yaml beside
     it; null there means that the option has no meaning here, and a "?" behind the option that null
-    in a file leaves it as it is. A file's sections `small` and `base` hold for runs from the
-    included network of that name alone (`init: small`). nullable: patterns of the numbers that may
+    in a file leaves it as it is. A file's sections `small` and `base` apply to some initial
+    weights only: see sections.py. nullable: patterns of the numbers that may
     be null. counts: numbers that must be at least 1, as `batch_size` and `accumulation` must.
     ValueError names what is wrong.
     """
@@ -273,22 +274,20 @@ def parse(
     words = split_arguments(argv, defaults | switches, aliases | {"config_path": "config"})
 
     files = {}
-    init = None
     for path in [Path(text).expanduser() for key, text in words if key == "config"]:
         in_project = defaults_file.parents[2] / path
         files[path] = read(path if path.exists() or not in_project.exists() else in_project)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: it changes none of the defaults")
-        init = files[path].get("init", init)
-    init = dict(words).get("init", init)
+    section = _choose_section(defaults, files, words, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     object.__setattr__(config, "free_sections", tuple(free))
     ignored = []  # options that mean nothing here
     for path, tree in files.items():
-        special = {name: tree.pop(name, None) or {} for name in ("small", "base")}
-        for key, value in (flatten(tree, free) | flatten(special.get(init, {}), free)).items():
+        special = sections.take(tree, section or "none")
+        for key, value in (flatten(tree, free) | flatten(special, free)).items():
             if key in aliases and aliases[key] is None:
                 ignored.append(key)
             elif value is not None or key not in optional:
@@ -303,6 +302,8 @@ def parse(
             is_path = shared and key in (*_SHORT, *_SHORT.values())
             value = value_of(text, "" if is_path else find(defaults, key))
             _take(config, key, value, None, aliases, shared)
+    if section and "init_section" in config:
+        config.init_section = section
     if shared:
         shared.translate(config)
     if shared and config.get("overfit") and "patience" not in config.typed:
@@ -319,6 +320,19 @@ def parse(
             raise ValueError(f"{key} must be at least 1, not {value}")
     object.__setattr__(config, "as_parsed", Config(config))
     return config
+
+
+def _choose_section(
+    defaults: Config, files: dict[Path, Config], words: list[tuple[str, str]], shared: Shared | None
+) -> str | None:
+    """The section of the config files that applies; None if they have none."""
+    if not any(name in tree for tree in files.values() for name in sections.NAMES):
+        return None
+    options = dict(defaults)
+    for tree in files.values():
+        options |= tree
+    options |= {key: wrap(value_of(text, "")) for key, text in words}
+    return sections.choose(options, read, shared.ancestor_of if shared else None)
 
 
 def _take(

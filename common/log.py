@@ -112,7 +112,7 @@ class Logger:
         self.last_step = last_step
         if self.main:
             hparams = _hparams(cfg) | {"total_batch_size": samples}
-            self._open(cfg, model, {} if only_reports else hparams)
+            self._open(cfg, {} if only_reports else hparams)
         self.began = self.seen_time = time.perf_counter()
         self.printed = 0.0  # seconds from the first step to the last line about one
 
@@ -136,7 +136,7 @@ class Logger:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
 
-    def _open(self, cfg: dict, model: torch.nn.Module, hparams: dict) -> None:
+    def _open(self, cfg: dict, hparams: dict) -> None:
         """Write the lines so far, and note what is about to happen."""
         try:
             self.started = True
@@ -149,11 +149,6 @@ class Logger:
         if sys.stderr.isatty():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
-        trained = sum(p.numel() for p in model.parameters() if p.requires_grad) / 1e6
-        frozen = sum(p.numel() for p in model.parameters()) / 1e6 - trained
-        device = next(model.parameters()).device
-        others = f", {frozen:.2f} million are frozen" if frozen >= 0.01 else ""
-        self.text(f"training {trained:.2f} million parameters on {device}{others}")
         steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} samples"
         if self.samples > cfg.batch_size:
             processes = f"{dist.world_size()} processes"

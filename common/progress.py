@@ -80,6 +80,8 @@ class Progress:
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
     waited: int = 0  # validations since the last one that brought better weights
     last_scored: int = -1  # the last step that has counted for that
+    initial: dict = field(default_factory=dict)  # the first weights' settings, if they refine
+    compared: dict = field(default_factory=dict)  # a `refinement.Comparison`
 
     # ------------------------------------------------------------------------------ the file
 
@@ -88,6 +90,8 @@ class Progress:
         value |= {"count": self.count, "baseline": self.baseline, "val": self.options}
         value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
         value |= {"waited": self.waited, "ended": self.ended}
+        if self.initial:
+            value |= {"initial": self.initial, "compared": self.compared}
         return json.dumps(value, indent=1)
 
     def load(self, content: str, any_options: bool = False) -> bool:
@@ -115,6 +119,8 @@ class Progress:
         self.count |= stored.get("count", {})
         self.scored_on = stored.get("scored_on", "")
         self.gone = stored.get("gone", [])
+        self.initial = stored.get("initial", {})
+        self.compared = stored.get("compared", {})
         self.best = self.find_best()
         self.waited = stored.get("waited", self._count_waited())
         self.last_scored = max(self.steps, default=-1)
@@ -125,6 +131,7 @@ class Progress:
         if self.steps and self.steps[-1] > step:
             self.scores = {old: self.scores[old] for old in self.steps if old <= step}
             self.gone = [old for old in self.gone if old <= step]
+            self.compared = {}
             self.scored_on = self.scored_on if self.scores else ""
             self.best = self.find_best()
             self.waited = self._count_waited()
@@ -135,6 +142,7 @@ class Progress:
         self.scores = {}
         self.first = {}
         self.baseline = {}
+        self.compared = {}
         self.gone = []
         self.count = {"own": 0, "reference": 0}
         self.best = None
@@ -280,13 +288,15 @@ class Progress:
         remedy = "docs/fine-tuning.md lists what to check, under `If nothing improved`"
         return f"NOTHING IMPROVED: {remedy}{self.doubts()}"
 
-    def doubts(self) -> str:
-        """What speaks against the best weights: scores that fell, a rival, too few samples."""
+    def doubts(self, with_own: bool = True) -> str:
+        """What speaks against the best weights: scores that fell, a rival, too few samples.
+        with_own: also by the scores of own samples.
+        """
         text = ""
         worse = []
         better = []
         for name, title in SETS.items():
-            for measure in self.measures:
+            for measure in self.measures if with_own or name != "own" else ():
                 before = self.score(0, name, measure)
                 now = self.score(self.best or 0, name, measure)
                 if measure.loss(before, now) >= NOTICEABLE:

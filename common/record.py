@@ -16,6 +16,7 @@ from .commands import began_with  # noqa: F401 - in compat/
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
+FREE += ("init_section",)  # it only selects other options
 LENGTH = ("steps", "epochs")
 
 
@@ -67,6 +68,9 @@ class Record:
     # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
     class_mode: str = "0.10"
     stores_settings: bool = True  # with its weights; not if it began up to 0.9, see settings.py
+    # Outputs that each sample trains only as far as its labels go: see moge/preserve.py and
+    # lbm/visibility.py
+    protected: list[str] = field(default_factory=list)
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

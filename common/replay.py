@@ -71,7 +71,7 @@ def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Op
     """The samples that `val.keep` means, None for none. options: as of `with_replay`."""
     source = cfg.val.keep
     if source == "auto":
-        source = "generated" if cfg.init == "small" else "off"
+        source = "generated" if "small" in (cfg.init, cfg.get("init_section")) else "off"
     if source == "off":
         return None
     folder = folder_of(source, log.folder / "generated", log, "to score", system, options)

@@ -17,7 +17,7 @@ import sys
 import time
 import traceback
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,11 +26,12 @@ from torch import nn
 
 from . import aside, config, data, dist, launch, ranks, source, watch
 from .checkpoint import Checkpoints
-from .command_line import warnings_of
+from .command_line import section_lines, warnings_of
 from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
 from .files import pickled
 from .log import Logger
 from .origin import with_digests
+from .parts import Parts, describe_parts, origins_of
 from .progress import is_out_of_patience
 from .record import OptionKinds, Record, command_of, training_options
 from .saved import Saved
@@ -54,7 +55,7 @@ class Run:
         self._hosts = ranks.compare_commands(cfg, kinds, self._code)
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
-        for line in warnings_of(cfg):
+        for line in [*section_lines(cfg), *warnings_of(cfg)]:
             self.log.text(line)
         folder = self.log.folder / "checkpoint"
         self.checkpoints = Checkpoints(folder, cfg.keep_last, cfg.keep_every, self.log.text)
@@ -199,6 +200,11 @@ class Run:
             self._now.class_mode = "varied"
         return self._now.class_mode
 
+    def protected(self, outputs: Sequence[str]) -> list[str]:
+        """`Record.protected`: these outputs in a new run, else as when the run began."""
+        self._now.protected = list(self._then.protected if self.resumed_folder else outputs)
+        return self._now.protected
+
     def decide(self, length: int, samples: int | None = None) -> int:
         """Say what the command does with the workspace, and return the step at which it ends.
         ValueError if it is refused. length: steps of the schedule. samples: of the training set.
@@ -266,6 +272,9 @@ class Run:
         if saved and not self.is_new:
             is_early = saved.about.get("format", 1) < 5
             self._now.stores_settings = self._then.stores_settings and not is_early
+        if saved:
+            origin = f"step {saved.step}" if saved.resumes else self.command.checkpoint
+            origins_of(state.model).sources = dict.fromkeys(saved.weights, origin)
         if not self._now.stores_settings:
             state.inference = {}
         return self.checkpoints.restore(saved, state)
@@ -297,8 +306,10 @@ class Run:
 
     # ------------------------------------------------------------------------------ the workspace
 
-    def start(self, state: TrainState, last_step: int) -> None:
-        """Take the workspace, set aside what does not belong to this run, and record the launch."""
+    def start(self, state: TrainState, last_step: int, parts: Parts | None = None) -> None:
+        """Take the workspace, set aside what does not belong to this run, and record the launch.
+        parts: how the log's table divides the model; by default into its top-level modules.
+        """
         code = self._code | source.of_data(source_files())
         if dist.is_main():
             self.log.early_lines[:0] = launch.describe(self._hosts)
@@ -306,6 +317,9 @@ class Run:
         if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
             self.log.text(f"workspace: {self.log.folder.resolve()}")
         dist.first(self._take_workspace)
+        length = self._now.length or last_step
+        for line in describe_parts(state.model, state.optimizer, parts or Parts(), length):
+            self.log.text(line)
         samples = data.samples_a_step(self.cfg)
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
         entry = self._keep_code(code, last_step) if dist.is_main() else None

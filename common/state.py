@@ -1,7 +1,7 @@
 """What a training consists of, beside its data."""
 
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from . import aside, dist, system
 from .gpu import name_of
 from .log import Logger
+from .parts import origins_of
 
 HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
 
@@ -163,11 +164,14 @@ class TrainState:
     inference: dict = field(default_factory=dict)  # how the weights are to be run, see settings.py
     teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
     run_region: Callable | None = None  # runs compiled losses, see a folder's compiling.py
+    protected: Sequence[str] = ()  # see `Record.protected`
 
     @property
     def about(self) -> dict:
         """What every file of the run's weights holds beside them."""
-        return {"config": self.config} | ({"inference": self.inference} if self.inference else {})
+        whole = origins_of(self.model).trained_whole
+        optional = {"inference": self.inference, "trained_whole": whole}
+        return {"config": self.config} | {key: value for key, value in optional.items() if value}
 
 
 def new_state(

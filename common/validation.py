@@ -13,8 +13,10 @@ on them, and report at the end what the training has gained.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,7 @@ from .files.disk import write_whole
 from .files.images import read_image
 from .log import Logger, due
 from .progress import Measure, Progress, Result, aligned, label, names_digest
+from .refinement import Comparison, Refinement, means_of
 from .replay import Open, reference_set
 from .state import HELD_OUT, TrainState, begins_trained
 from .weights import fit_weights, read_tensors
@@ -66,6 +69,7 @@ class Validation:
     height: int = 160
     error_limit: str = ""  # see `sample_sheet`
     note: str = ""  # below the final table: how the validation differs from eval.py's defaults
+    refinement: Refinement | None = None
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -113,6 +117,8 @@ class Validation:
                 self.sets["reference"] = reference
         if begins:
             self._score_baseline()
+            initial = self.refinement.initial() if self.refinement else {}
+            progress.initial = dict(initial) if initial.get("refine") else {}
         match_best(self.checkpoints, progress, step)
         if not self._has_same_options:  # now, as progress.json is about to name today's
             self._confirm_scores(step)
@@ -138,24 +144,27 @@ class Validation:
             found = {which: method(samples) for which, samples in self.sets.items()}
             self.progress.add_baseline(name, found)
 
-    def _score_model(self) -> dict[str, Result]:
+    @contextmanager
+    def _evaluating(self, path: Path | None = None) -> Iterator[None]:
+        """The model in eval mode, with the weights of a file. Afterwards it has its own again."""
+        own = {}
+        if path:
+            own = {name: value.clone() for name, value in self.model.state_dict().items()}
+            fit_weights(self.model, read_tensors(path)[0], origin=str(path))
         broadcast_buffers(self.model)  # the scores are those of the weights that are saved
         training = [module for module in self.model.modules() if module.training]
         self.model.eval()
-        drawn = {"own": self.cfg.val.drawn}
-        results = {name: self.score(data, drawn.get(name, 0)) for name, data in self.sets.items()}
+        yield
         for module in training:
             module.training = True
-        return results
-
-    def _score_file(self, path: Path) -> dict[str, Result]:
-        """The results of other weights. Afterwards the model has its own again."""
-        own = {name: value.clone() for name, value in self.model.state_dict().items()}
-        fit_weights(self.model, read_tensors(path)[0], origin=str(path))
-        results = self._score_model()
-        for name, value in self.model.state_dict().items():
+        for name, value in self.model.state_dict().items() if own else ():
             value.copy_(own[name])
-        return results
+
+    def _score(self, path: Path | None = None) -> dict[str, Result]:
+        """The results of the model's weights, or of those in a file."""
+        drawn = {"own": self.cfg.val.drawn}
+        with self._evaluating(path):
+            return {name: self.score(data, drawn.get(name, 0)) for name, data in self.sets.items()}
 
     def _confirm_scores(self, step: int) -> None:
         """Once after a resume, before new scores meet the stored ones: score the best weights
@@ -168,7 +177,7 @@ class Validation:
         progress = self.progress
         files = find_files(self.checkpoints, progress, step)
         known = [old for old in (progress.best, *progress.scores) if old in files.paths]
-        results = {old: self._score_file(files.paths[old]) for old in known[:1]}
+        results = {old: self._score(files.paths[old]) for old in known[:1]}
         is_same = any(self._is_same(*found) for found in results.items())
         has_changed = bool(progress.scores) and not is_same
         if has_changed:
@@ -184,7 +193,7 @@ class Validation:
             if old in files.paths and old not in progress.scores:
                 if old == 0:
                     self._score_baseline()
-                found = results.get(old) or self._score_file(files.paths[old])
+                found = results.get(old) or self._score(files.paths[old])
                 progress.add(old, found)
                 self._show(old, found["own"])
         match_best(self.checkpoints, progress, step)
@@ -216,7 +225,7 @@ class Validation:
 
     def _run(self, step: float) -> None:
         self._confirm_scores(int(step))
-        results = self._score_model()
+        results = self._score()
         is_best = self.progress.add(step, results)
         own = results["own"]
         self._show(step, own)
@@ -261,8 +270,35 @@ class Validation:
             self.log.text("trying weights between the first and the last ones")
             self.blend(last)
         self._log_best(last)
+        if self.refinement and progress.initial:
+            self._choose_refinement(self.refinement, step)
         if dist.is_main():
             self.report(last)
+
+    def _choose_refinement(self, refinement: Refinement, step: int) -> None:
+        """Score the first and the best weights as infer.py runs them, with and without refinement,
+        and store the better setting in best.pt.
+        """
+        progress = self.progress
+        paths = find_files(self.checkpoints, progress, step).paths
+        if progress.compared.get("step") != progress.best:
+            progress.compared = {}
+        if not progress.compared and 0 in paths and progress.best in paths:
+            began = time.monotonic()
+            with self._evaluating(paths[0]):
+                before = refinement.score(progress.initial)
+            with self._evaluating(paths[progress.best]):
+                best = refinement.score(self.state.inference)
+            means = [means_of(results, self.measures) for results in (before, best)]
+            found = Comparison(progress.best, len(best[0].samples), means[0], means[1])
+            found.choose(self.measures, refinement.deciding)
+            is_scored = self.measures[0].name in found.best["alone"]
+            progress.compared = dist.gather(asdict(found) if is_scored else {})[0]
+            seconds = time.monotonic() - began
+            self.log.text(f"scoring with and without refinement took {seconds:.0f} s")
+        if progress.compared:
+            chosen = {"refine": progress.compared["refine"]}
+            match_settings(self.checkpoints, self.state.inference | chosen)
 
     def blend(self, last_step: int) -> None:
         """Score weights nearer and nearer to the first, until they have lost no more on the
@@ -295,6 +331,11 @@ class Validation:
         verdict = self.progress.verdict()
         table = aligned(self.progress.table())
         table += [self.note] if self.note else []
+        if self.progress.compared:
+            found = Comparison(**self.progress.compared)
+            table += aligned(found.table(self.measures))
+            if found.step:  # else no weights have beaten the initial ones, and the verdict says why
+                verdict = found.verdict(self.measures) + self.progress.doubts(with_own=False)
         for line in filter(None, [*table, verdict]):
             self.log.text(line)
         self.save(verdict)

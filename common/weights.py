@@ -51,7 +51,7 @@ def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
         encoder = pretrained.encoder_weights()
         weights = {prefix + name: value for name, value in encoder.items()} | weights
     if any(".lora_" in key for key in weights):
-        if all(lora.is_factor(key) for key in weights):
+        if "norms" in about.get("config", {}) or all(map(lora.is_factor, weights)):
             remedy = "merge them by tools/convert.py --lora"
             raise ValueError(f"{path} holds LoRA factors alone: {remedy}")
         weights = lora.merge(weights)

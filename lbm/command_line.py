@@ -1,12 +1,13 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from common import config
 from common.command_line import beside, check_steps, inside, is_overridden, number_of, put
-from common.command_line import put_default
+from common.command_line import Idle, put_default
 from common.config import Config, Given
+from common.zoo.ancestry import ancestor_of
 
 _CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name their folders
 _VIDEOS = "tapvid_davis.pkl"  # beside that folder
@@ -91,4 +92,24 @@ def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
         warn(f"WARNING: backbone_lr is a factor of lr, so {result}: --encoder_lr takes a rate")
 
 
-SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS)
+def idle_options(cfg: Config) -> Iterator[Idle]:
+    """For `warn_of_idle`."""
+    if not cfg.data.augment:
+        yield "data.aug_scale data.min_points data.max_stride", "data.augment is off"
+    if cfg.lora:
+        yield "backbone_lr freeze_encoder trained_stages", "lora freezes the backbone"
+    elif not cfg.backbone_lr:
+        yield "trained_stages", "the whole backbone is frozen"
+    if cfg.bn == "train" and not cfg.backbone_lr:
+        yield "bn", "a frozen backbone keeps its statistics"
+    elif cfg.bn == "train" and cfg.trained_stages is not None:
+        yield "bn", "the ResNet keeps its statistics unless trained_stages is null"
+    if cfg.train_visibility is False and not cfg.data.replay:
+        yield "loss.visibility loss.uncertainty", "train_visibility is false"
+
+
+def _ancestor(name: str) -> str:
+    return ancestor_of(name, Path(__file__).parent)
+
+
+SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS, _ancestor)

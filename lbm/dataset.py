@@ -55,6 +55,7 @@ class KubricDataset(EpochDataset):
     """
 
     _class_clips: ClassClips | None = None  # where `root` names a class
+    max_stride = 1
 
     def __init__(
         self,
@@ -70,6 +71,7 @@ class KubricDataset(EpochDataset):
         check: bool = False,
         exclude: str | Path | None = None,
         channels: int = 3,
+        max_stride: int = 1,
     ):
         if is_class(root):
             self._class_clips = ClassClips(root, channels)
@@ -90,6 +92,7 @@ class KubricDataset(EpochDataset):
         self.aug_scale = aug_scale
         self.min_points = min_points
         self.resize = resize
+        self.max_stride = max_stride
         self.report = self.check() if check else ""
 
     @property
@@ -135,10 +138,15 @@ class KubricDataset(EpochDataset):
         total = clip.coords.shape[1]
         starts = self.starts(clip.where, clip.hidden)
         start = starts[0]
+        stride = 1
         if self.augment and total > length:
+            longest = min(self.max_stride, (total - 1 - start) // max(1, length - 1))
+            stride = int(rng.integers(1, longest + 1)) if longest > 1 else 1
+            starts = starts[starts + stride * (length - 1) < total]
             start = starts[rng.integers(len(starts))]
-        frames = clip.frames(start, length)
-        times = slice(start, start + length)
+        span = stride * (length - 1) + 1
+        frames = clip.frames(start, span)[::stride]
+        times = slice(start, start + span, stride)
         tracks = clip.coords[:, times].transpose(1, 0, 2)  # (T, P, 2)
         visible, known = ~clip.hidden[:, times].T, clip.known[:, times].T  # (T, P)
 

@@ -12,6 +12,9 @@ from .nets.cells import STRIDE
 from .nets.host import in_float32
 
 MISS = 8.0  # beyond this error in pixels a position counts as missed
+_RARE = 0.15  # a clip with a smaller share of hidden points is one-sided
+_HIDDEN = 0.3  # share of such a clip's weight that they get
+_MARGIN = 0.5  # beyond the logit of the threshold, a point is safely visible
 
 
 @in_float32
@@ -25,19 +28,13 @@ def total_loss(
 
     out: of the network, called with the true tracks, which it returns in its own pixels. batch:
     "queries" (B, N, 3), "visible" (B, T, N) and, where points are padded, "valid" (B, N); clips
-    whose "train_visibility" (B,) is False do not count for visibility and uncertainty. weights:
-    {name: factor}. after_query: score only the frames after a point's query.
+    whose "train_visibility" (B,) is False do not count for visibility and uncertainty, and
+    "visibility_weight" (B, T, N) scales the former. weights: {name: factor}.
+    after_query: score only the frames after a point's query.
     """
     tracks = out["tracks"] if "tracks" in out else batch["tracks"]
     visible = batch["visible"]
-    frame = torch.arange(visible.shape[1], device=visible.device)[:, None]
-    scored = torch.ones_like(visible)
-    if after_query:
-        scored = frame > batch["queries"][:, None, :, 0]
-    if "valid" in batch:
-        scored = scored & batch["valid"][:, None]
-    if "known" in batch:
-        scored = scored & batch["known"]
+    scored = _scored(batch, after_query)
     seen = scored & visible
     position = out["cell"] + out["offset"]
     each = tracks[..., None, :], visible[..., None], scored[..., None]  # for each candidate
@@ -51,9 +48,47 @@ def total_loss(
         "uncertainty": uncertainty_loss(out["uncertainty"], position, tracks, visible, scored),
         "candidates": uncertainty_loss(out["candidate_uncertainty"], out["candidates"], *each),
     }
+    if "visibility_weight" in batch:
+        labels = visible, scored, batch["visibility_weight"]
+        terms["visibility"] = _weighted_visibility_loss(out["visibility"], *labels)
     losses = {name: weights[name] * term for name, term in terms.items()}
     losses["loss"] = sum(losses.values())
     return losses
+
+
+def _scored(batch: dict[str, Tensor], after_query: bool) -> Tensor:
+    visible = batch["visible"]
+    frame = torch.arange(visible.shape[1], device=visible.device)[:, None]
+    scored = torch.ones_like(visible)
+    if after_query:
+        scored = frame > batch["queries"][:, None, :, 0]
+    if "valid" in batch:
+        scored = scored & batch["valid"][:, None]
+    if "known" in batch:
+        scored = scored & batch["known"]
+    return scored
+
+
+def with_balanced_visibility(out: dict, batch: dict, threshold: float | Tensor) -> dict:
+    """The batch for fine-tuning, with a "visibility_weight". threshold: the model's.
+
+    A clip with hardly any hidden points would teach "always visible". In such a clip they get more
+    weight, and a visible point counts only until the network is sure of it.
+    """
+    visible = batch["visible"]
+    scored = _scored(batch, after_query=True)
+    count = scored.sum((1, 2), keepdim=True).clamp(min=1)
+    share = (scored & ~visible).sum((1, 2), keepdim=True) / count
+    is_unsure = (out["visibility"].float() - _MARGIN).sigmoid() < threshold
+    weight = torch.where(visible, (1 - _HIDDEN) * is_unsure, _HIDDEN / share.clamp(min=0.01))
+    return batch | {"visibility_weight": torch.where(scored & (share < _RARE), weight, 1.0)}
+
+
+def _weighted_visibility_loss(
+    logit: Tensor, visible: Tensor, scored: Tensor, weight: Tensor
+) -> Tensor:
+    loss = F.binary_cross_entropy_with_logits(logit.float(), visible.float(), reduction="none")
+    return masked_mean(weight * loss, scored)
 
 
 def masked_mean(value: Tensor, mask: Tensor) -> Tensor:

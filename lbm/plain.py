@@ -52,7 +52,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, default_collate
 from torch.utils.tensorboard import SummaryWriter
 
-from .loss import total_loss
+from .loss import total_loss, with_balanced_visibility
 from .model import LBM, resize_time_embedding
 from .nets.backbone import from_torchvision
 from .nets.deform_attn import describe_kernel
@@ -73,7 +73,7 @@ PUBLISHED: Recipe = {
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
     "augment": True,  # zoom, crop, flip, colours
-    "train_visibility": None,  # None: yes, unless init is given and the data has no hidden point
+    "train_visibility": None,  # None: yes; with init, rare hidden points get more weight
     "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
     "accumulation": 1,  # gradient accumulation, in batches
@@ -123,7 +123,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             args.data, recipe["size"], recipe["frames"], recipe["points"], recipe["augment"]
         )
         _print(f"data: {samples}")
-        model, recipe = _new_or_resumed_model(recipe, saved, path, samples)
+        model, recipe = _new_or_resumed_model(recipe, saved, path)
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
@@ -220,6 +220,8 @@ def compute_loss(net: nn.Module, batch: Batch, history: list[Batch] | None = Non
     video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
     with torch.autocast(video.device.type, amp_dtype(video.device), enabled=video.is_cuda):
         out = net(video, batch["queries"], batch["tracks"])
+    if "threshold" in batch:  # see get_batch
+        batch = with_balanced_visibility(out, batch, batch["threshold"][:, None, None])
     terms = total_loss(out, batch, LOSS)
     if history is not None:
         history.append({name: term.detach() for name, term in terms.items()})
@@ -424,21 +426,27 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
             raise ValueError(f"{samples.usable(item)}: {error}") from error
     if recipe.get("train_visibility") is False:  # total_loss leaves out two of its terms
         batch = [sample | {"train_visibility": False} for sample in batch]
+    if threshold := recipe.get("balance_at"):  # fine-tuning, perhaps without any hidden point
+        batch = [_occluded(sample, rng) | {"threshold": np.float32(threshold)} for sample in batch]
     return default_collate(batch)
 
 
-def _lacks_hidden_points(samples: Samples) -> bool:
-    """Whether 16 clips have no point that is hidden inside the crop."""
-    for index in np.linspace(0, len(samples) - 1, 16).astype(int):
-        try:
-            clip = samples.load(index, np.random.default_rng(index))
-        except (OSError, ValueError):  # get_batch names it
-            continue
-        size = clip["video"].shape[2:0:-1]
-        inside = ((clip["tracks"] >= 0) & (clip["tracks"] < size)).all(-1)
-        if (inside & clip.get("known", True) & ~clip["visible"]).any():
-            return False
-    return True
+def _occluded(clip: dict[str, np.ndarray], rng: np.random.Generator) -> dict[str, np.ndarray]:
+    """If a clip shows no occlusion, cover one point in each frame with a patch from elsewhere."""
+    video, tracks, visible = clip["video"].copy(), clip["tracks"], clip["visible"].copy()
+    size = np.array(video.shape[2:0:-1])
+    if (((tracks >= 0) & (tracks < size)).all(-1) & clip.get("known", True) & ~visible).any():
+        return clip
+    side = size.min() // 6
+    for t in np.flatnonzero(visible.any(1)):
+        centre = tracks[t, rng.choice(np.flatnonzero(visible[t]))]
+        x, y = corner = (centre - side / 2).astype(int).clip(0, size - side)
+        covered = ((tracks[t] >= corner) & (tracks[t] < corner + side)).all(-1)
+        if (clip["queries"][covered, 0] != t).all():
+            u, v = rng.integers(size - side)
+            video[t, y : y + side, x : x + side] = video[0, v : v + side, u : u + side][::-1]
+            visible[t] &= ~covered
+    return clip | {"video": video, "visible": visible}
 
 
 def _stream_batches(
@@ -461,9 +469,7 @@ def _stream_batches(
 # ------------------------------------------------------------------------ initial weights
 
 
-def _new_or_resumed_model(
-    recipe: Recipe, saved: dict[str, Any], path: Path, samples: Samples
-) -> tuple[LBM, Recipe]:
+def _new_or_resumed_model(recipe: Recipe, saved: dict[str, Any], path: Path) -> tuple[LBM, Recipe]:
     """The network with the weights of the checkpoint `saved`, or else with its initial ones."""
     torch.manual_seed(recipe["seed"])  # the same initial weights on all ranks
     if saved:
@@ -472,10 +478,8 @@ def _new_or_resumed_model(
     else:
         model, recipe = initial_model(recipe)
         _print(f"starting from {recipe['init'] or recipe['resnet18'] or 'random weights'}")
-        is_open = recipe["init"] and recipe.get("train_visibility") is None
-        if is_open and _lacks_hidden_points(samples):  # they would teach "always visible"
-            recipe = recipe | {"train_visibility": False}
-            _print("no point is marked as hidden, so visibility and uncertainty are not trained")
+        if recipe["init"] and recipe.get("train_visibility") is None:
+            recipe = recipe | {"balance_at": model.transformer.visibility_threshold}
     return model, recipe
 
 

@@ -21,8 +21,9 @@ from torch import nn
 
 from common import config, data, dist
 from common.checkpoint import Checkpoints
-from common.command_line import warn_if_frozen
+from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due, warn_if_short
+from common.parts import Parts, new_parameters, start_lora, train_whole
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
@@ -31,24 +32,25 @@ from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation, warn_if_shared
-from common.zoo.lora import add_lora
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
-from .command_line import SHARED, warn_of_small_factor
+from .command_line import SHARED, warn_of_small_factor, idle_options
 from .compiling import compile_regions
 from .dataset import open_data, training_data, videos_in
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
 from .graphs import capture_step
 from .held_out import open_held_out, with_held_out
-from .loss import total_loss
+from .loss import total_loss, with_balanced_visibility
 from .model import LBM
 from .model import compile_step as compile_step  # earlier versions had it here too
+from .refinement import refinement_of
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
-from .weights import settings_of_run
+from .weights import INPUT_LAYER, PARTS, settings_of_run
 
 # Released versions had these here
+from common.zoo.lora import add_lora  # noqa: F401
 from common.sets.user_set import is_class  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from .dataset import reference_source, with_replay, without_replay  # noqa: F401
@@ -80,15 +82,18 @@ def main() -> None:
 
     # Model
     model = _build_model(cfg, run, steps_per_epoch)
-    cfg.train_visibility = visibility.is_trained(cfg, run.saved, sets.train, log)
+    cfg.train_visibility = visibility.is_trained(cfg, run.saved, log)
+    protected = run.protected(visibility.outputs_to_protect(cfg, run.saved))
     last_step = 0 if cfg.validation else run.decide(total_steps, samples)
     _initialise(model, cfg, run, sets.train)
-    keeping = _freeze(model, cfg)
+    keeping = _freeze(model, cfg, run.saved)
     tell_kernel(cfg.model.msda, device, log.text)
 
     # Optimizer
+    warn_of_idle(cfg, idle_options(cfg), log.text)
     warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
+    state.protected = protected if cfg.train_visibility is None else []
 
     # Resume
     step = run.restore(state)
@@ -111,7 +116,7 @@ def main() -> None:
         read = visibility.untrained(read)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step)
+    run.start(state, last_step, Parts(PARTS))
     validation = _build_validation(sets, cfg, state, checkpoints)
     idle_heads = ["*.vis_head."] if cfg.train_visibility is False else []
     unused = UnusedHeads(model, log.text, idle_heads)
@@ -211,18 +216,21 @@ def _initialise(model: LBM, cfg, run: Run, dataset) -> None:
         initial_weights(model, cfg, dataset, run.log.text)
     if cfg.lora:
         idle = [model.transformer.layers[-1].reference_rho]
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, cfg.bn == "train"))
+        start_lora(model, cfg, run.saved, run.log.text, idle, cfg.bn == "train")
 
 
-def _freeze(model: LBM, cfg) -> list[nn.Module]:
+def _freeze(model: LBM, cfg, saved: Saved | None) -> list[nn.Module]:
     """Freeze what is not to train. Returns the parts that keep their batch statistics."""
     keeping = []
     if cfg.trained_stages is not None:
         if cfg.trained_stages not in range(4):
             raise ValueError(f"trained_stages must be 0 to 3, or null, not {cfg.trained_stages}")
         keeping = [model.backbone.layer1, model.backbone.layer2, model.backbone.layer3]
+        is_widened = model.in_channels > 3 and INPUT_LAYER in new_parameters(model, saved)
         for stage in keeping[: 3 - cfg.trained_stages]:
             stage.requires_grad_(False)
+        if is_widened:  # its weights for the extra channel start at 0
+            train_whole(model, [INPUT_LAYER])
     if not cfg.backbone_lr:
         keeping = [model.backbone]
         model.backbone.requires_grad_(False)
@@ -267,6 +275,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
         columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
         note=_validation_note(cfg, state.inference),
+        refinement=refinement_of(state.model, sets.held_out, cfg),
     )
 
 
@@ -329,6 +338,8 @@ def train_step(
         with dist.accumulate(net, more=i < count - 1):
             with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
                 out = net(video, batch["queries"], batch["tracks"])
+            if "visibility" in state.protected:
+                batch = with_balanced_visibility(out, batch, cfg.model.visibility_threshold)
             losses = total_loss(out, batch, cfg.loss, cfg.loss_after_query)
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count

@@ -1,8 +1,8 @@
-"""Fine-tuning on clips that mark no point as hidden, as key points often do.
+"""The option `train_visibility`.
 
-They could only teach "visible", and after a few steps the network would say so of every point. So
-they do not train the head that predicts visibility and uncertainty. Leaving out the visibility's
-loss alone is not enough, as the two outputs share all layers.
+null: fine-tuning balances each clip's labels, see `loss.with_balanced_visibility`. true: the
+published loss. false: the clips do not train the head that predicts visibility and uncertainty.
+Leaving out the visibility's loss alone would not do, as the two outputs share all layers.
 """
 
 from collections.abc import Callable
@@ -17,28 +17,27 @@ from common.saved import Saved
 
 from .dataset import KubricDataset, clips_of
 
-_PROBED = 16  # clips in which a hidden point is looked for
 _Read = Callable[..., dict[str, Any]]
 
 
-def is_trained(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> bool | None:
-    """`train_visibility`; False where that is open, and the data cannot supervise the visibility of
-    the weights that a run starts from. A resumed run goes on as it began.
-    """
-    if cfg.train_visibility is not None or cfg.validation:
+def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
+    """`train_visibility`. A resumed run goes on as it began."""
+    if cfg.validation or not (saved and saved.folder and saved.resumes):
         return cfg.train_visibility
-    if saved and saved.folder and saved.resumes:
-        if saved.record.options.get("train_visibility") is False:
-            log.text("train_visibility stays false, as in the run so far")
-            return False
-    elif (cfg.init or saved) and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
-        log.text(
-            f"no point is marked as hidden in {min(len(dataset.names), _PROBED)} clips of"
-            f" {cfg.data.root}, so these data do not train visibility and uncertainty;"
-            " train_visibility=true does"
-        )
+    began_with = saved.record.options.get("train_visibility")
+    if cfg.train_visibility is None and began_with is False:
+        log.text("train_visibility stays false, as in the run so far")
         return False
-    return None
+    is_published_loss = began_with is None and not saved.record.protected
+    if cfg.train_visibility and is_published_loss and "train_visibility" not in cfg.typed:
+        return None  # base.yaml had no such key up to 0.10
+    return cfg.train_visibility
+
+
+def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
+    """For `Run.protected`: the visibility, if a new run starts from weights."""
+    is_fine_tuning = not saved.resumes if saved else cfg.init
+    return ["visibility"] if is_fine_tuning and cfg.train_visibility is None else []
 
 
 def untrained(read: _Read) -> _Read:
@@ -49,6 +48,24 @@ def untrained(read: _Read) -> _Read:
         return sample | {"train_visibility": np.bool_(sample.get("set") == "replay")}
 
     return read_marked
+
+
+# ------------------------------------------------------------------------------ released names
+
+_PROBED = 16  # clips in which a hidden point is looked for
+
+
+def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
+    """For copies of 0.10's train.py, whose step cannot balance the labels of a clip."""
+    cfg.train_visibility = is_trained(cfg, saved, log)
+    is_open = outputs_to_protect(cfg, saved) and not cfg.validation
+    if is_open and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
+        cfg.train_visibility = False
+        log.text(
+            f"no point is marked as hidden in {min(len(dataset.names), _PROBED)} clips of"
+            f" {cfg.data.root}, so these data do not train visibility and uncertainty;"
+            " train_visibility=true does"
+        )
 
 
 def _lacks_hidden(dataset: KubricDataset) -> bool:
@@ -65,10 +82,3 @@ def _lacks_hidden(dataset: KubricDataset) -> bool:
                     return False
             has_read = True
     return has_read
-
-
-# ------------------------------------------------------------------------------ released names
-
-
-def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
-    cfg.train_visibility = is_trained(cfg, saved, dataset, log)

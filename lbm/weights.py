@@ -9,17 +9,21 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from common.parts import WIDENED, origins_of
 from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
-from common.zoo.pretrained import fitting, start_lines
+from common.zoo.pretrained import fitting
 
 from .dataset import KubricDataset
 from .model import LBM, MEMORY, resize_time_embedding
 from .nets.backbone import from_torchvision
 from .nets.cells import STRIDE
 from .readers import MEMORY_SIZE
+
+# Released versions had this here
+from common.zoo.pretrained import start_lines  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -37,7 +41,8 @@ NETWORKS = [Network("official", "ZhengGuangze/LBM/lbm.pt", "18 M parameters, 71 
 IMAGENET = Network("ResNet-18", "timm/resnet18.tv_in1k", "12 M parameters, 47 MB", "BSD-3-Clause")
 RESNET_WIDTH = 256
 _STAGES = ("backbone.layer1", "backbone.layer2", "backbone.layer3")
-_PARTS = {"ResNet": _STAGES, "feature fusion": "backbone.", "transformer": ""}
+PARTS = {"ResNet": _STAGES, "feature fusion": ["backbone."]}
+INPUT_LAYER = f"backbone.{_STEM}"
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
@@ -94,21 +99,24 @@ def initial_weights(model: LBM, cfg, dataset: KubricDataset, say: Callable[[str]
         for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
             say(line)
         say(load_weights(model, cfg.init, cfg.init_allow))
-        origins = fitting(model, adapt(model, read_network(cfg.init)[0], True), cfg.init)
+        weights, _ = read_network(cfg.init)
+        origins = fitting(model, adapt(model, weights, True), cfg.init)
+        if INPUT_LAYER in origins and weights[INPUT_LAYER].shape[1] < model.in_channels:
+            origins[INPUT_LAYER] = WIDENED
     else:
         resnet = cfg.resnet18 or _fetch_imagenet(model, cfg)
         origins = {}
         if resnet:
             load_resnet18(model, resnet)
             origins = dict.fromkeys(_STAGES, resnet)
+            origins |= {INPUT_LAYER: WIDENED} if model.in_channels > 3 else {}
         if teacher is not None:
             say(f"weights from {cfg.init}, {imitate(model, teacher, dataset, cfg.init_allow)}")
             taken = fitting(model, adapt(model, teacher.state_dict()), cfg.init)
             origins |= {name: cfg.init for name in taken if not name.startswith("backbone.")}
             fusion = [f"backbone.{name}" for name, _ in model.backbone.named_children()]
-            origins = dict.fromkeys([*fusion, PLACES], f"fitted to {cfg.init}") | origins
-    for line in start_lines(model, _PARTS, origins):
-        say(line)
+            origins = dict.fromkeys([*fusion, PLACES], f"a fit to {cfg.init}") | origins
+    origins_of(model).sources = origins
 
 
 def _fetch_imagenet(model: LBM, cfg) -> str | None:

@@ -1,6 +1,6 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +9,11 @@ from torch.optim import Optimizer
 from common import config
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
+from common.command_line import Idle
 from common.config import Config, Given
 from common.files import storage
+from common.sets.opened import RunData
+from common.zoo.ancestry import ancestor_of
 
 _ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # as `convert` writes them
 _MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
@@ -127,7 +130,26 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
     rate = cfg.last_given("optimizer.params.0.lr")
     if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
         remedy = "--encoder_lr sets the rate of the encoder and its LoRA factors"
-        warn(f"WARNING: --lr has no effect, as no parameter of its group trains: {remedy}")
+        warn(f"WARNING: --lr has no effect, as nothing trains at {rate.key}: {remedy}")
 
 
-SHARED = config.Shared(("data.root", "val.root", "encoder_lr", "weight_decay"), _translate, _HINTS)
+def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
+    """For `warn_of_idle`."""
+    if cfg.data.image_sizes:
+        yield "data.area_range data.aspect_ratio_range", "data.image_sizes is not null"
+    fewest, most = model.num_tokens_range
+    if fewest == most:
+        yield "low_resolution_training_steps", f"the model always takes {most} tokens"
+    used = {it.source.label_type for it in sets.trained}
+    if cfg.data.replay and cfg.data.replay_from == "generated":
+        used.add("synthetic")
+    for label in sorted(cfg.loss.keys() - used):
+        yield f"loss.{label}", f"no data set has the label_type {label}"
+
+
+def _ancestor(name: str) -> str:
+    return ancestor_of(name, Path(__file__).parent)
+
+
+_KEYS = ("data.root", "val.root", "encoder_lr", "weight_decay")
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor)

@@ -24,6 +24,8 @@ from .nets.regions import region
 MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
 NEIGHBOURS = 64  # pixels that are looked at to tell how dense the surface is around a candidate
+_ACCEPTED = 0.7  # a mask above this is safely valid: the threshold is 0.5
+_DENSE = 0.02  # share of an image's pixels that must have a normal, to supervise normals
 _LOGGED = ("label_type", "name", "path", "set", "bad")  # lists of a batch that are not the user's
 
 
@@ -435,6 +437,36 @@ def preserving_losses(out: dict, first: dict, names: list[str]) -> dict[str, Ten
     if "metric_scale" in names:
         losses["preserve_metric_scale"] = (_log_size(out, valid) - _log_size(first, valid)).square()
     return losses
+
+
+def lacking_labels(depth: Tensor) -> dict[str, Tensor]:
+    """{output: (B,) bool}: the images without sky, and those without dense depth."""
+    known = depth.isfinite()
+    has_neighbours = known[:, 1:, 1:] & known[:, 1:, :-1] & known[:, :-1, 1:]
+    return {
+        "mask": ~depth.isinf().flatten(1).any(1),
+        "normal": has_neighbours.float().mean((1, 2)) <= _DENSE,
+    }
+
+
+def with_sky_protected(out: dict, batch: dict) -> dict:
+    """The batch for fine-tuning a mask. An image without sky could only teach "valid", everywhere
+    and without end. So its measured pixels count until the mask accepts them, and no others do.
+    """
+    has_sky = batch["depth_mask_inf"].flatten(1).any(1)[:, None, None]
+    is_hole = batch["depth"].isfinite() & (out["mask"] < _ACCEPTED)
+    return batch | {"depth_mask_fin": batch["depth_mask_fin"] & (has_sky | is_hole)}
+
+
+@in_float32
+def protecting_losses(
+    out: dict, first: dict, batch: dict, lacking: dict[str, Tensor]
+) -> dict[str, Tensor]:
+    """`preserving_losses` only where there is no ground truth. lacking: see `lacking_labels`."""
+    if "mask" in lacking:
+        out = out | {"mask": torch.where(batch["depth"].isfinite(), first["mask"], out["mask"])}
+    terms = preserving_losses(out, first, list(lacking))
+    return {f"preserve_{name}": terms[f"preserve_{name}"] * lacking[name] for name in lacking}
 
 
 def _log_size(out: dict, valid: Tensor) -> Tensor:

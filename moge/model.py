@@ -213,6 +213,9 @@ class EncoderV2(nn.Module):
     keep_features: for a frozen DINOv2 and images that come again: compute its layers once for each.
     """
 
+    # Set on two encoders with the same frozen DINOv2: the first to run leaves its layers here
+    shared: list | None = None
+
     def __init__(
         self,
         backbone: str,
@@ -237,8 +240,12 @@ class EncoderV2(nn.Module):
         """Images (B, 3, H, W) in 0..1 -> features (B, dim_out, h, w) and class token (B, D)."""
         if self.kept is not None and self.training:
             layers = self.kept.find(image.to(self.image_mean.dtype), self.layers)
+        elif self.shared and not image.requires_grad:
+            layers = self.shared.pop(0)
         else:
             layers = self.layers(image)
+            if self.shared is not None:
+                self.shared.append(layers)
         features = 0
         for project, (patches, _) in zip(self.output_projections, layers, strict=True):
             features = features + project(patches)

@@ -31,7 +31,7 @@ import math
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -54,7 +54,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from .loss import affine_invariant_global_loss, affine_invariant_local_loss, edge_loss, planes
 from .loss import mask_bce_loss, mask_l2_loss, metric_scale_loss, normal_loss, normal_map_loss
-from .loss import preserving_losses
+from .loss import lacking_labels, preserving_losses, protecting_losses, with_sky_protected
 from .model import MoGe, kind_and_arguments
 from .nets.geometry import depth_to_points, points_to_normal
 from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
@@ -83,7 +83,7 @@ PUBLISHED: Recipe = {
     "label_type": "synthetic",  # how exact the depth is, see PATCH_LEVELS
     "only_known": ("sfm", "lidar"),  # label types whose pixels without depth do not train the mask
     "depth_unit": None,  # metres per unit of depth, for MoGe-2's scale; None: not metric
-    "preserve": None,  # outputs that stay as in --init; None: those that the data cannot judge
+    "preserve": None,  # outputs that stay as in --init; None: only where an image has no label
     "align_resolution": 32,  # samples per side, from which the global loss finds scale and shift
     "patches": [(4, 16, 16), (16, 8, 256), (64, 4, 4096)],  # (level, align_resolution, count)
     "steps": 160_000,
@@ -152,7 +152,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         samples = Samples(args.data, augment=recipe["augment"])
         _print(f"data: {samples}")
         model, recipe = _new_or_resumed_model(recipe, saved, path)
-        recipe = _with_preserved(model, samples, recipe)
+        recipe = _with_preserved(model, recipe)
         start = saved.get("step", 0)
         log = _LossLog(args.out, start, rank)
     model.to(device).train()
@@ -255,12 +255,18 @@ def compute_loss(
     preserved = recipe.get("preserve") or []
     first = {name: batch[f"first_{name}"] for name in out if f"first_{name}" in batch}
     preserving = preserving_losses(out, first, preserved) if first else {}
+    protected = recipe.get("protect", [])
+    if first and protected:
+        lacking = lacking_labels(batch["depth"])
+        preserving |= protecting_losses(out, first, batch, {it: lacking[it] for it in protected})
 
     sky = batch["depth"].isinf()
     depth = batch["depth"] * (recipe["depth_unit"] or 1)
     is_sensor = recipe["label_type"] in recipe.get("only_known", ())  # which does not mark the sky
     masks = {"depth_mask_fin": depth.isfinite() if is_sensor else ~sky, "depth_mask_inf": sky}
     out, truth = planes(out, batch | {"depth": depth} | masks)
+    if "mask" in protected:
+        truth = with_sky_protected(out, truth)
 
     # Points are compared after the best scale and shift, of the whole image and of patches
     whole = affine_invariant_global_loss(out, truth, align_resolution=recipe["align_resolution"])
@@ -556,32 +562,28 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
     return model, recipe | {"preserve": []}  # the head has nothing to preserve
 
 
-def _with_preserved(model: MoGe, samples: Samples, recipe: Recipe) -> Recipe:
-    """Fill in "preserve": the outputs that fine-tuning would damage, for lack of ground truth."""
+def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
+    """Fill in "preserve", for outputs without any ground truth, and "protect", for those that some
+    images may lack it for. Fine-tuning would otherwise damage them.
+    """
     if recipe.get("preserve") is not None:
         return recipe
     if not recipe["init"]:
         return recipe | {"preserve": []}
-    depths = []
-    for index in range(0, len(samples), len(samples) // 32 + 1):
-        with suppress(OSError, ValueError):  # `get_batch` names a damaged file
-            depths.append(samples.load(index, np.random.default_rng(0), (128, 128))["depth"])
-    outputs = []
-    if not any(np.isinf(depth).any() for depth in depths):
-        outputs.append("mask")
-    is_sparse = all(np.isfinite(depth).mean() < 0.2 for depth in depths)
-    if getattr(model, "normal_head", None) and (is_sparse or recipe["label_type"] == "lidar"):
-        outputs.append("normal")
+    preserved, protected = [], ["mask"]
+    if getattr(model, "normal_head", None):
+        (preserved if recipe["label_type"] == "lidar" else protected).append("normal")
     if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
-        outputs.append("metric_scale")
-    return recipe | {"preserve": outputs}
+        preserved.append("metric_scale")
+    return recipe | {"preserve": preserved, "protect": protected}
 
 
 def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
     """A frozen copy of the initial weights, to hold normals and scale. The mask needs none."""
-    if not set(recipe["preserve"]) - {"mask"}:
+    if not {*recipe["preserve"], *recipe.get("protect", [])} - {"mask"}:
         return None
-    teacher = copy.deepcopy(model).eval().requires_grad_(False)
+    frozen = {id(value): value for value in model.parameters() if not value.requires_grad}
+    teacher = copy.deepcopy(model, frozen).eval().requires_grad_(False)
     if saved:
         teacher.load_state_dict(saved["teacher"])
     return teacher

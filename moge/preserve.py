@@ -1,17 +1,20 @@
-"""Fine-tuning without damage to the outputs that the data cannot judge.
+"""Fine-tuning without damage to the outputs that the data cannot supervise.
 
-Depth without sky would teach the mask that everything is valid, so the mask loss is turned off.
-Normals and the metric scale drift with the layers below them if no loss holds them, so they are
-trained towards the predictions of a frozen copy of the initial weights, the teacher.
+By default the outputs of the initial weights are "protected", image by image: every label trains.
+Normals and the metric scale drift with the layers below them if no loss holds them, so an image
+that lacks them takes the prediction of a frozen copy of the initial weights, the teacher. For the
+mask, see `loss.with_sky_protected`. The outputs in the option `preserve` ignore all labels instead.
 """
 
 import copy
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from common.checkpoint import Checkpoints
 from common.config import Config
@@ -22,7 +25,8 @@ from common.validation import write_weights
 from common.weights import fit_weights, matches, read_tensors
 
 from .dataset import MoGeDataset, Source, training_data
-from .model import MoGe
+from .loss import lacking_labels
+from .model import MoGe, MoGeV2
 from .readers import unit_of
 
 # Released versions had these here
@@ -37,41 +41,87 @@ _PUBLISHED = {"affine_invariant_global_loss", "affine_invariant_local_loss", "no
 _PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
 _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
 _TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
-_LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
-_LOOKED_AT = 32  # instances of each data set
-_DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+_WHERE = {
+    "mask": "images without sky, which only close its holes",
+    "normal": "images without dense depth",
+    "metric_scale": "images without a unit",
+}
 
 
-def outputs_to_preserve(
-    model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
-) -> list[str] | None:
-    """`cfg.preserve` if it is given; else as the resumed run began, or the outputs of the initial
-    weights that no data set of the mixture can supervise.
-    """
+def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[str] | None:
+    """`cfg.preserve`, checked; if that is null, as the resumed run began."""
+    resumed = saved.record.options if saved and saved.resumes else {}
+    if cfg.preserve is None:
+        return resumed.get("preserve")
+    if (
+        resumed
+        and resumed.get("preserve") is None
+        and not (cfg.preserve or "preserve" in cfg.typed)
+    ):
+        return None  # base.yaml had no such key up to 0.10
     outputs = [name for name in _HEAD_OF if has_output(model, name)]
-    if cfg.preserve is not None:
-        given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
-        if not isinstance(given, list) or any(it not in outputs for it in given):
-            remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
-            raise ValueError(f"preserve is {given}: {remedy}")
-        return given
-    if saved and saved.resumes:
-        return saved.record.options.get("preserve")
-    if not (saved or cfg.init) or type(sets.train) is not MoGeDataset:  # it may read other data
-        return None
+    given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+    if not isinstance(given, list) or any(it not in outputs for it in given):
+        remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
+        raise ValueError(f"preserve is {given}: {remedy}")
+    return given
+
+
+def outputs_to_protect(
+    model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> list[str]:
+    """For a new run without `preserve`: the outputs that its initial weights have."""
+    if cfg.preserve is not None or not (saved or cfg.init) or (saved and saved.resumes):
+        return []
+    if type(sets.train) is not MoGeDataset:  # its samples may have other keys
+        return []
+    outputs = [name for name in _HEAD_OF if has_output(model, name)]
     loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
-    preserved = _unjudged(loaded, sets, cfg)
     rows = [cfg.loss[it.source.label_type] for it in sets.trained]
     has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
-    by_teacher = [name for name in preserved if name != "mask"]
+    by_teacher = [name for name in loaded if name != "mask"]
     if has_own_loss and by_teacher:
         reason = "as a teacher might work against your own loss"
-        remedy = f"preserve=[{','.join(preserved)}] turns it on"
+        remedy = f"preserve=[{','.join(by_teacher)}] turns it on"
         say(f"{' and '.join(by_teacher)}: not preserved, {reason}; {remedy}")
-        preserved = [name for name in preserved if name == "mask"]
-    for name in preserved:
-        say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
-    return preserved or None
+        return [name for name in loaded if name == "mask"]
+    return loaded
+
+
+def describe_preserved(cfg: Config, state: TrainState) -> None:
+    for name in cfg.preserve or ():
+        state.log.text(f"{name} is preserved in all images, and its labels are unused (`preserve`)")
+    for name in state.protected:
+        state.log.text(f"{name} is preserved in {_WHERE[name]}; preserve=[] turns that off")
+
+
+def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
+    """{protected output: (B,) bool, the images that cannot supervise it}, for a batch on the CPU.
+    Empty if it needs no teacher.
+    """
+    if not (state.protected and state.teacher):
+        return {}
+    lacking = lacking_labels(batch["depth"]) | {"metric_scale": ~batch["is_metric"]}
+    trained = [_trained_by(cfg.loss[label]) for label in batch["label_type"]]
+    found = {}
+    for name in state.protected:
+        found[name] = lacking[name] | torch.tensor([name not in it for it in trained])
+    return found if any(found[name].any() for name in found if name != "mask") else {}
+
+
+@contextmanager
+def sharing_features(model: Any, teacher: Any) -> Iterator[None]:
+    """Run a frozen encoder once for both networks."""
+    is_plain = type(teacher) is MoGeV2 and not teacher.input_keys
+    is_frozen = is_plain and not any(it.requires_grad for it in model.backbone.parameters())
+    if not is_frozen:
+        yield
+        return
+    model.encoder.shared = teacher.encoder.shared = []
+    try:
+        yield
+    finally:
+        model.encoder.shared = teacher.encoder.shared = None
 
 
 def has_output(model: MoGe, name: str) -> bool:
@@ -86,6 +136,68 @@ def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
     parts = (*_TRUNK, _HEAD_OF[output])
     names = [name for name in model.state_dict() if name.partition(".")[0] in parts]
     return not any(matches(name, allow) for name in names)
+
+
+def _trained_by(row: dict[str, Any]) -> set[str]:
+    """The outputs that the losses of a label type train."""
+    functions = {term["function"] for term in row.values() if term["weight"]}
+    return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
+
+
+def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
+    """`cfg.loss`, with the weight 0 for the terms of the preserved outputs."""
+    unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
+    table = {label: dict(row or {}) for label, row in cfg.loss.items()}
+    for row in table.values():
+        for name, term in row.items():
+            if term.get("function") in unused:
+                row[name] = term | {"weight": 0.0}
+    return table
+
+
+def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
+    """Patterns for `UnusedHeads`: these heads may stay as they are."""
+    return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or protected]
+
+
+def open_teacher(
+    cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
+) -> MoGe | None:
+    """A frozen copy of the run's initial weights, if it preserves more than the mask. They are kept
+    in start.pt. resumed: the folder of the checkpoint that the run continues from.
+    """
+    if not set(cfg.preserve or state.protected) - {"mask"}:
+        return None
+    frozen = {id(value): value for value in state.model.parameters() if not value.requires_grad}
+    teacher: Any = copy.deepcopy(state.model, frozen).eval().requires_grad_(False)
+    path = (resumed or checkpoints.folder) / "start.pt"
+    if step and not path.exists():
+        state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
+        return teacher
+    if step:
+        fit_weights(teacher, read_tensors(path)[0], origin=str(path))
+    if not step or path.parent.resolve() != checkpoints.folder.resolve():
+        write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
+    return teacher
+
+
+# ------------------------------------------------------------------------------ released names
+
+_LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
+_LOOKED_AT = 32  # instances of each data set
+_DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+
+
+def choose_preserved(
+    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    """For copies of 0.10's train.py, whose step can only preserve an output in all images."""
+    cfg.preserve = outputs_to_preserve(model, cfg, saved)
+    sets = training_data(dataset, cfg)
+    if outputs := outputs_to_protect(model, sets, cfg, saved, say):
+        cfg.preserve = _unjudged(outputs, sets, cfg) or None
+        for name in cfg.preserve or ():
+            say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
 
 
 def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
@@ -103,12 +215,6 @@ def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
     return [name for name in outputs if name not in judged]
 
 
-def _trained_by(row: dict[str, Any]) -> set[str]:
-    """The outputs that the losses of a label type train."""
-    functions = {term["function"] for term in row.values() if term["weight"]}
-    return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
-
-
 def _shown_by(source: Source) -> Iterator[set[str]]:
     """For instances from all over a data set: the outputs that each has ground truth for."""
     for name in source.names[:: len(source.names) // _LOOKED_AT + 1]:
@@ -122,48 +228,3 @@ def _shown_by(source: Source) -> Iterator[set[str]]:
                 "metric_scale": unit_of(instance, source.options["depth_unit"]),
             }
             yield {output for output, is_shown in shows.items() if is_shown}
-
-
-def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
-    """`cfg.loss`, with the weight 0 for the terms of the preserved outputs."""
-    unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
-    table = {label: dict(row or {}) for label, row in cfg.loss.items()}
-    for row in table.values():
-        for name, term in row.items():
-            if term.get("function") in unused:
-                row[name] = term | {"weight": 0.0}
-    return table
-
-
-def preserved_heads(cfg: Config) -> list[str]:
-    """Patterns for `UnusedHeads`: these heads are meant to stay as they are."""
-    return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or ()]
-
-
-def open_teacher(
-    cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
-) -> MoGe | None:
-    """A frozen copy of the run's initial weights, if it preserves more than the mask. They are kept
-    in start.pt. resumed: the folder of the checkpoint that the run continues from.
-    """
-    if not set(cfg.preserve or ()) - {"mask"}:
-        return None
-    teacher: Any = copy.deepcopy(state.model).eval().requires_grad_(False)
-    path = (resumed or checkpoints.folder) / "start.pt"
-    if step and not path.exists():
-        state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
-        return teacher
-    if step:
-        fit_weights(teacher, read_tensors(path)[0], origin=str(path))
-    if not step or path.parent.resolve() != checkpoints.folder.resolve():
-        write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
-    return teacher
-
-
-# ------------------------------------------------------------------------------ released names
-
-
-def choose_preserved(
-    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
-) -> None:
-    cfg.preserve = outputs_to_preserve(model, training_data(dataset, cfg), cfg, saved, say)

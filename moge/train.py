@@ -11,6 +11,7 @@ resume         the same command again
 
 import math
 import sys
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -25,8 +26,9 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
-from common.command_line import warn_if_frozen
+from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due, warn_if_short
+from common.parts import Parts, start_lora
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
@@ -34,24 +36,26 @@ from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation
-from common.zoo.lora import add_lora, frozen_layers
+from common.zoo.lora import frozen_layers
 
-from . import earlier, official
+from . import earlier, official, preserve
 from .baselines import constant_plane
-from .command_line import SHARED, check_encoder, warn_of_idle_rate
+from .command_line import SHARED, check_encoder, warn_of_idle_rate, idle_options
 from .compiling import compile_regions
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, validate, validation_note, with_held_out
 from .inputs import further_inputs, warn_of_unlisted
-from .loss import check_table, preserving_losses, sample_losses, total_loss
+from .loss import check_table, preserving_losses, protecting_losses, sample_losses, total_loss
+from .loss import with_sky_protected
 from .loss_table import losses_for
 from .model import MoGe
 from .nets.regions import running
-from .preserve import has_output, losses_in_use, open_teacher, outputs_to_preserve, preserved_heads
-from .weights import adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
+from .preserve import has_output, losses_in_use, open_teacher, preserved_heads
+from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 # Released versions had these here
+from common.zoo.lora import add_lora  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import completed, further_keys, with_replay  # noqa: F401
@@ -83,13 +87,17 @@ def main() -> None:
 
     # Model
     _describe_inputs(model, sets, log)
-    cfg.preserve = outputs_to_preserve(model, sets, cfg, run.saved, log.text)
+    cfg.preserve = preserve.outputs_to_preserve(model, cfg, run.saved)
+    protected = run.protected(preserve.outputs_to_protect(model, sets, cfg, run.saved, log.text))
     last_step = run.decide(cfg.steps, samples)
     _initialise(model, cfg, run)
 
     # Optimizer
+    warn_of_idle(cfg, idle_options(cfg, model, sets), log.text)
     warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
+    state.protected = protected if cfg.preserve is None else []
+    preserve.describe_preserved(cfg, state)
     warn_of_idle_rate(cfg, state.optimizer, log.text)
 
     # Resume
@@ -103,12 +111,12 @@ def main() -> None:
     read = sets.reader(log)
     keys = sets.train.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step)
+    run.start(state, last_step, Parts(PARTS, partial(rate_at, cfg)))
     state.teacher = open_teacher(cfg, state, checkpoints, step, run.resumed_folder)
     validation = _build_validation(sets, cfg, state, checkpoints)
     shown = _samples_to_show(sets, cfg, log)
     model.train()
-    unused = UnusedHeads(model, log.text, preserved_heads(cfg))
+    unused = UnusedHeads(model, log.text, preserved_heads(cfg, state.protected))
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         train_step(net, next(batches), state, cfg, step)
@@ -185,7 +193,7 @@ def _initialise(model: MoGe, cfg, run: Run) -> None:
         idle = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
         training = run.saved.training if run.saved else {}
         idle += frozen_layers(model, cfg.lora_layers, training, run.log.text)
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False))
+        start_lora(model, cfg, run.saved, run.log.text, idle)
     if run.is_new:
         check_encoder(model, cfg)
 
@@ -282,6 +290,8 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     loss = 0.0
     state.optimizer.zero_grad()
     for i, batch in enumerate(micro_batches):
+        lacking = data.to_device(preserve.left_to_teacher(batch, cfg, state), device)
+        teacher = state.teacher if lacking or not state.protected else None
         batch = data.to_device(batch, device)
         image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) -> (B, 3, H, W)
         tokens, most = state.model.num_tokens_range
@@ -289,13 +299,17 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
         inputs = further_inputs(state.model, batch)
         with dist.accumulate(net, more=i < count - 1):
-            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                first = state.teacher(image, tokens, **inputs) if state.teacher else None
+            autocast = torch.autocast(device.type, state.dtype, enabled=state.dtype is not None)
+            with autocast, preserve.sharing_features(state.model, teacher):
+                first = teacher(image, tokens, **inputs) if teacher else None
                 out = net(image, tokens, **inputs)
+            if "mask" in state.protected:
+                batch = with_sky_protected(out, batch)
             with running(state.run_region):  # see compiling.py
                 losses = total_loss(out, batch, table)
             if first:
-                terms = preserving_losses(out, first, cfg.preserve)
+                terms = preserving_losses(out, first, cfg.preserve or [])
+                terms |= protecting_losses(out, first, batch, lacking)
                 losses |= terms | {"loss": losses["loss"] + sum(terms.values()).mean()}
             state.scaler.scale(losses["loss"] / count).backward()
         loss = loss + losses["loss"].detach() / count

@@ -10,16 +10,20 @@ import torch
 from torch import Tensor
 
 from common import config, dist, settings
+from common.parts import origins_of
 from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
-from common.zoo.pretrained import fitting, published_names, start_lines
+from common.zoo.pretrained import fitting, published_names
 
 from .model import MoGe, MoGeV2, kind_and_arguments
 from .nets.dinov2 import SIZES
 from .nets.timm_vit import PREFIX, TimmViT
+
+# Released versions had this here
+from common.zoo.pretrained import start_lines  # noqa: F401
 
 SIZES_OF_ENCODERS = ("embed_dim", "depth", "num_heads", "img_size", "ffn_layer")
 SIZES_OF_ENCODERS += ("mlp_ratio", "num_register_tokens")
@@ -44,11 +48,11 @@ NETWORKS = [
 ]
 NO_MOGE3 = "MoGe-3 (with a refiner), which is not supported"
 _ENCODER = ("backbone", "encoder.backbone")  # of version 1, of version 2
-_PARTS = {
+PARTS = {
     "encoder": _ENCODER,
-    "normal head": "normal_head.",
-    "scale head": "scale_head.",
-    "decoder": "",
+    "decoder": ["encoder.", "neck.", "head.", "points_head.", "mask_head."],
+    "normal head": ["normal_head."],
+    "scale head": ["scale_head."],
 }
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
@@ -142,19 +146,21 @@ def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
         origins = fitting(model, read_network(cfg.init)[0], cfg.init)
     else:
         lines = []
-        origins = dict.fromkeys(_ENCODER, _load_backbone(model, cfg))
-    for line in lines + start_lines(model, _PARTS, origins):
+        source = _load_backbone(model, cfg)
+        origins = dict.fromkeys(_ENCODER, source) if source else {}
+    origins_of(model).sources = origins
+    for line in lines:
         say(line)
 
 
-def _load_backbone(model: MoGe, cfg) -> str | Path:
-    """Load the encoder's pretrained weights. Returns their name, or "random"."""
+def _load_backbone(model: MoGe, cfg) -> str | Path | None:
+    """Load the encoder's pretrained weights. Returns their name, or None without any."""
     encoder = cfg.model.encoder if model.version == "v1" else cfg.model.encoder.backbone
     file = f"{encoder.replace('_reg', '_reg4')}_pretrain.pth"
     published = cfg.backbone_weights or Path(torch.hub.get_dir()) / "checkpoints" / file
     if not cfg.backbone_weights and not published.exists():
         if cfg.allow_random_backbone:
-            return "random"
+            return None
         published = encoder if encoder.startswith(PREFIX) else fetch_dinov2(encoder, cfg)
     load_encoder(model.backbone, published)
     return published

@@ -1,14 +1,18 @@
 """The options that all five trainers share. Here they are keys of configs/default.yaml already."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 from common import config
-from common.command_line import put
+from common.command_line import Idle, put
 from common.config import Config
 from common.saved import Saved
 from common.sets.user_set import is_class
+from common.zoo.ancestry import ancestor_of
 
 from .readers import lacks_normals
+from .weights import folder_of, unet_file
 
 _CROSS_DOMAIN = "*joint*"  # the layers between colours and normals
 _HINTS = {
@@ -54,4 +58,26 @@ def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]
     warn(f"WARNING: {cfg.data.root} has no normals: {result}")
 
 
-SHARED = config.Shared((), _translate, _HINTS)
+def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
+    """For `warn_of_idle`."""
+    if not any(weight.requires_grad for weight in unet.class_embedding.parameters()):
+        yield "camera_lr", "the camera embedding is frozen"
+    if not (cfg.noise.drop_conditions and cfg.noise.drop_rate):
+        yield "noise.drop_rule noise.drop_type", "no condition is dropped"
+    if not cfg.noise.drop_conditions:
+        yield "noise.drop_rate", "noise.drop_conditions is off"
+    if cfg.noise.one_step:
+        yield "noise.timestep_sharing", "noise.one_step trains a single time step"
+    if cfg.loss.snr_gamma is None:
+        yield "loss.snr_rule", "loss.snr_gamma is null"
+    if cfg.lr_scheduler == "constant":
+        yield "warmup_steps", "lr_scheduler is constant"
+
+
+def _ancestor(name: str) -> str:
+    if folder_of(name) != name:  # the short name of a published network
+        return "none"
+    return ancestor_of(name, Path(__file__).parent, unet_file)
+
+
+SHARED = config.Shared((), _translate, _HINTS, _ancestor)

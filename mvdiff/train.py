@@ -23,6 +23,7 @@ from torch import nn
 
 from common import aside, config, data, dist, optim
 from common.checkpoint import Checkpoints
+from common.command_line import warn_of_idle
 from common.log import Logger, due, warn_if_short
 from common.progress import Measure
 from common.record import OptionKinds
@@ -37,7 +38,7 @@ from common.zoo.find import find_weights
 from . import settings
 from .augment import compose
 from .baselines import repeat_input
-from .command_line import SHARED, fit_to_colours
+from .command_line import SHARED, fit_to_colours, idle_options
 from .compiling import compile_regions
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import sample_others, sampler, validate
@@ -49,10 +50,10 @@ from .weights import (
     build_unet_config,
     folder_of,
     load_frozen,
+    parts_of,
     read_trained,
     start_pipeline,
     stored_config,
-    tell_start,
     weights_folders,
     write_part,
 )
@@ -61,6 +62,7 @@ from .weights import (
 from common.replay import named  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
+from .weights import tell_start  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Sections of other trainers' files that mean nothing here, whatever is in them
@@ -104,9 +106,9 @@ def main() -> None:
     last_step = run.decide(total_steps, samples)
     unet_config = build_unet_config(cfg, roots, frozen)
     model = build_unet(unet_config, cfg, roots, log, run.saved)
-    tell_start(model, cfg, roots, run.saved, log)
 
     # Optimizer
+    warn_of_idle(cfg, idle_options(cfg, model), log.text)
     state = build_state(model.to(device), cfg, log)
     state.inference = _choose_settings(run, roots, sets)
     state.config = stored_config(unet_config, cfg, frozen) | settings.for_config(state.inference)
@@ -128,7 +130,7 @@ def main() -> None:
     read = sets.reader(log)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step)
+    run.start(state, last_step, parts_of(frozen))
     if dist.is_main():
         _keep_pipeline(log.folder / "pipeline", run)
         start_pipeline(log.folder / "pipeline", roots, frozen, unet_config)

@@ -26,13 +26,14 @@ from common import data
 from common.files.mapped import read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
 from common.log import Logger
+from common.parts import WIDENED, Parts, origins_of, start_lora
 from common.saved import Saved
 from common.settings import choose
 from common.weights import fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
-from common.zoo.lora import add_lora, merge
+from common.zoo.lora import merge
 from common.zoo.pretrained import fitting, start_lines
 
 from . import settings
@@ -48,6 +49,9 @@ from .nets.published import FIXED, RENAMED  # noqa: F401 - importable from here 
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
 from .readers import OBJECT_SIZE, read_input, read_json
+
+# Released versions had this here
+from common.zoo.lora import add_lora  # noqa: F401
 
 HERE = Path(__file__).parent
 SMALL = HERE / "small.safetensors"
@@ -164,6 +168,7 @@ def load_part(kind: type[nn.Module], root: str | Path, part: str) -> nn.Module:
     network = kind(**arguments_of(kind, read_config(root, part), part))
     buffers = ["vision_model.embeddings.position_ids"]  # in older files
     fit_weights(network, read_part(root, part), allow=buffers, origin=part_folder(root, part))
+    origins_of(network).sources = {"": root}
     return network
 
 
@@ -351,33 +356,17 @@ def build_unet(
         for line in initial_weights(unet, roots["unet"], cfg.init_allow):
             log.text(line)
     if cfg.lora:
-        log.text(add_lora(unet, cfg.lora, cfg.lora_layers, batch_statistics=False))
+        start_lora(unet, cfg, saved, log.text)
     if cfg.trainable_modules:
         train_only(unet, cfg.trainable_modules)
     return unet
 
 
-def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: Logger) -> None:
-    """Log where the weights of each main part came from, unless the run resumes from `saved`."""
-    if saved and saved.resumes:
-        return
-    origins = {}
-    if saved:
-        origins = fitting(unet, saved.weights, cfg.checkpoint)
-    elif not cfg.from_scratch:
-        origins = fitting(unet, read_unet(roots["unet"])[0], roots["unet"])
-        origins["conv_in"] = roots["unet"]  # perhaps with more input channels
-    names = [name for name, _ in unet.named_parameters()]
-    parts = {
-        "LoRA factors": tuple(name for name in names if ".lora_" in name),
-        "cross-domain attention": tuple(name for name in names if "_joint_" in name),
-        "camera embedding": "class_embedding.",
-        "UNet": "",
-    }
-    for line in reversed(start_lines(unet, parts, origins)):
-        log.text(line)
-    log.text(f"start weights of the autoencoder: {roots['vae']}")
-    log.text(f"start weights of the image encoder: {roots['image_encoder']}")
+def parts_of(frozen: Frozen) -> Parts:
+    """How the log's table divides the networks."""
+    titles = {"cross-domain attention": ["*_joint_"], "camera embedding": ["class_embedding."]}
+    others = {"autoencoder": frozen.vae, "image encoder": frozen.image_encoder}
+    return Parts(titles | {"UNet": [""]}, others=others)
 
 
 def train_only(unet: UNet, endings: list[str]) -> None:
@@ -398,11 +387,13 @@ def initial_weights(unet: UNet, name: str | Path, allow: Sequence[str] = ()) -> 
     """
     weights, _ = read_unet(name)
     lines = [f"UNet from {name}"]
+    origins = origins_of(unet).sources = fitting(unet, weights, name)
     first = weights.get("conv_in.weight")
     if first is not None and first.shape[1] < unet.conv_in.in_channels:
         new_channels = unet.conv_in.in_channels - first.shape[1]
         weights["conv_in.weight"] = F.pad(first, (0, 0, 0, 0, 0, new_channels))
         lines.append(f"new in it: {new_channels} input channels")
+        origins["conv_in.weight"] = WIDENED
     lacking = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
     differences = fit_weights(unet, weights, [*lacking, *allow], name, option="init_allow")
     new = [key for key in unet.state_dict() if matches(key, lacking)]
@@ -489,3 +480,29 @@ def write_part(
 def write_json(path: Path, value: dict) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: Logger) -> None:
+    """Log where the weights of each main part came from, unless the run resumes from `saved`."""
+    if saved and saved.resumes:
+        return
+    origins = {}
+    if saved:
+        origins = fitting(unet, saved.weights, cfg.checkpoint)
+    elif not cfg.from_scratch:
+        origins = fitting(unet, read_unet(roots["unet"])[0], roots["unet"])
+        origins["conv_in"] = roots["unet"]  # perhaps with more input channels
+    names = [name for name, _ in unet.named_parameters()]
+    parts = {
+        "LoRA factors": tuple(name for name in names if ".lora_" in name),
+        "cross-domain attention": tuple(name for name in names if "_joint_" in name),
+        "camera embedding": "class_embedding.",
+        "UNet": "",
+    }
+    for line in reversed(start_lines(unet, parts, origins)):
+        log.text(line)
+    log.text(f"start weights of the autoencoder: {roots['vae']}")
+    log.text(f"start weights of the image encoder: {roots['image_encoder']}")

@@ -1,11 +1,13 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 from common import config
 from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
-from common.command_line import refuse_mixture
+from common.command_line import Idle, refuse_mixture
 from common.config import Config, Given
+from common.zoo.ancestry import ancestor_of
 
 _SAMPLES = 20  # to validate on if the config has none, as in own.yaml
 _HINTS = {
@@ -76,4 +78,29 @@ def _in_use(amounts: Config) -> list[str]:
     return [name for name, amount in amounts.items() if amount]
 
 
-SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS)
+def idle_options(cfg: Config) -> Iterator[Idle]:
+    """For `warn_of_idle`."""
+    if cfg.data.resolution:
+        sizes = "data.pixel_count_range data.aspect_ratio_range data.num_resolution"
+        yield sizes, "data.resolution is not null"
+    if not cfg.data.augment:
+        yield "data.aug_*", "data.augment is off"
+    if cfg.model.network == "pi3x":
+        yield "loss.points conf_target", "the network is Pi3X"
+    else:
+        yield "conditions loss.rays loss.depth loss.given_* loss.metric", "the network is not Pi3X"
+    if not cfg.model.use_global_points:
+        yield "loss.global_points", "model.use_global_points is off"
+    if not cfg.model.train_conf:
+        yield "loss.confidence conf_* sky.normalize", "model.train_conf is off"
+    elif "confidence" in (cfg.preserve or ()):
+        yield "loss.confidence conf_target", "the confidence is preserved: see `preserve`"
+    if cfg.cycle_momentum and cfg.betas[1] == cfg.defaults.betas[1]:
+        yield "betas", "cycle_momentum sets the first beta"
+
+
+def _ancestor(name: str) -> str:
+    return ancestor_of(name, Path(__file__).parent)
+
+
+SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS, _ancestor)

@@ -350,10 +350,10 @@ def training_data(dataset: Mixture, cfg) -> RunData:
     """The record of a run's data, with the sequences to train on and to replay."""
 
     def open_other(folder: Path, generated: bool) -> Mixture:
-        reader = open_reader("tartanair" if generated else "folder", folder)
+        reader = find_reader(folder) if generated else open_reader("folder", folder)
         return replace(dataset, readers=[reader], weights=[1.0], names=None)
 
-    scenes = "pi3", "--scenes 32 --val_scenes 0 --size 120x160", open_other
+    scenes = "pi3", f"--scenes 32 --val_scenes 0 {_scene_options(cfg)}", open_other
     sets = RunData(cfg)
     sets.train_on(dataset, dataset.read, _sets_of, scenes, _sizes_of, lead=("N",))
     return sets
@@ -361,7 +361,7 @@ def training_data(dataset: Mixture, cfg) -> RunData:
 
 def with_held_out(sets: RunData, held_out: dict[str, Mixture]) -> RunData:
     """Add the sequences to score to the record of a run's data."""
-    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), reference_source())
+    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), reference_source(sets.cfg))
     return sets
 
 
@@ -427,14 +427,21 @@ def held_out_loader(samples: Mixture, read: Callable[..., dict], keys: list, wor
     return data.in_threads(data.Guarded(read), keys, threads)
 
 
-def reference_source() -> tuple[str, str, replay.Open]:
+def reference_source(cfg=None) -> tuple[str, str, replay.Open]:
     """For `val.keep`: which scenes to generate, and how to open them or another folder."""
 
     def reference(folder: Path, generated: bool) -> dict[str, Mixture]:
-        kind, root = ("tartanair", folder / "val") if generated else ("folder", folder)
-        return {"reference": Mixture([open_reader(kind, root)], [1.0], augment=False)}
+        reader = find_reader(folder / "val") if generated else open_reader("folder", folder)
+        return {"reference": Mixture([reader], [1.0], augment=False)}
 
-    return "pi3", f"--scenes 0 --val_scenes {REFERENCE} --size 120x160", reference
+    return "pi3", f"--scenes 0 --val_scenes {REFERENCE} {_scene_options(cfg or {})}", reference
+
+
+def _scene_options(cfg) -> str:
+    """For `synth`: scenes like those that the run's included model was trained on."""
+    if cfg.get("init_section") == "base":
+        return "--fov 45 85 --roll 20 --frames 5 --size 168x224"
+    return "--size 120x160"
 
 
 # ------------------------------------------------------------------------------ released names

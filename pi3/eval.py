@@ -188,7 +188,7 @@ def validate(
             out, truth = as_arrays(out), truth_of(batch)
             depth = out["local_points"][..., 2]
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
-            rows[name, position] = row | _sample_scores(out, truth)
+            rows[name, position] = row | sample_scores(out, truth)
             if position < drawn and samples is next(iter(sets.values())):
                 maps = both_depths(truth["depth"][:2], depth[:2])
                 columns = (truth["images"][:2], maps[:2], maps[2:])
@@ -206,7 +206,8 @@ def validate(
     return Result(means, samples, pictures, names)
 
 
-def _sample_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
+def sample_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
+    """What a run's validation scores of one scene."""
     scores = pose_scores(out, truth)
     if truth["mask"].any():
         scores |= metrics.depth_errors(out["local_points"][..., 2], truth["depth"], "median")
@@ -242,7 +243,7 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
         watch.at(position, "table")
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
-        rows.append(_sample_scores(as_arrays(out), truth_of(batch)))
+        rows.append(sample_scores(as_arrays(out), truth_of(batch)))
     means = summary([row for part in dist.gather(rows) for row in part])
     measures = [it for it in table_measures(any(depth_flags(reader))) if it.name in means]
     if dist.is_main():

@@ -71,10 +71,7 @@ def table_note(stored: dict[str, Any], cfg: Config) -> str:
         " held-out sequences, eval.py prints the same figures too (--table)."
     )
     if stored.get("refine"):
-        note += (
-            " They are those of the network alone, as with --no-refine: infer.py and eval.py"
-            " otherwise refine its results, as with --refine."
-        )
+        note += " They are those of the network alone, as with --no-refine."
     return note
 
 

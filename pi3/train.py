@@ -26,18 +26,19 @@ from torch import Tensor, nn
 
 from common import config, data, dist
 from common.checkpoint import Checkpoints
-from common.command_line import warn_if_frozen
+from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due
+from common.parts import Parts, start_lora
 from common.record import OptionKinds
 from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation
-from common.zoo.lora import add_lora, frozen_layers
+from common.zoo.lora import frozen_layers
 
 from . import agreement, earlier, preserve, settings
-from .command_line import SHARED
+from .command_line import SHARED, idle_options
 from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
 from .compiling import compile_regions, transformer_blocks
 from .dataset import describe_short_sequences, open_data, plan, prepare, training_data
@@ -46,12 +47,14 @@ from .draw import draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .model import Pi3
 from .readers import depth_flags
+from .refinement import refinement_of
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
-from .weights import file_of, stored_arguments, stored_config
+from .weights import PARTS, file_of, stored_arguments, stored_config
 from .x.conditions import with_conditions
 from .x.loss import total_loss
 
 # Released versions had these here
+from common.zoo.lora import add_lora  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
 from .dataset import with_all_keys, with_replay  # noqa: F401
@@ -95,6 +98,7 @@ def main() -> None:
     ready = _batch_preparer(cfg, device)
 
     # Optimizer
+    warn_of_idle(cfg, idle_options(cfg), log.text)
     warn_if_frozen(cfg, model.encoder, log.text)
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
@@ -112,7 +116,7 @@ def main() -> None:
         read = with_conditions(read, cfg)
     keys = plan(cfg, step, last_step)
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step)
+    run.start(state, last_step, Parts(PARTS))
     if run.is_new:
         preserve.write_teacher(state, checkpoints)
     validation = _build_validation(sets, cfg, state, checkpoints, ready)
@@ -195,7 +199,7 @@ def _initialise(model: Pi3, cfg, run: Run) -> None:
     if cfg.lora:
         training = run.saved.training if run.saved else {}
         idle = frozen_layers(model, cfg.lora_layers, training, run.log.text)
-        run.log.text(add_lora(model, cfg.lora, cfg.lora_layers, idle, batch_statistics=False))
+        start_lora(model, cfg, run.saved, run.log.text, idle)
     trains_encoder = any(weight.requires_grad for weight in model.encoder.parameters())
     if cfg.keep_features and trains_encoder and run.is_new:
         raise ValueError("keep_features needs a frozen encoder: take it out of lora_layers")
@@ -229,6 +233,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         reference=sets.reference_source(),
         columns=["views", "ground truth", "depth"],
         note=settings.table_note(state.inference, cfg),
+        refinement=refinement_of(state, sets.held_out, cfg),
     )
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from common.parts import COPY, origins_of
 from common.saved import Saved
 from common.weights import fit_weights, matches, read_named, read_weights, round_layers
 from common.weights import unused_weights
@@ -24,11 +25,14 @@ from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.messages import config_of_run
-from common.zoo.pretrained import fitting, start_lines
+from common.zoo.pretrained import fitting
 
 from .model import Pi3, Pi3X, freeze
 from .nets.published import from_vggt
 from .nets.segformer import SegFormer
+
+# Released versions had this here
+from common.zoo.pretrained import start_lines  # noqa: F401
 
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
@@ -60,16 +64,16 @@ VGGT = Network(
     "terms: https://huggingface.co/facebook/VGGT-1B",
 )
 SEGFORMER = "https://github.com/NVlabs/SegFormer (segformer.b0.512x512.ade.160k.pth)"
-_PARTS = {
-    "encoder": "encoder.",
-    "decoder": "decoder.",
-    "point head": "point_",
-    "camera head": "camera_",
-    "confidence head": "conf_",
-    "global point head": "global_",
-    "metric head": "metric_",
-    "depth encoder": "depth_encoder.",
-    "remaining layers": "",
+PARTS = {
+    "encoder": ["encoder."],
+    "decoder": ["decoder."],
+    "point head": ["point_"],
+    "camera head": ["camera_"],
+    "confidence head": ["conf_"],
+    "global point head": ["global_"],
+    "metric head": ["metric_"],
+    "depth encoder": ["depth_encoder."],
+    "remaining layers": [""],
 }
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
@@ -236,7 +240,8 @@ def initial_weights(model: Pi3, cfg) -> list[str]:
     if cfg.init:
         lines = unused_weights(cfg, ["encoder_weights", "vggt_path"], "init has an encoder")
         lines += load_weights(model, cfg.init, cfg.conf_init, cfg.init_allow)
-        return lines + start_lines(model, _PARTS, _origins(model, cfg.init, cfg.conf_init))
+        origins_of(model).sources = _origins(model, cfg.init, cfg.conf_init)
+        return lines
     if cfg.model.train_conf and cfg.conf_freeze:
         raise ValueError("stage conf needs a trained network: set init= to that of stage highres")
     if cfg.load_vggt:
@@ -245,22 +250,24 @@ def initial_weights(model: Pi3, cfg) -> list[str]:
         lines += load_vggt(model, path)
         if not cfg.data.resolution:
             lines.append("WARNING: stage highres starts from stage lowres: set init= to its run")
-        return lines + start_lines(model, _PARTS, {"encoder": path, "decoder": path})
+        origins_of(model).sources = {"encoder": path, "decoder": path}
+        return lines
     lines = unused_weights(cfg, ["vggt_path"], "load_vggt is false")
     if cfg.encoder_weights:
         load_encoder(model.encoder, cfg.encoder_weights)
-    return lines + start_lines(model, _PARTS, {"encoder": cfg.encoder_weights or "random"})
+        origins_of(model).sources = {"encoder": cfg.encoder_weights}
+    return lines
 
 
 def _origins(model: Pi3, name: str | Path, conf_init: str) -> dict[str, object]:
-    """Where `load_weights` takes each parameter from, for `start_lines`."""
+    """Where `load_weights` takes each parameter from."""
     weights, _ = read_network(name)
     origins = fitting(model, weights, name)
     if isinstance(model, Pi3X) and "metric_token" not in weights:
         copied = [key for key, _ in model.encoder.named_parameters() if "patch_embed" not in key]
-        origins |= {f"depth_encoder.{key}": "a copy of the encoder" for key in copied}
+        origins |= {f"depth_encoder.{key}": COPY for key in copied}
     if conf_init == "point_decoder" and "conf_decoder.projects.weight" not in weights:
-        origins["conf_decoder"] = "a copy of the point head"
+        origins["conf_decoder"] = COPY
     return origins
 
 

@@ -1,13 +1,22 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from common import config
 from common.command_line import add_group, beside, check_loss_rows, follows_data, groups_naming
-from common.command_line import inside, is_overridden, number_of, only_entry, path_of, put
+from common.command_line import Idle, inside, is_overridden, number_of, only_entry, path_of, put
 from common.config import Config, Given
+from common.zoo.ancestry import ancestor_of
 
 _ENCODER = ("feature.stem", "feature.stages")  # the EdgeNeXt
+_AUGMENTATION_OF = {
+    "flip_probability": "flipping",
+    "vertical_flip_probability": "vertical_flipping",
+    "erase_scale": "eraser",
+    "jitter": "jittering",
+}
 _HINTS = {
     "length": "stereo does not count epochs; --steps sets the length of the schedule",
     "schedule": "the warm-up and the decay are in the section lr_scheduler, usually in the"
@@ -68,4 +77,22 @@ def _part(root: str, name: str) -> str:
     return str(parts[name]) if all(parts.values()) else root
 
 
-SHARED = config.Shared(("data.root", "val.root", "encoder_lr"), _translate, _HINTS)
+def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
+    """For `warn_of_idle`."""
+    used = {name for it in sources for name in it.augment}
+    for key, name in _AUGMENTATION_OF.items():
+        if name not in used:
+            yield f"data.{key}", f"data.image_augmentation has no {name}"
+    if cfg.data.image_sizes:
+        yield "data.aspect_ratio_range", "data.image_sizes is not null"
+    if cfg.amp != cfg.amp_dtype:
+        yield "amp_dtype", f"amp is {cfg.amp}"
+    if all(group.get("weight_decay") == 0 for group in cfg.optimizer.params):
+        yield "optimizer.no_decay_1d", "weight_decay is 0"
+
+
+def _ancestor(name: str) -> str:
+    return ancestor_of(name, Path(__file__).parent)
+
+
+SHARED = config.Shared(("data.root", "val.root", "encoder_lr"), _translate, _HINTS, _ancestor)

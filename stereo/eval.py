@@ -263,7 +263,7 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
         options = commands[sets[0].name]
     note = f"eval.py reproduces these scores with {options}"
     if stored["refine"]:
-        return f"validation is without the refinement that eval.py and infer.py apply; {note}"
+        return f"validation is without the refinement; {note}"
     return note
 
 

@@ -9,6 +9,7 @@ resume       the same command again
 import math
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -23,9 +24,10 @@ from torch import nn
 
 from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
-from common.command_line import warn_if_frozen
+from common.command_line import warn_if_frozen, warn_of_idle
 from common.draw import sample_sheet
 from common.log import Logger, due, warn_if_short
+from common.parts import Parts
 from common.progress import Measure
 from common.record import OptionKinds
 from common.run import Run
@@ -36,7 +38,7 @@ from common.validation import Validation
 
 from . import earlier
 from .baselines import sgbm
-from .command_line import SHARED
+from .command_line import SHARED, idle_options
 from .compiling import compile_regions
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
@@ -45,7 +47,8 @@ from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .nets.inputs import further_inputs
 from .readers import further_keys
-from .weights import DEFAULTS, build_model, file_of, stored_settings
+from .refinement import refinement_of
+from .weights import DEFAULTS, PARTS, build_model, file_of, stored_settings
 
 # Released versions had these here
 from common.validation import warn_if_shared  # noqa: F401
@@ -82,6 +85,7 @@ def main() -> None:
     last_step = run.decide(cfg.steps, samples)
 
     # Optimizer
+    warn_of_idle(cfg, idle_options(cfg, sets.train.sets), log.text)
     warn_if_frozen(cfg, model.feature.stages, log.text)
     state = build_state(model.to(device), cfg, log)
 
@@ -98,7 +102,7 @@ def main() -> None:
     _check_keys(read, cfg, device)
     keys = data.plan(cfg, *run.data_steps(last_step))
     batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step)
+    run.start(state, last_step, Parts(PARTS, partial(rate_at, cfg)))
     validation = _build_validation(sets, cfg, state, checkpoints)
     model.train()
     unused = UnusedHeads(model, log.text, optional=["cam.*"])  # its few ReLUs may all be off
@@ -196,6 +200,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         columns=["left", "ground truth", "disparity", "error"],
         error_limit=ERROR_LIMIT,
         note=validation_note(sets.held_out, cfg, inference),
+        refinement=refinement_of(state, sets.held_out, cfg),
     )
 
 

@@ -12,16 +12,21 @@ from torch import Tensor, nn
 from common import config, dist
 from common.files.mapped import load_torch, read_metadata
 from common.log import Logger
+from common.parts import origins_of, start_lora
 from common.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
-from common.zoo.lora import add_lora, frozen_layers
-from common.zoo.pretrained import fitting, start_lines
+from common.zoo.lora import frozen_layers
+from common.zoo.pretrained import fitting
 
 from .model import FoundationStereo
 from .nets.shared_norm import share_batch_norms
+
+# Released versions had these here
+from common.zoo.lora import add_lora  # noqa: F401
+from common.zoo.pretrained import start_lines  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -51,10 +56,10 @@ BRANCHES["cnn"] = Network("convolutional branch", EDGENEXT, "6 M parameters", "s
 VIT_SIZES = {384: "vits", 768: "vitb", 1024: "vitl"}  # by the width of the encoder
 PATCH_KERNEL = "feature.dino.depth_anything.pretrained.patch_embed.proj.weight"
 LOOKUP_KERNEL = "update_block.encoder.convc1.weight"
-_PARTS = {
-    "monocular branch": "feature.dino.",
-    "EdgeNeXt": ("feature.stem.", "feature.stages."),
-    "stereo network": "",
+PARTS = {
+    "monocular branch": ["feature.dino."],
+    "EdgeNeXt": ["feature.stem.", "feature.stages."],
+    "stereo network": [""],
 }
 
 file_of = partial(source_of, small=SMALL, networks=NETWORKS)
@@ -158,7 +163,7 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     if cfg.lora:
         unused = [] if _optimizes_monocular_factors(saved) else [model.feature.dino]
         unused += frozen_layers(model, cfg.lora_layers, saved.training if saved else {}, log.text)
-        log.text(add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics=not frozen))
+        start_lora(model, cfg, saved, log.text, unused, batch_statistics=not frozen)
     if dist.world_size() > 1 and torch.cuda.is_available():
         # On the GPU first: a later move would part the buffers of a norm that has two names.
         model = share_batch_norms(model.cuda())
@@ -204,8 +209,8 @@ def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, 
     if weights:
         lines = unused_weights(cfg, ["vit_checkpoint", "cnn_checkpoint"], "init has both branches")
         lines += load_weights(model, weights, cfg.init, cfg.init_strict, cfg.init_allow)
-        origins = fitting(model, weights, cfg.init)
-        return [*lines, f"weights from {cfg.init}", *start_lines(model, _PARTS, origins)]
+        origins_of(model).sources = fitting(model, weights, cfg.init)
+        return [*lines, f"weights from {cfg.init}"]
     vit, cnn = cfg.vit_checkpoint, cfg.cnn_checkpoint
     if not vit and cfg.model.vit_size and not cfg.allow_random_vit:  # as the recipe has it
         vit = _fetch_branch(cfg.model.vit_size, "vit")
@@ -219,7 +224,8 @@ def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, 
         pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
         fit_weights(pyramid, read_weights(cnn)[0], allow=["head.*"], origin=cnn)
         origins |= {"feature.stem": cnn, "feature.stages": cnn}
-    return start_lines(model, _PARTS, origins)
+    origins_of(model).sources = origins
+    return []
 
 
 def fetches_cnn(cfg) -> bool:

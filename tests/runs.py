@@ -168,6 +168,11 @@ def metrics(workspace: Path) -> dict[int, dict]:
     return rows
 
 
+def parts_table(output: str) -> list[tuple[str, str, str, str]]:
+    """The rows of the log's table: part, parameters, peak learning rate, weights."""
+    return re.findall(r"^(\S.*?) +([\d,]+) +(\S+)  (new.*|loaded from .*)$", output, re.MULTILINE)
+
+
 def checkpoint(workspace: Path, step: int, part: str = "") -> dict:
     """A part of the checkpoint of a step."""
     name = f"{step:08d}{'_' * bool(part)}{part}.pt"

@@ -48,14 +48,21 @@ def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
     weights, about = read_weights(args.input)
     if args.lora:
         weights = add_factors(weights, args.lora)
+        if config := changed_config(args.lora):
+            about["config"] = config
     return weights, about
+
+
+def changed_config(path: Path) -> dict:
+    """The model's arguments, if a file of LoRA factors also has new parts; else {}."""
+    return read_tensors(find_weights(path))[1]["config"].get("model", {})
 
 
 def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
     """Plain weights with the LoRA factors of a file merged into them."""
     factors, about = read_tensors(find_weights(path))
     norms = about.get("config", {}).get("norms")
-    if not norms:
+    if norms is None:
         raise ValueError(f"{path} holds no LoRA factors: tools/convert.py --lora_only writes them")
     for layer, norm in norms.items():
         weight = weights.get(f"{layer}.weight")
@@ -65,16 +72,25 @@ def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
 
 
 def write_factors(name: str | Path, path: Path) -> None:
-    """Write a checkpoint's LoRA factors in 16 bits, with the norms that `add_factors` compares."""
-    weights, _ = read_tensors(find_weights(name))
+    """Write a checkpoint's LoRA factors in 16 bits, with the norms that `add_factors` compares, and
+    any layers that the run has added to its initial weights.
+    """
+    weights, about = read_tensors(find_weights(name))
+    whole = about.get("trained_whole", [])
+    # With their buffers
+    layers = tuple(key.removesuffix("weight") for key in whole)
+    new = {key: value.clone() for key, value in weights.items() if key.startswith(layers)}
     factors = {}
     norms = {}
     for key, value in weights.items():
         if lora.is_factor(key):
             factors[key] = value.half().contiguous()
             layer = key.rpartition(".lora_")[0]
-            norms[layer] = weights[f"{layer}.weight"].float().norm().item()
+            if f"{layer}.weight" not in new:
+                norms[layer] = weights[f"{layer}.weight"].float().norm().item()
     if not factors:
         raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
-    save_safetensors(factors, path, {"config": json.dumps({"norms": norms})})
-    print(f"{path}: LoRA factors of {len(norms)} layers, {path.stat().st_size / 1000:.0f} kB")
+    config = {"norms": norms} | ({"model": about["config"]} if new else {})
+    save_safetensors(new | factors, path, {"config": json.dumps(config)})
+    content = f"{len(factors) // 2} layers" + (f" and {len(whole)} new tensors" if new else "")
+    print(f"{path}: LoRA factors of {content}, {path.stat().st_size / 1000:.0f} kB")

@@ -1,5 +1,4 @@
-"""Pretrained encoders of Hugging Face, which the included `base` networks stand on, and the log
-lines that say which parts of a new run are pretrained.
+"""Pretrained encoders of Hugging Face, which the included `base` networks stand on.
 
 A file X/base.safetensors holds what was trained, and in its metadata under "encoder" the prefix of
 the encoder's names. What it lacks of these comes from the hub at first use, and then from the hub's
@@ -107,6 +106,9 @@ def fitting(model: nn.Module, weights: dict[str, Tensor], origin: object) -> dic
     """{name: origin} of the model's parameters that `weights` has in the right shape."""
     shapes = {name: value.shape for name, value in weights.items()}
     return {name: origin for name, own in model.named_parameters() if shapes.get(name) == own.shape}
+
+
+# ------------------------------------------------------------------------------ released names
 
 
 def start_lines(

@@ -13,6 +13,7 @@ model:
   memory_size: 6
   visibility_threshold: 0.5
   spatial_penalty: 100
+train_visibility: true
 epochs: 5
 batch_size: 2
 lr: 4.0e-4

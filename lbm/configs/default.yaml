@@ -5,6 +5,7 @@ data:
   root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy; or FILE.py:NAME, a data set class
   exclude: null                      # file with sequences to leave out, as `tools/data.py check --exclude` writes it
   frames: 24                         # in a clip
+  max_stride: 1                      # with `augment`, take every n-th frame, n sampled from 1 to this: more motion in short clips
   points: 256                        # tracks in a clip
   min_points: 16                     # minimum number of points visible in a crop's first frame, if the clip has that many
   resize: null                       # true: resize frames to just cover the crop; false: cut it out of the original frames; null: true, or as the run began
@@ -58,8 +59,8 @@ loss:                                # weights
   uncertainty: 1.0                   # whether the position is more than 8 pixels off
   candidates: 1.0                    # the same for every candidate cell
 loss_after_query: true               # compute the losses only for frames after a point's first frame
-train_visibility: null               # whether the clips of data.root train visibility and uncertainty; null: yes, unless the run
-                                     # starts from weights and the clips mark no point as hidden, which would teach "always visible"
+train_visibility: null               # whether the clips of data.root train visibility and uncertainty; null: yes, and a run that starts
+                                     # from weights gives rare hidden points more weight, so as not to learn "always visible"
 
 # Recipe
 steps: null                          # length of the schedule; null: set by `epochs`
@@ -83,6 +84,7 @@ cuda_graphs: false                   # record the forward and backward pass once
 workspace: workspace/lbm             # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
+init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name

@@ -28,4 +28,9 @@ small: &small                          # replaces the above with `--init small`,
   validate_every: 50
 base:                                  # with `--init base`
   <<: *small
+  data: {frames: 6, max_stride: 4, points: 128, aug_scale: 0.5, replay: 0.2}
+  trained_stages: 0
+  batch_size: 1
+base_until_0_10:                       # only to resume the runs of those versions
+  <<: *small
   data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5}

@@ -51,6 +51,7 @@ optimizer:
 lr_scheduler:
   type: LambdaLR
   params: {lr_lambda: "min((epoch + 1) / 50, 1) * (0.51 + 0.49 * cos(pi * epoch / steps))"}
+preserve: []                       # its stages train every output on every image
 steps: 800
 low_resolution_training_steps: 800
 batch_size: 8

@@ -107,10 +107,11 @@ ema_warmup: false                    # true: average over at most a tenth of the
 workspace: workspace/moge            # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
+init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 preserve: null                       # outputs that stay as in `init`, of mask, normal, metric_scale: the data does not train them, and
                                      # for the last two a frozen copy of the network is the target, which costs a forward pass.
-                                     # null: those that the data cannot judge, as it has no sky, no dense depth or no unit; []: none
+                                     # null: each only in the images that lack sky, dense depth or a unit; []: none
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 0                              # of data, initial weights and the losses' random choices

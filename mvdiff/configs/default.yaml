@@ -39,6 +39,7 @@ val:
 
 # Weights to start from: folders with unet/ vae/ image_encoder/ scheduler/
 init: null                           # for all parts: image-variation or Wonder3D weights, a run's folder, or small: that of configs/small.yaml
+init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*.to_*"]              # the linear layers that get them, by name

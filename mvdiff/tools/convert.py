@@ -62,6 +62,7 @@ def main() -> None:
     frozen = load_frozen(roots, unet_config.get("prediction_type"))
     if args.lora:
         weights = convert.add_factors(weights, args.lora)
+        unet_config = convert.changed_config(args.lora) or unet_config
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
     unet_config = _complete_config(unet_config)

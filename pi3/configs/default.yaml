@@ -211,6 +211,7 @@ parallel: ddp                        # several GPUs: ddp | fsdp, which splits we
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 auto_resume: true                    # false: checkpoint none
 init: null                           # weights to start from; small: those of the small network in this folder
+init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 preserve: null                       # outputs that stay as in `init`: confidence, whose head is then frozen, and Pi3X's metric_scale, for
                                      # which a frozen copy of the network is the target, at the cost of a forward pass and its memory.

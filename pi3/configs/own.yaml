@@ -36,5 +36,11 @@ small: &small                        # replaces the above with `init=small`, whi
   workers: 1
 base:                                # with `init=base`, whose encoder stays frozen
   <<: *small
+  data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
+  freeze_encoder: true
+  batch_size: 8
+  validate_every: 100
+base_until_0_10:                     # only to resume the runs of those versions
+  <<: *small
   data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5}
   freeze_encoder: true

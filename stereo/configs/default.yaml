@@ -92,6 +92,7 @@ compile: false                       # torch.compile of the iterations, in train
 workspace: workspace/stereo_train    # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 init: null                           # weights to start from
+init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 init_strict: true                    # false: the same as init_allow ["*"]
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen

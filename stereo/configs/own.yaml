@@ -45,4 +45,9 @@ small: &small                            # replaces the above with `--init small
   workers: 1
   save_every: 100
   validate_every: 50
-base: *small                             # with `--init base`
+base:                                    # with `--init base`: wide crops, so that most matches lie inside them
+  <<: *small
+  data: {image_sizes: [[320, 64]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.2}
+  batch_size: 1
+  validate_every: 100
+base_until_0_10: *small                  # only to resume the runs of those versions

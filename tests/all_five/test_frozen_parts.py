@@ -5,8 +5,14 @@ import json
 import pytest
 import torch
 from runs import checkpoint, script
+from safetensors.torch import save_file
 from systems import MOGE, SYSTEMS, tiny_data
 from test_moge_fine_tuning import V2
+
+from common.weights import read_weights
+from lbm.weights import INPUT_LAYER
+from mvdiff.weights import SMALL
+from pi3.weights import load_model
 
 
 @pytest.fixture
@@ -81,3 +87,50 @@ def test_a_confidence_head_in_the_weights_freezes_nothing(train, tmp_path):
     for step in (1, 2):
         train("pi3", f"init={tmp_path}/run", "sky.ckpt=null", f"max_steps={step}", run="next")
         assert any(name.startswith("decoder.") for name in trained(tmp_path / "next", step))
+
+
+def test_lora_trains_a_new_head_and_its_file_holds_it(train, tmp_path):
+    train("pi3")
+    words = f"init={tmp_path}/run lora=2 model.train_conf=true conf_freeze=false sky.ckpt=null"
+    for step in (1, 2):
+        train("pi3", *words.split(), f"max_steps={step}", run="next")
+        whole = [name for name in trained(tmp_path / "next", step) if ".lora_" not in name]
+        assert {name.partition(".")[0] for name in whole} == {"conf_decoder", "conf_head"}
+    factors, merged = tmp_path / "lora.safetensors", tmp_path / "merged.safetensors"
+    script("pi3/tools/convert.py", "-i", tmp_path / "next", "-o", factors, "--lora_only")
+    script("pi3/tools/convert.py", "-i", tmp_path / "run", "--lora", factors, "-o", merged)
+    states = (load_model(name).state_dict() for name in (merged, tmp_path / "next"))
+    torch.testing.assert_close(*states, rtol=1e-4, atol=1e-5)
+    with pytest.raises(ValueError, match="LoRA factors alone"):
+        read_weights(factors)
+
+
+def test_lora_trains_the_image_input_that_mvdiff_adds(train, tmp_path):
+    weights, about = read_weights(SMALL)
+    weights["conv_in.weight"] = weights["conv_in.weight"][:, :12].contiguous()
+    save_file(weights, tmp_path / "unet.safetensors", {"config": json.dumps(about["config"])})
+    words = f"parts.unet={tmp_path}/unet.safetensors from_scratch=false model.block_out_channels=[]"
+    train("mvdiff", *words.split(), "lora=2", "warmup_steps=0", "noise.drop_rate=0")
+    assert checkpoint(tmp_path / "run", 1)["model"]["conv_in.weight"][:, 12:].any()
+
+
+RGBD = """
+import numpy as np
+
+def Clips():
+    video = np.random.default_rng(0).integers(0, 255, (4, 64, 64, 4), np.uint8)
+    tracks = np.full((4, 2, 2), 30, np.float32)
+    return [{"video": video, "tracks": tracks, "visible": np.ones((4, 2), bool)}]
+"""
+
+
+@pytest.mark.parametrize("option", ["lora=2", "trained_stages=0"])
+def test_a_fourth_channel_trains_in_a_frozen_backbone(option, train, tmp_path):
+    (tmp_path / "rgbd.py").write_text(RGBD)
+    train("lbm")
+    words = f"init={tmp_path}/run model.in_channels=4 data.root={tmp_path}/rgbd.py:Clips {option}"
+    kernel = 0
+    for step in (1, 2):
+        train("lbm", *words.split(), f"max_steps={step}", run="next")
+        before, kernel = kernel, checkpoint(tmp_path / "next", step)["model"][INPUT_LAYER][:, 3]
+        assert (kernel != before).any()

@@ -50,7 +50,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     assert "own: the depth is metric" in output and "no loss has trained" not in output
     row = metrics(tmp_path)[1]
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
-    assert row["loss/mask"] == 0 and "mask is preserved, as the data marks no sky" in output
+    assert row["loss/mask"] > 0 and "loss/preserve_normal" not in row
     assert "loss/mask_l2" not in row
     assert "error of the depth in metres, 1 own" in output
     assert "error of the normals, 1 own" in output
@@ -59,6 +59,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
     assert "own: the depth has no unit" in output and "metric_scale is preserved" in output
+    assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
     assert "depth in metres" not in output
 
 

@@ -66,7 +66,8 @@ COMMANDS = {
     "lbm": {
         "infer": "{data}/movi_f/0000/frames --grid 2",
         "eval": "--data {data}/tapvid_davis.pkl",
-        "train": "data.root={data}/movi_f data.frames=3 data.points=24 batch_size=1",
+        "train": "data.root={data}/movi_f data.frames=3 data.points=24 batch_size=1"
+        " train_visibility=true",
     },
     "stereo": {
         "infer": "{data}/val/left/rgb/0000.jpg {data}/val/right/rgb/0000.jpg --iters 1",

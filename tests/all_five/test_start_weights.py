@@ -3,12 +3,11 @@ the best weights are chosen where only a head trains.
 """
 
 import json
-import re
 from types import SimpleNamespace
 
 import pytest
 import torch
-from runs import ROOT, checkpoint, metrics, script
+from runs import ROOT, checkpoint, metrics, parts_table, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torchvision.models import resnet18
 
@@ -18,6 +17,7 @@ import pi3.earlier
 import pi3.train
 import stereo.train
 from common import config, optim
+from common.parts import origins_of
 from common.progress import Measure
 from common.weights import read_weights
 from common.saved import Saved
@@ -42,7 +42,7 @@ def train(tmp_path, tmp_path_factory):
 
 
 def starts(output: str) -> dict[str, str]:
-    return dict(re.findall(r"^start weights of the (.*?): (.*)", output, re.MULTILINE))
+    return {part: it.removeprefix("loaded from ") for part, *_, it in parts_table(output)}
 
 
 def forget(workspace, key: str) -> None:
@@ -66,29 +66,38 @@ RANDOM = {
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_only_a_new_run_names_the_start_of_each_part(name, train):
-    expected = dict.fromkeys(RANDOM[name], "random")
-    if name == "mvdiff":
-        expected |= dict.fromkeys(["autoencoder", "image encoder"], "mvdiff/tiny")
-    assert starts(train(name)) == expected
-    output = train(name, {"max_steps": 2})
-    assert "resumed at step 1" in output and not starts(output)
+def test_every_run_names_the_weights_of_each_part(name, train):
+    others = ["autoencoder", "image encoder"] if name == "mvdiff" else []
+    frozen = dict.fromkeys(others, "mvdiff/tiny")
+    output = train(name)
+    assert starts(output) == dict.fromkeys(RANDOM[name], "new") | frozen
+    assert [part for part, _, rate, _ in parts_table(output) if rate == "frozen"] == others
+    assert starts(train(name, {"max_steps": 2})) == dict.fromkeys(RANDOM[name], "step 1") | frozen
 
 
-def test_parts_that_init_lacks_are_called_random(train, tmp_path):
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
+    encoder, *others = RANDOM[name]
+    rows = parts_table(train(name, {"lr": 3e-4, "encoder_lr": 2e-5}))
+    rates = {part: rate for part, _, rate, _ in rows}
+    assert (rates[encoder], rates[others[-1]]) == ("2e-05", "0.0003")
+    output = train(name, {"freeze_encoder": "true", "workspace": tmp_path / "frozen"})
+    assert f"WARNING: new weights are frozen in: {encoder}" in output
+
+
+def test_parts_that_init_lacks_are_called_new(train, tmp_path):
     train("pi3")
     first = (tmp_path / "run").rename(tmp_path / "first")
     found = starts(train("pi3", {"init": first, "model.train_conf": "true", "sky.ckpt": "null"}))
-    assert found == dict.fromkeys(RANDOM["pi3"], str(first)) | {"confidence head": "random"}
+    assert found == dict.fromkeys(RANDOM["pi3"], str(first)) | {"confidence head": "new"}
 
 
-def test_a_part_that_is_half_new_counts_its_tensors(train, tmp_path):
+def test_a_part_that_is_half_new_has_two_rows(train, tmp_path):
     train("lbm")
     first = (tmp_path / "run").rename(tmp_path / "first")
-    found = starts(train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"}))
-    assert found["ResNet"] == str(first)
-    assert re.fullmatch(r".*first \(\d+ of (\d+) tensors\), random \(\d+ of \1 tensors\)",
-                        found["transformer"])  # fmt: skip
+    output = train("lbm", {"init": first, "model.num_layers": 3, "init_allow": "['*']"})
+    origins = [origin for part, *_, origin in parts_table(output) if part == "transformer"]
+    assert origins == [f"loaded from {first}", "new"]
 
 
 def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkeypatch):
@@ -117,7 +126,7 @@ def test_without_internet_and_runs_that_began_at_random(
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
     line = train(name, options, code=2).splitlines()[-1]
     assert line.startswith("error: ") and f"--{file}" in line and f"--{switch}" in line
-    assert set(starts(train(name, options, {switch: "true"})).values()) == {"random"}
+    assert set(starts(train(name, options, {switch: "true"})).values()) == {"new"}
     forget(tmp_path / "run", switch)
     for step in (2, 3):
         assert "this run began with a random" in train(name, options, {"max_steps": step})
@@ -131,14 +140,11 @@ def test_stereo_fetches_the_edgenext_beside_a_file_for_the_vit(tmp_path, monkeyp
     torch.save(source.dino.depth_anything.state_dict(), tmp_path / "vit.pt")
     monkeypatch.setattr(hub, "download", {BRANCHES["cnn"].source: tmp_path / "cnn.pt"}.get)
     cfg = stereo.train.parse([f"vit_checkpoint={tmp_path / 'vit.pt'}", "model.vit_size=vits"])
-    lines = []
-    model = build_model(cfg, SimpleNamespace(text=lines.append))
+    model = build_model(cfg, SimpleNamespace(text=print))
     assert torch.equal(model.feature.stem[0].weight, source.stem[0].weight)
-    assert starts("\n".join(lines)) == {
-        "monocular branch": str(tmp_path / "vit.pt"),
-        "EdgeNeXt": BRANCHES["cnn"].source,
-        "stereo network": "random",
-    }
+    parts = "feature.dino.weight", "feature.stem.weight", "cnet.weight"
+    expected = [str(tmp_path / "vit.pt"), BRANCHES["cnn"].source, "new"]
+    assert [origins_of(model).of(name) for name in parts] == expected
 
 
 def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_factory):

@@ -12,6 +12,8 @@ from systems import tiny_data
 
 from common.weights import read_weights
 from lbm import export, train
+from lbm.dataset import KubricDataset
+from lbm.loss import with_balanced_visibility
 from lbm.model import LBM
 from lbm.readers import load_frames, load_tracks
 from lbm.tools.data import write_sequence
@@ -63,6 +65,7 @@ def test_only_base_is_marked_for_refinement():
 
 
 def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
+    monkeypatch.setattr("common.refinement.Comparison.choose", lambda *_: None)  # it refines
     run, videos = tmp_path / "run", data / "tapvid_davis.pkl"
     init = shutil.copy(refined, tmp_path)
     validation = f"val.root={videos}", "val.memory_size=3", "val.drawn=0"
@@ -117,11 +120,10 @@ def test_the_memory_is_that_of_the_validation_or_else_of_init(tmp_path, options,
     assert settings_of_run(cfg, None).get("memory_size") == memory_size
 
 
-def test_data_without_hidden_points_leaves_the_visibility_head_alone(data, refined, tmp_path):
+def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_path):
     root = relabelled(data, tmp_path / "clips", has_hidden=False)
     first = read_weights(refined)[0]
-    output = fine_tune(root, refined, tmp_path / "run")
-    assert "no point is marked as hidden in 4 clips" in output
+    output = fine_tune(root, refined, tmp_path / "run", "train_visibility=false")
     output += fine_tune(root, refined, tmp_path / "run", "max_steps=3")
     assert "no loss has trained" not in output and "config changed: train_vis" not in output
     last = checkpoint(tmp_path / "run", 3)["model"]
@@ -130,21 +132,27 @@ def test_data_without_hidden_points_leaves_the_visibility_head_alone(data, refin
 
     hidden = relabelled(data, tmp_path / "hidden", has_hidden=True)
     others = {"asked": (root, "train_visibility=true"), "labelled": (hidden,)}
-    others["replayed"] = root, "data.replay=1", f"data.replay_from={hidden}"
+    others["key points"] = root, "model.visibility_threshold=0.9"
+    others["replayed"] = (
+        root,
+        "train_visibility=false",
+        "data.replay=1",
+        f"data.replay_from={hidden}",
+    )
     for name, (clips, *options) in others.items():
         fine_tune(clips, refined, tmp_path / name, *options)
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 
 @pytest.mark.parametrize("has_hidden", [False, True])
-def test_plain_keeps_the_settings_and_what_it_cannot_judge(data, refined, tmp_path, has_hidden):
+def test_plain_keeps_the_settings_and_trains_the_visibility(data, refined, tmp_path, has_hidden):
     root = relabelled(data, tmp_path / "clips", has_hidden)
     words = "lbm/plain.py", root, tmp_path / "out", "--tiny", "--init", refined, "--steps"
-    assert ("no point is marked as hidden" in script(*words, 1)) != has_hidden
+    script(*words, 1)
     script(*words, 2)
     weights, about = read_weights(tmp_path / "out")
     change = (weights[HEAD] - read_weights(refined)[0][HEAD]).abs().max()
-    assert (change > 1e-6) == has_hidden  # weight decay moves it by 1e-9
+    assert change > 1e-6  # weight decay moves it by 1e-9
     assert about["inference"] == {"refine": True}
 
 
@@ -200,3 +208,30 @@ def test_convert_says_what_to_set_for_every_argument(tmp_path):
         torch.save({"model": {"a": torch.ones(1)}, "config": {key: value}}, tmp_path / "in.pt")
         output = script("lbm/tools/convert.py", "-i", tmp_path / "in.pt", "-o", tmp_path / "out.pt")
         assert advice in output and output.count("WARNING") == bool(advice), key
+
+
+def test_rare_hidden_points_weigh_more_and_sure_visible_ones_nothing():
+    visible = torch.ones(2, 2, 20, dtype=torch.bool)
+    visible[0, 1, 0] = visible[1, 1, :8] = False
+    logit = torch.full((2, 2, 20), 3.0)
+    logit[:, 1, -1] = 1.5  # just above a threshold of 0.8
+    batch = {"visible": visible, "queries": torch.zeros(2, 20, 3)}
+    weight = with_balanced_visibility({"visibility": logit}, batch, 0.8)["visibility_weight"]
+    assert weight[0, 1].tolist() == pytest.approx([6, *18 * [0], 0.7])
+    assert (weight[1] == 1).all()
+
+
+def test_a_stride_skips_frames_and_tracks_alike(tmp_path, monkeypatch):
+    times = torch.arange(9).numpy()
+    video = (10 * times[:, None, None, None] + torch.zeros(64, 64, 3).numpy()).astype("uint8")
+    known = times[:, None] == times  # point n is labelled in frame n
+    tracks = torch.full((9, 9, 2), 32.0).numpy()
+    write_sequence(tmp_path / "clip", video, tracks, known | True, known | (times[:, None] < 4))
+    monkeypatch.setattr("lbm.dataset.photometric", lambda *_: None)
+    clips = KubricDataset(tmp_path, size=(64, 64), frames=3, aug_scale=0.1, max_stride=9)
+    strides = set()
+    for sample in map(clips.read, range(30)):
+        frames = sample["video"][:, 32, 32, 0] // 10
+        assert (sample["known"].sum(1) <= 1).tolist() == (frames >= 4).tolist() or frames[0] >= 4
+        strides.add((frames[1] - frames[0], frames[2] - frames[1]))
+    assert strides == {(1, 1), (2, 2), (3, 3), (4, 4)}

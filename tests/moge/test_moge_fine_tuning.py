@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from common.weights import read_weights
 from moge import eval, loss, plain, preserve, readers, train, weights
 from moge.dataset import open_data
 from moge.loss_table import losses_for
+from moge.model import EncoderV2
 
 OWN = """--config moge/configs/own.yaml data.image_sizes=[[56,42]] data.check=false workers=0
     accumulation=1 batch_size=1 log_every=1 val.drawn=0 checkpointing=false"""
@@ -68,7 +70,7 @@ def fine_tune(init: str | Path, data: Path, workspace: Path, *words: str) -> str
         ("images", "preserve=mask", ["mask"]),
     ],
 )
-def test_what_is_preserved(data, words, expected, images, lidar):  # noqa: F811
+def test_what_a_copy_of_0_10_preserves(data, words, expected, images, lidar):  # noqa: F811
     sets = {"images": images, "lidar": lidar}
     words = f"{OWN} init=model.pt data.datasets.0.path={sets[data]} {words.format(**sets)}"
     cfg = train.parse(words.split())
@@ -81,7 +83,7 @@ def test_what_is_preserved(data, words, expected, images, lidar):  # noqa: F811
 def test_only_outputs_of_the_network_can_be_preserved():
     cfg = train.parse(["preserve=[normal]"])
     with pytest.raises(ValueError, match="this network's outputs mask, or"):
-        preserve.outputs_to_preserve(weights.build(V1), None, cfg, None, print)
+        preserve.outputs_to_preserve(weights.build(V1), cfg, None)
 
 
 def test_the_preserving_losses():
@@ -97,10 +99,10 @@ def test_the_preserving_losses():
         )
 
 
-def test_depth_without_sky_leaves_the_mask_alone(lidar, tmp_path):
-    words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false")
+def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
+    words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false", "preserve=mask")
     output = fine_tune("small", lidar, tmp_path, *words, "optimizer.params.0.weight_decay=0")
-    assert "mask is preserved, as the data marks no sky" in output
+    assert "mask is preserved in all images" in output
     before, after = read_weights(weights.SMALL)[0], checkpoint(tmp_path, 2)["model"]
     for name, is_trained in (("0.0.weight", True), ("1.0.weight", False)):  # points, mask
         key = f"head.output_block.{name}"
@@ -124,10 +126,45 @@ def test_a_resumed_run_keeps_training_its_mask(lidar, tmp_path):
     """It began without `preserve`, as the runs of 0.9 did."""
     words = ("data.replay=0", "val.datasets=[]")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(preserve, "outputs_to_preserve", lambda *arguments: None)
+        patch.setattr(preserve, "outputs_to_protect", lambda *arguments: [])
         fine_tune("small", lidar, tmp_path, *words, "max_steps=1")
     assert "is preserved" not in fine_tune("small", lidar, tmp_path, *words, "max_steps=2")
     assert metrics(tmp_path)[2]["loss/mask_l2"] > 0
+
+
+def test_an_image_without_sky_only_closes_holes():
+    depth = torch.tensor([[[1, 1, torch.nan, torch.inf]], [[1, 1, torch.nan, 1]]])
+    batch = {"depth": depth, "depth_mask_fin": ~depth.isinf(), "depth_mask_inf": depth.isinf()}
+    out = {"mask": torch.tensor([0.9, 0.2, 0.2, 0.9]).expand(2, 1, 4)}
+    valid = loss.with_sky_protected(out, batch)["depth_mask_fin"]
+    assert valid[:, 0].int().tolist() == [[1, 1, 1, 0], [0, 1, 0, 0]]
+
+
+def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):  # noqa: F811
+    words = "data.datasets.0.depth_unit=1 val.datasets=[] steps=8 data.replay=0.5"
+    fine_tune(init, images, tmp_path, *words.split(), f"data.replay_from={lidar}")
+    rows = [metrics(tmp_path)[step] for step in range(1, 9)]
+    kinds = {("loss/preserve_normal" in row, row["loss/metric_scale"] > 0) for row in rows}
+    assert kinds == {(True, False), (False, True)}
+    assert "preserve: null" in (tmp_path / "config.yaml").read_text()
+
+
+def test_the_teacher_shares_a_frozen_encoder(init, lidar, tmp_path, monkeypatch):
+    calls = []
+    layers = EncoderV2.layers
+
+    def counted(encoder, image):
+        calls.append(encoder.backbone.cls_token)
+        return layers(encoder, image)
+
+    monkeypatch.setattr(EncoderV2, "layers", counted)
+    words = "val.datasets=[]", "steps=2", "freeze_encoder=true"
+    fine_tune(init, lidar, tmp_path / "shared", *words)
+    assert len(calls) == 2
+    monkeypatch.setattr(preserve, "sharing_features", lambda *_: nullcontext())
+    fine_tune(init, lidar, tmp_path / "apart", *words)
+    assert len(calls) == 6 and calls[-1] is calls[-2]
+    same_end(tmp_path / "shared", tmp_path / "apart", 2)
 
 
 def drift(model, first, data: Path) -> tuple[float, float]:
@@ -167,7 +204,7 @@ def test_plain_preserves_and_resumes(init, lidar, images, tmp_path, monkeypatch)
 
     assert run(images, "dense", 1, "--depth_unit=1")["recipe"]["preserve"] == []
     whole = run(lidar, "whole", 3)
-    assert whole["recipe"]["preserve"] == ALL
+    assert whole["recipe"]["protect"] + whole["recipe"]["preserve"] == ALL
     assert difference(whole["teacher"], read_weights(init)[0]) == []
     run(lidar, "parts", 1)
     init.unlink()

@@ -11,6 +11,7 @@ from bench.imagined_gpu import Probe
 from common import config
 from common.weights import read_weights
 from common.zoo import hub
+from common.parts import origins_of
 from pi3.eval import predict
 from pi3.loss import total_loss
 from pi3.model import Pi3, Pi3X, freeze
@@ -333,10 +334,8 @@ def test_the_encoder_can_start_from_dinov2(tmp_path):
     words = f"encoder_weights={tmp_path / 'dinov2.pt'} load_vggt=false"
     cfg = config.parse(words.split(), "", DEFAULTS)
     model = tiny(enc_registers=False, dec_dim=24)
-    assert initial_weights(model, cfg)[:2] == [
-        f"start weights of the encoder: {tmp_path / 'dinov2.pt'}",
-        "start weights of the decoder: random",
-    ]
+    initial_weights(model, cfg)
+    assert origins_of(model).sources == {"encoder": str(tmp_path / "dinov2.pt")}
     for name, value in encoder.state_dict().items():
         assert torch.equal(model.encoder.state_dict()[name], value), name
 

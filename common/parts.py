@@ -1,0 +1,143 @@
+"""Where a network's weights came from, and the table that says what a run trains."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import accumulate
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .progress import aligned
+from .saved import Saved
+from .weights import matches
+from .zoo.lora import add_lora
+
+NEW = "new"
+WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
+COPY = "new, a copy of another part"
+_UNTRAINED = (NEW, WIDENED, COPY)
+_FACTORS = "LoRA factors"
+# Where frozen, these affect no output: most exist only so that the published files load
+_UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
+_UNUSED += ("cnet.down", "cnet.norm")
+_Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
+
+
+@dataclass
+class Origins:
+    """sources: {name of a parameter or module, "" for all: where it was loaded from}; the others
+    are new. trained_whole: new parameters that train although their surroundings are frozen.
+    """
+
+    sources: Mapping[str, object] = field(default_factory=dict)
+    trained_whole: list[str] = field(default_factory=list)
+
+    def of(self, name: str) -> str:
+        paths = reversed(["", *accumulate(name.split("."), "{}.{}".format)])  # a.b.c, a.b, a, ""
+        return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
+
+
+def origins_of(model: nn.Module) -> Origins:
+    """The record that the code which loads a model's weights fills in."""
+    return vars(model).setdefault("origins", Origins())
+
+
+def new_parameters(model: nn.Module, saved: Saved | None) -> list[str]:
+    """The trainable parameters that the initial weights lack; none if nothing was loaded. For a
+    resumed run, those that it has passed to `train_whole`.
+    """
+    if saved:
+        return saved.about.get("trained_whole", [])
+    origins = origins_of(model)
+    names = [name for name, weight in model.named_parameters() if weight.requires_grad]
+    return [name for name in names if origins.sources and origins.of(name) in _UNTRAINED]
+
+
+def train_whole(model: nn.Module, names: Sequence[str]) -> None:
+    """Unfreeze new parameters. Checkpoints list them, for resuming and for `--lora_only`."""
+    origins = origins_of(model)
+    origins.trained_whole = sorted({*origins.trained_whole, *names})
+    for name in names:
+        model.get_parameter(name).requires_grad_(True)
+
+
+def start_lora(
+    model: nn.Module,
+    cfg: Any,
+    saved: Saved | None,
+    warn: Callable[[str], None],
+    unused: Sequence[nn.Module] = (),
+    batch_statistics: bool = False,
+) -> None:
+    """`add_lora` by a config. New parameters have nothing to adapt, so they train in full."""
+    new = new_parameters(model, saved)
+    _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
+    train_whole(model, new)
+    for line in warnings:
+        warn(line)
+
+
+# ------------------------------------------------------------------------------ the table
+
+
+@dataclass(frozen=True)
+class Parts:
+    """titles: {title: patterns for the start of its parameters' names}; the first match counts, and
+    other parameters go by their top-level module. rate: for a schedule that may not peak at the
+    base rate. others: networks beside the model, by title.
+    """
+
+    titles: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    rate: _Rate | None = None
+    others: Mapping[str, nn.Module] = field(default_factory=dict)
+
+    def title_of(self, name: str) -> str:
+        for title, patterns in {_FACTORS: ["*.lora_[AB]."], **self.titles}.items():
+            if any(fnmatchcase(name, f"{pattern}*") for pattern in patterns):
+                return title
+        return name.partition(".")[0]
+
+
+def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: int) -> list[str]:
+    """Lines for the log: a row for each part, or several if its weights or rates differ."""
+    rates: dict[Tensor, str] = {}
+    for group in optimizer.param_groups:
+        trained = [weight for weight in group["params"] if weight.requires_grad]
+        rates |= dict.fromkeys(trained, f"{_peak_rate(group, parts.rate, steps):.3g}")
+
+    counts = Counter[tuple[str, str, str]]()
+    for title, network in {"": model, **parts.others}.items():
+        origins = origins_of(network)
+        for name, weight in network.named_parameters():
+            if weight not in rates and matches(name, _UNUSED):
+                continue
+            row = title or parts.title_of(name), origins.of(name), rates.get(weight, "frozen")
+            counts[row] += weight.numel()
+
+    rows = [["part", "parameters", "peak learning rate", "weights"]]
+    titles = list(dict.fromkeys(title for title, _, _ in counts))
+    idle = []
+    for title, origin, rate in sorted(counts, key=lambda row: titles.index(row[0])):
+        is_new = origin in _UNTRAINED
+        source = origin if is_new else f"loaded from {origin}"
+        rows.append([title, f"{counts[title, origin, rate]:,}", rate, source])
+        if is_new and rate in ("frozen", "0"):
+            idle.append(title)
+    table = aligned([row[:-1] for row in rows])
+    lines = [f"{line}  {row[-1]}" for line, row in zip(table, rows, strict=True)]
+    if idle:
+        fault = f"new weights are frozen in: {', '.join(dict.fromkeys(idle))}"
+        lines.append(f"WARNING: {fault}. Unfreeze them, or start from weights that have them")
+    return lines
+
+
+def _peak_rate(group: dict[str, Any], rate: _Rate | None, steps: int) -> float:
+    base = float(group.get("base_lr", group["lr"] * group.get("factor", 1)))
+    if rate is None:
+        return base
+    sampled = {0, *(round(steps ** (i / 200)) - 1 for i in range(201) if steps)}
+    peak = max(rate(step, base, group.get("entry", 0)) for step in sampled)
+    return base if 0.9 * base <= peak <= base else peak  # a decay often overlaps the warm-up

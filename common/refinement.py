@@ -1,0 +1,84 @@
+"""Whether fine-tuned weights are still better with OpenCV's refinement, as their initial ones were.
+
+Validation scores the network alone. So at the end of such a run, the initial and the best weights
+are scored as infer.py runs them, with and without refinement, on a few held-out samples.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from .progress import NOTICEABLE, Measure, Result, label
+from .settings import Settings
+
+_Means = dict[str, float]
+WAYS = ("alone", "refined")
+
+
+class Refinement(NamedTuple):
+    """What a trainer gives its `Validation`."""
+
+    initial: Callable[[], Settings]  # those of the initial weights; called at step 0 only
+    score: Callable[[Settings], Sequence[Result]]  # of the model as it is, in both WAYS
+    deciding: Sequence[str] = ()  # measures that count beside the first one
+
+
+@dataclass
+class Comparison:
+    """The scores in both WAYS. progress.json keeps them."""
+
+    step: float  # of the best weights
+    samples: int
+    before: dict[str, _Means]
+    best: dict[str, _Means]
+    refine: bool = True
+
+    def choose(self, measures: Sequence[Measure], deciding: Sequence[str] = ()) -> None:
+        """Keep the refinement unless it is worse, by the summed relative changes of the first
+        measure and the `deciding` ones. The others break a tie.
+        """
+        changes = {it.name: _loss(it, self.best["refined"], self.best["alone"]) for it in measures}
+        changes = {name: value for name, value in changes.items() if math.isfinite(value)}
+        change = sum(changes.get(name, 0) for name in {measures[0].name, *deciding})
+        self.refine = (change or sum(changes.values())) >= 0
+
+    def table(self, measures: Sequence[Measure]) -> list[list[str]]:
+        rows = [[f"as infer.py runs, {self.samples} own samples", "before", "best"]]
+        for measure in measures:
+            for way in WAYS if measure.name in self.before["alone"] else ():
+                scores = (it[way].get(measure.name, math.nan) for it in (self.before, self.best))
+                rows.append([f"{measure.title}, {way}", *map(measure.text, scores)])
+        return rows
+
+    def verdict(self, measures: Sequence[Measure]) -> str:
+        """What infer.py gave before, against what it gives now."""
+        first, *others = measures
+        before = self.before["refined"]
+        now = self.best["refined" if self.refine else "alone"]
+
+        def change(it: Measure) -> str:
+            old, new = (it.text(means.get(it.name, math.nan)) for means in (before, now))
+            return f"{it.title} from {old} to {new}"
+
+        gain = -_loss(first, before, now)
+        taken = f"the weights of {label(self.step)} {'with' if self.refine else 'without'}"
+        text = f"infer.py and eval.py take {taken} refinement: {change(first)}"
+        if gain >= NOTICEABLE:
+            text += f", {gain:.0%} better than before"
+        else:
+            remedy = "docs/fine-tuning.md lists what to check, under `If nothing improved`"
+            text = f"NOTHING IMPROVED: {text}; {remedy}"
+        worse = [change(it) for it in others if _loss(it, before, now) >= NOTICEABLE]
+        return f"{text}. Worse than before: {'; '.join(worse)}" if worse else text
+
+
+def means_of(results: Sequence[Result], measures: Sequence[Measure]) -> dict[str, Any]:
+    """`before` or `best` of a `Comparison`, from what `Refinement.score` returns."""
+    names = [it.name for it in measures]
+    means = [{name: float(it.means[name]) for name in names if name in it.means} for it in results]
+    return dict(zip(WAYS, means, strict=True))
+
+
+def _loss(measure: Measure, before: _Means, now: _Means) -> float:
+    return measure.loss(before.get(measure.name, math.nan), now.get(measure.name, math.nan))

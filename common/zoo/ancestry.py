@@ -1,0 +1,53 @@
+"""Which included model some weights descend from.
+
+The values themselves tell, so this also works for copies, conversions, and the results of plain.py
+and of earlier versions. Fine-tuning leaves nearly every tensor strongly correlated with the one
+that it started from. A separate training of the same network does not, even from the same seed.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from ..files import pickled
+from ..sections import INCLUDED
+from ..weights import read_tensors
+from . import hub, lora
+from .find import find_weights
+
+_RELATED = 0.7  # correlation that two thirds of the tensors must reach
+
+
+def ancestor_of(name: str, folder: Path, find: Callable[[str], Path] = find_weights) -> str:
+    """Returns small, base or none. folder: of the included models. find: the file of a name."""
+    if hub.is_name(name) and name.startswith(tuple(pickled.PUBLISHED)):
+        return "none"  # without a download
+    try:
+        weights, _ = read_tensors(find(name))
+    except (OSError, ValueError):  # a published network's short name; or the run will report it
+        return "none"
+    scores = {"none": _RELATED}
+    for included in INCLUDED:
+        path = folder / f"{included}.safetensors"
+        if path.is_file():
+            scores[included] = _similarity(weights, path)
+    return max(scores, key=lambda key: scores[key])
+
+
+def _similarity(weights: dict[str, Tensor], path: Path) -> float:
+    included, about = read_tensors(path)
+    correlations = []
+    for name, value in included.items():
+        is_public = name.startswith(about.get("encoder", ()))  # other networks have it too
+        is_learned = name.endswith(("weight", "bias")) and not lora.is_factor(name)
+        if is_public or not is_learned or value.min() == value.max():
+            continue
+        other = weights.get(name)
+        if other is None or other.shape != value.shape:
+            correlations.append(0.0)
+        else:
+            pair = torch.stack([value.flatten().float(), other.flatten().float()])
+            correlations.append(pair.corrcoef()[0, 1].nan_to_num().item())
+    return sorted(correlations)[len(correlations) // 3]

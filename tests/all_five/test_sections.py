@@ -1,0 +1,67 @@
+"""own.yaml's section follows the initial weights, and a resumed run keeps its own."""
+
+from importlib import import_module
+
+import pytest
+import torch
+from runs import ROOT, script
+from systems import NAMES, tiny_data
+
+from common import config
+from common.weights import read_tensors
+
+
+def parse(name: str, workspace, *words: str):
+    own = ["--config", f"{name}/configs/own.yaml", f"workspace={workspace}"]
+    return import_module(f"{name}.train").parse([*own, *words])
+
+
+@pytest.mark.parametrize("included", ["small", "base"])
+@pytest.mark.parametrize("name", NAMES)
+def test_descendants_get_the_section_and_other_weights_do_not(name, included, tmp_path):
+    torch.manual_seed(0)
+    weights = read_tensors(ROOT / name / f"{included}.safetensors")[0]
+    noise = {key: torch.randn(value.shape) for key, value in weights.items()}
+    torch.save({key: weights[key] + 1e-3 * noise[key] for key in weights}, tmp_path / "tuned.pt")
+    torch.save(noise, tmp_path / "other.pt")
+    tuned = f"init={tmp_path}/tuned.pt"
+    by_word = parse(name, tmp_path, f"init={included}")
+    assert parse(name, tmp_path, tuned) | {"init": included} == by_word
+    published = parse(name, tmp_path, "init=official")
+    for words in ([f"init={tmp_path}/other.pt"], [tuned, "init_section=none"]):
+        assert parse(name, tmp_path, *words) | {"init": "official"} == published
+
+
+@pytest.mark.parametrize(
+    "name, key, then",
+    [
+        ("lbm", "trained_stages", None),
+        ("stereo", "data.image_sizes", [[128, 96]]),
+        ("pi3", "data.resolution", [168, 126]),
+    ],
+)
+def test_a_run_of_0_10_keeps_its_recipe(name, key, then, tmp_path):
+    (tmp_path / "checkpoint").mkdir()
+    (tmp_path / "checkpoint/00000005.pt").touch()
+    config.save({"init": "base", "checkpoint": "latest"}, tmp_path / "config.yaml")
+    for _ in range(2):
+        cfg = parse(name, tmp_path, "init=base")
+        assert config.find(cfg, key) == then
+        config.save(cfg, tmp_path / "config.yaml")
+    branch = parse(name, tmp_path / "branch", "init=base", f"checkpoint={tmp_path}:5")
+    assert config.find(branch, key) == then
+    assert config.find(parse(name, tmp_path, "init=base", "checkpoint=none"), key) != then
+
+    copy = str(ROOT / name / "base.safetensors")
+    config.save({"init": copy}, tmp_path / "config.yaml")
+    assert parse(name, tmp_path, f"init={copy}").init_section == "none"
+
+
+def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tmp_path_factory):
+    words = "moge/train.py --config moge/configs/own.yaml val=null data.replay=0 data.check=false"
+    words += f" workers=0 accumulation=1 data={tiny_data(tmp_path_factory, 'moge')} max_steps=1"
+    script(*words.split(), "init=small", f"workspace={tmp_path}/a")
+    second = *words.split(), f"init={tmp_path}/a", f"workspace={tmp_path}/b"
+    assert "recipe: section `small`" in script(*second)
+    (tmp_path / "a").rename(tmp_path / "gone")
+    assert "resume: the command matches" in script(*second, "max_steps=2")
