@@ -96,7 +96,7 @@ quick:
 
 # The folder's own tests, the shared ones, and other files that mention it or loop over SYSTEMS.
 # -k then leaves out the tests that are named after other systems only.
-SHARED = $(wildcard tests/test_*.py tests/all_five/test_*.py tests/manual/test_*.py)
+SHARED = $(wildcard tests/all_five/test_*.py tests/manual/test_*.py)
 MENTIONING = $(shell grep -lwE '$*|SYSTEMS' tests/*/test_*.py)
 quick-%: .venv/ready
 	@test -d tests/$* || { echo "no folder tests/$*: make quick lists the choices"; exit 2; }

@@ -4,7 +4,7 @@ python bench/infer.py                          all commands
 python bench/infer.py lbm stereo --checkout ../earlier_version
 
 The network is replaced by stored results and a pause of 20 ms, about what a GPU takes. What remains
-is reading, drawing and writing, on all cores. The time is that of a whole command with the included
+is I/O and plotting, on all cores. The time is that of a whole command with the included
 `small` model, less that of the same command with a few items, which leaves out its start.
 """
 

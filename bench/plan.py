@@ -287,7 +287,7 @@ def limit(way: dict) -> str:
     host = f"the host ({between(way['host_s'])} s)"
     if fast >= way["kernels_s"]:
         return host
-    return f"{host}, from {1e6 * way['kernels_s'] / way['launches']:.0f} us a launch"
+    return f"{host}, above {1e6 * way['kernels_s'] / way['launches']:.0f} us per launch"
 
 
 def between(values: list[float]) -> str:

@@ -166,7 +166,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     commands = (
         f"python moge/tools/data.py convert demo/shelf {places[0]} --val 5",
         f"python moge/train.py --config moge/configs/own.yaml --init base --steps {steps}"
-        f" --data.datasets.0.path {places[0]} --workspace {places[1]}",
+        f" --data {places[0]} --workspace {places[1]}",
     )
     announce(begin, "training", "Fine-tuning moge on ten images of a shelf")
     seconds = sum(run(command, out / "errors.txt") for command in commands)

@@ -1,4 +1,4 @@
-"""Track points through a video with a trained LBM: writes tracks (.npz), a drawn video (.mp4) and
+"""Track points through a video with a trained LBM: writes tracks (.npz), a preview (.mp4) and
 an image (.png).
 
 python lbm/infer.py clip.mp4 --grid 10 --out tracks/

@@ -13,8 +13,8 @@ reproduce the paper. The differences that change the trained model:
 - crops do not move, and zoom by 1 to 1.3 instead of 0.75 to 1.25; no occluders, blur or vertical
   flips; brightness and gamma change once per clip, not all four colour properties for each frame
 - points are queried where they are first visible, never later, and need not be visible in frame 0;
-  a crop with few points is not drawn again, and its points repeat
-- clips are drawn with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
+  a crop with few points is not resampled, and its points repeat
+- clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: packed and remote data, checks of the data, replacing

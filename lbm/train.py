@@ -1,7 +1,7 @@
 """Train LBM, an online tracker of any pixel in a video.
 
 one process    python lbm/train.py --config lbm/configs/tiny.yaml
-four GPUs      torchrun --nproc_per_node 4 lbm/train.py --data.root DATA --total_batch_size 16
+four GPUs      torchrun --nproc_per_node 4 lbm/train.py --data DATA --total_batch_size 16
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 4 ...
 resume         the same command again
 """

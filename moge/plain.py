@@ -12,11 +12,11 @@ These are the published network, losses and optimizer with simpler augmentation:
 reproduce the paper. The differences that change the trained model:
 - crops are centred and keep 60 to 100 % of the image: no perspective crops; only brightness and
   gamma change: no contrast, saturation, hue, JPEG, blur or noise; far depth is not clamped
-- images are drawn with replacement from one folder of one label type, not from a weighted mixture;
-  a view without depth is not drawn again
+- images are sampled with replacement from one folder of one label type, not from a weighted mixture;
+  a view without depth is not resampled
 - with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
   which needs the sky marked as infinite
-- fine-tuning preserves the mask, normals and scale of --init where the data cannot judge them
+- fine-tuning preserves the mask, normals and scale of --init where the data has no labels
 - a GPU computes in 16 bits, not in float32; the average of the weights has a warm-up
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
@@ -75,7 +75,7 @@ PUBLISHED: Recipe = {
         "remap_output": "exp",
     },
     "init": "facebook/dinov2-large",  # weights of the encoder
-    "area": (250_000, 1_000_000),  # pixels per image, drawn for each batch
+    "area": (250_000, 1_000_000),  # pixels per image, sampled for each batch
     "aspect": (0.5, 2.0),  # width / height, likewise
     "augment": True,  # zoom, flip, colours
     "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise

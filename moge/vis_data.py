@@ -2,7 +2,7 @@
 
 python moge/vis_data.py data/my_set --ply -o look
 
-Every folder with a meta.json below the given ones is drawn into OUT, or beside the data:
+Every folder with a meta.json below the given ones is plotted into OUT, or beside the data:
 depth_vis.png (near is red, far is blue, sky white, unknown black), normal_vis.png, and with --ply
 pointcloud.ply (x right, y up, z backward).
 """

@@ -173,7 +173,7 @@ class MultiViewDataset(EpochDataset):
         `verdict.decide`, which `override` skips.
         """
         drawn = verdict.sample(len(self), self.examine, count)
-        way_out = override and f"`python mvdiff/tools/data.py check` draws it; {override}"
+        way_out = override and f"`python mvdiff/tools/data.py check` plots it; {override}"
         objects = f"{len(self)} objects{verdict.extent(len(drawn), len(self))}"
         parts = [f"{self.source.root}: {objects}, {self.describe(drawn)}"]
         return "; ".join(parts + verdict.decide(drawn.values(), way_out))
@@ -230,7 +230,7 @@ class MultiViewDataset(EpochDataset):
         return finding._replace(figures=line)
 
     def __getitem__(self, position: int) -> dict[str, Tensor]:
-        """A sample in the form of the users' document: nine tensors, the condition picture, colours
+        """A sample for training loops like Wonder3D's: nine tensors, the condition picture, colours
         and normals, as they are (uint8) and prepared for each network (float32). Where `pred_type`
         gives one domain, the other one's are absent. `noise.noisy_batch` takes batches of them.
         The further keys of a user's item are there too.

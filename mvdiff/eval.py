@@ -314,8 +314,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each object")
     add("--json", type=Path, help="a JSON file in addition")
     add("--tb", help="folder in which TensorBoard finds the table")
-    add("--pictures", type=int, default=0, help="draw the first PICTURES objects")
-    add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the drawings")
+    add("--pictures", type=int, default=0, help="plot the first PICTURES objects")
+    add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the plots")
     add_overwrite(parser)
     return parse_with_benchmark(parser, BENCHMARKS)
 

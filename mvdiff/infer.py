@@ -125,7 +125,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--published", *former, action="store_true", help=words)
     words = "keep the object's last row and column even with --published, which cuts them off"
     add("--crop_inclusive", action="store_true", help=words)
-    words = "what to draw; default: what the weights were trained on, or joint"
+    words = "what to generate; default: what the weights were trained on, or joint"
     add("--domain", choices=PRED_TYPES, help=words)
     words = "the view that the images are taken for; default: that of the weights, or front"
     add("--condition_view", choices=VIEWS, help=words)

@@ -11,7 +11,7 @@ python mvdiff/infer.py IMAGE --checkpoint OUT
 
 These are the published network, loss and optimizer with simpler data loading: use train.py to
 reproduce the paper. The differences that change the trained model:
-- objects are drawn with replacement from all in DATA: there are no lists of objects to use, to
+- objects are sampled with replacement from all in DATA: there are no lists of objects to use, to
   leave out or to hold out
 - CLIP's input is resized without antialiasing, as officially; train.py resizes it as in sampling
 

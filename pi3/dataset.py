@@ -61,7 +61,7 @@ def _with_depth(draw: Callable[[int], dict]) -> dict:
         try:
             return draw(skipped)
         except _NoDepth:
-            tell_once("some views show no depth: their samples are drawn again")
+            tell_once("some views show no depth: their samples are replaced")
     return draw(_TRIES - 1)
 
 

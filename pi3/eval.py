@@ -625,7 +625,7 @@ def parse_arguments() -> Namespace:
     add("--width", type=config.number(int, 0), default=0, help=words)
     add("--limit", type=count, help="score only the first LIMIT sequences")
     add("--min_frames", type=at_least_two, default=2, help="skip shorter sequences; CO3D: 50")
-    add("--views", type=at_least_two, default=10, help="poses: views drawn from each sequence")
+    add("--views", type=at_least_two, default=10, help="poses: views sampled from each sequence")
     add("--stride", type=count, default=1, help="points and depth: use every STRIDE-th frame")
     add("--max_frames", type=count, default=200, help="points and depth: use at most MAX_FRAMES")
     add("--max_distance", type=float, default=0.1, help="points: of ICP matches; DTU: 100")

@@ -12,10 +12,10 @@ These are the published network, losses and optimizer of stage 1 with simpler au
 train.py for the official recipe. The differences that change the trained model:
 - crops are centred on the image, not on the principal point, and zoom by up to 1.15; only
   brightness and gamma change: no contrast, saturation, hue, JPEG or blur
-- frames are drawn at random from a window as long as train.py's, not spread evenly over it;
-  ScanNet and CO3D have no windows of their own; a view without depth is not drawn again
+- frames are sampled at random from a window as long as train.py's, not spread evenly over it;
+  ScanNet and CO3D have no windows of their own; a view without depth is not resampled
 - normals are trained on any depth, also on sparse or noisy depth
-- sequences are drawn from one folder, not from a weighted mixture of data sets
+- sequences are sampled from one folder, not from a weighted mixture of data sets
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
@@ -70,7 +70,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/VGGT-1B",  # weights of the encoder and the decoder
     "freeze_encoder": True,
     "size": (224, 224),  # height and width of a view, pixels
-    "views": (2, 24),  # per sample, drawn for each batch
+    "views": (2, 24),  # per sample, sampled for each batch
     # By layout, own or TartanAir: frames per view of the window that a sample's views come from,
     # and the share of samples that take them from the whole sequence instead
     "windows": {"color": (20, 0.1), "image_left": (6, 0.0)},

@@ -5,7 +5,7 @@ stage 1        torchrun --nproc_per_node 8 pi3/train.py --config pi3/configs/tra
 stage 2        ... --config pi3/configs/train_pi3_highres.yaml init=outputs/pi3_lowres
 stage 3        ... --config pi3/configs/train_pi3_conf.yaml init=outputs/pi3_highres
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
-own class      python pi3/train.py --config pi3/configs/own.yaml data.folder.root=FILE.py:NAME
+own class      python pi3/train.py --config pi3/configs/own.yaml --data FILE.py:NAME
 resume         the same command again
 """
 

@@ -108,7 +108,7 @@ class StereoSet:
         if "flipping" in self.augment and not all(map(self.can_flip, some)):
             text += "; no flips of those without any of the right view (flip_from_warp)"
         if len(some) < len(self.pairs):
-            text += f" (judging by {len(some)} of them)"
+            text += f" (based on {len(some)} of them)"
         if self.incomplete:
             text += f"; WARNING: {len(self.incomplete)} left out, first {self.incomplete[0]}"
         return text
@@ -217,7 +217,7 @@ class StereoDataset(EpochDataset):
             try:
                 return self._draw(position, attempt + skipped)
             except _NoTruth:
-                tell_once("some pairs have hardly any ground truth: others are drawn instead")
+                tell_once("some pairs have hardly any ground truth: others are sampled instead")
         return self._draw(position, attempt + _TRIES - 1)
 
     def _draw(self, position: int, attempt: int) -> dict:

@@ -12,8 +12,8 @@ These are the published network, losses and optimizer with simpler augmentation:
 reproduce the paper. The differences that change the trained model:
 - only brightness and gamma change, and alike in both views: no contrast, saturation or hue, and no
   pairs whose views differ in colour (20 % in train.py)
-- no stretching, eraser or vertical misalignment; a crop without ground truth is not drawn again
-- pairs are drawn with replacement from one folder, not from a weighted mixture of data sets
+- no stretching, eraser or vertical misalignment; a crop without ground truth is not resampled
+- pairs are sampled with replacement from one folder, not from a weighted mixture of data sets
 - the average of the weights has a warm-up, which matters in short runs
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,

@@ -265,7 +265,7 @@ def with_codes(root: Path, pairs: list[Pair]) -> list[Pair]:
             raise ValueError(f"{first.disparity}: {reason}")
         codecs["value"] = 1
     if len(codecs) == 1 and len(some) < len(unknown):
-        print(f"{root}: codec {min(codecs)} for {len(unknown)} pairs, judging by {len(some)}")
+        print(f"{root}: codec {min(codecs)} for {len(unknown)} pairs, based on {len(some)}")
     own = lambda pair: matched_codec(below(root, pair)) if len(codecs) > 1 else ""
     matched = lambda pair: pair._replace(codec=own(pair) or codecs.most_common(1)[0][0])
     return [matched(pair) if pair.codec == "match" else pair for pair in pairs]
@@ -391,7 +391,7 @@ def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[f
     for item, finding in drawn.items():
         with suppress(ValueError, OSError):  # reported when the pair is read
             largest.append(0.0 if finding.fault else float(read_truth(pairs[item]).max()))
-    way_out = anyway and f"`python stereo/tools/data.py check` draws it; {anyway}"
+    way_out = anyway and f"`python stereo/tools/data.py check` plots it; {anyway}"
     warnings = verdict.decide(findings, way_out)
     if warnings:
         warnings[-1] += differing([finding.setting for finding in findings])

@@ -88,7 +88,7 @@ def _pair(out: Path, make, args, stream: int, index: int) -> dict:
 def arguments(parser) -> None:
     parser.add_argument("--scenes", type=int, default=40, help="training pairs, one per scene")
     parser.add_argument("--val_scenes", type=int, default=8, help="validation pairs")
-    words = "disparity of the nearest surfaces as a share of the image's width, drawn per pair"
+    words = "disparity of the nearest surfaces as a share of the image's width, sampled per pair"
     near = {"nargs": 2, "default": (0.06, 0.2), "metavar": ("LOW", "HIGH")}
     parser.add_argument("--near", type=float, **near, help=words)
 

@@ -219,7 +219,7 @@ def to_8_bits(image: np.ndarray, path: str | Path, beside: str | Path) -> np.nda
     where = " and ".join(str(folder / pattern) for folder, pattern in both)
     kind = "float images" if image.dtype.kind == "f" else "images with a narrow range"
     values = f"values from {low:.6g} to {high:.6g} are stretched to 0 to 255"
-    tell_once(f"{where}: {kind}: {values}, judging by up to eight images")
+    tell_once(f"{where}: {kind}: {values}, based on up to eight images")
     levels = (np.nan_to_num(image.astype(np.float64), nan=low).clip(low, high) - low) / (high - low)
     return np.uint8(255 * levels + 0.5)
 

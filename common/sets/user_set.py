@@ -250,7 +250,7 @@ class UserSet:
         kind = type(dataset).__name__
         is_stream = hasattr(dataset, "__iter__") and not _is_indexed(dataset)
         if isinstance(dataset, IterableDataset) or is_stream:
-            reason = "samples are drawn by index, so that a run resumes exactly"
+            reason = "samples are read by index, so that a run resumes exactly"
             raise Mistake(f"{self} is an iterable data set, expected {_MAP_STYLE}: {reason}")
         if not _is_indexed(dataset) or isinstance(dataset, str):
             raise Mistake(f"{self} gives a {kind}, expected {_MAP_STYLE}")

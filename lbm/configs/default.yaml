@@ -22,7 +22,7 @@ val:
   videos: null                       # use only the first N; null: all
   memory_size: null                  # frames of memory; null: 36 kinetics, 60 robotap, else that of init, or 20.
                                      # The weights store it, for infer.py, eval.py and export.py
-  drawn: 4                           # videos that are drawn at every validation
+  drawn: 4                           # videos that are plotted at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a set like `root`;
@@ -31,7 +31,7 @@ val:
 
 model:
   input_size: [384, 512]             # height and width of a crop, multiples of 32
-  in_channels: 3                     # 4: RGB and a further input in 0..255, such as depth, from a data set class
+  in_channels: 3                     # 4: RGB and an extra input in 0..255, such as depth, from a data set class
   embed_dim: 256                     # width of tokens and backbone; 64 makes a small tracker for a CPU
   backbone_dim: null                 # width of the backbone, if another one; 256: that of ResNet-18
   num_layers: 3                      # transformer layers, at least 2

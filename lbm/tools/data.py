@@ -1,6 +1,6 @@
 """Point-tracking data: check it, convert your own, make it load faster.
 
-python lbm/tools/data.py check ROOT            list unusable sequences, draw others
+python lbm/tools/data.py check ROOT            list unusable sequences, plot others
 python lbm/tools/data.py convert SOURCE OUT    convert your own frames and tracks
 python lbm/tools/data.py prepare ROOT          write copies that load several times faster
 python lbm/tools/data.py pack ROOT OUT         pack into a few large files, to train from
@@ -327,7 +327,7 @@ def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     positive = config.number(int, 1)
-    checking = commands.add_parser("check", help="list bad sequences, draw others")
+    checking = commands.add_parser("check", help="list bad sequences, plot others")
     survey.add_options(checking, "data.exclude")
     add_overwrite(checking)
     add = checking.add_argument

@@ -23,7 +23,7 @@ name: null  # a run is named by its workspace
 skip_zero_lr_backward: null
 tb_log_root: null  # the events are in the workspace
 wandb_project: null
-vis_gt: null  # the ground truth is always drawn
+vis_gt: null  # the ground truth is always plotted
 debug: null
 gc_every: null
 find_unused_parameters: null

@@ -1,7 +1,7 @@
 # The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys, except for
 #   sets        the data sets of a benchmark, which are folders in --data
 #   views       how each set is scored: KEYS in eval.py
-#   all_views   further KEYS, for every set
+#   all_views   extra KEYS, for every set
 #   images      the size of a set; for the others it is the length of their index
 # Scores are means over images, then over sets: per cent, or degrees for fov_x.
 shared:
@@ -124,7 +124,7 @@ benchmarks:
         checkpoint: v1
         source: arXiv 2410.19115, table 3
         scores: {NYUv2/fov_x.mae: 3.41, ETH3D/fov_x.mae: 2.50, iBims-1/fov_x.mae: 2.81}
-    note: The crops keep 50 to 100 % of the field of view, as in the paper, but are another random draw.
+    note: The crops keep 50 to 100 % of the field of view, as in the paper, but are another random sample.
   nyuv2:
     title: NYUv2
     sets: [NYUv2]

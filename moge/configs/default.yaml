@@ -11,7 +11,7 @@ data:
   # values of the options marked *.
   # exclude: a file with instances to leave out, as `tools/data.py check --exclude` writes it.
   datasets: []
-  aspect_ratio_range: [0.5, 2.0]     # * width / height of a step's images, drawn uniformly
+  aspect_ratio_range: [0.5, 2.0]     # * width / height of a step's images, sampled uniformly
   area_range: [250000, 1000000]      # and their pixels
   image_sizes: null                  # instead of both: a list of [width, height]
   clamp_max_depth: 1000.0            # depth is cut off at this times its 1 % quantile
@@ -22,7 +22,7 @@ data:
   image_augmentation: [jittering, jpeg_loss, blurring]  # * of these, dof (depth of field) and shot_noise
   interpolation: lanczos             # of the images, as in the official code | cubic: takes a loader a fifth less time, and
                                      # changes images by 0.2 to 0.8 grey levels on average
-  samples: null                      # so many views are drawn, kept in memory and repeated; null: each is new
+  samples: null                      # so many views are sampled, kept in memory and repeated; null: each is new
   check: true                        # before training, test in some images that the depth is plausible
   replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
   replay_from: generated             # generated scenes | the path of a data set
@@ -31,7 +31,7 @@ val:
   datasets: []                       # list of {path, name, split, width, height, depth_unit}, see moge/eval.py; []: no validation.
                                      # path: null is that of the first training set
   images: null                       # use only the first N of each data set; null: all
-  drawn: 4                           # images of the first set that are drawn at every validation
+  drawn: 4                           # images of the first set that are plotted at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | the path of a data set;
@@ -99,7 +99,7 @@ bf16_gradients: false                # send gradients between GPUs in 16 bits: h
 checkpointing: "on"                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time; off | backbone | head;
                                      # features: keep those of a frozen encoder, for `data.samples`
 compile: false                       # torch.compile of the encoder's blocks and the losses
-ema: true                            # average the weights; the average is validated, drawn and saved as {step}_ema.pt
+ema: true                            # average the weights; the average is validated, plotted and saved as {step}_ema.pt
 ema_decay: 0.999
 ema_warmup: false                    # true: average over at most a tenth of the steps so far, as short runs need it
 
@@ -123,7 +123,7 @@ log_every: 100                       # steps; 0: only at the end
 save_every: 10000                    # 0 or null: only at the end
 validate_every: 10000                # 0 or null: only at the end
 vis_every: 0                         # images of predictions; 0: never
-num_vis_images: 32                   # how many training images are drawn
+num_vis_images: 32                   # how many training images are plotted
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

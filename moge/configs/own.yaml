@@ -1,8 +1,8 @@
 # Fine-tuning on your own images with depth: see docs/fine-tuning.md.
 # python moge/tools/data.py convert my_rgbd data/own --val 50
 # python moge/tools/data.py check data/own
-# python moge/train.py --config moge/configs/own.yaml --data.datasets.0.path data/own --init official
-# A data set class: --data.datasets.0.path my_data.py:Train --val.datasets.0.path my_data.py:HeldOut, see docs/changing.md
+# python moge/train.py --config moge/configs/own.yaml --data data/own --init official
+# A data set class: --data my_data.py:Train --val my_data.py:HeldOut, see docs/changing.md
 # official: the published MoGe-2, see README.md; `--init base` needs no GPU
 data:
   datasets:                          # sfm: the losses for measured depth, lidar: for sparse depth; unknown pixels say nothing about the mask

@@ -1,6 +1,6 @@
 """Data for MoGe: check a data set, convert your own.
 
-python moge/tools/data.py check ROOT             list unusable instances, draw others
+python moge/tools/data.py check ROOT             list unusable instances, plot others
 python moge/tools/data.py convert SOURCE OUT     convert RGB-D frames to the MoGe format
 python moge/tools/data.py index ROOT             find the instances, and write .index.txt
 python moge/tools/data.py pack ROOT OUT          pack into a few large files, to train from
@@ -262,7 +262,7 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
 def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    command = commands.add_parser("check", help="list unusable instances and draw others")
+    command = commands.add_parser("check", help="list unusable instances and plot others")
     survey.add_options(command, "exclude")
     add_overwrite(command)
     add = command.add_argument

@@ -10,7 +10,7 @@ data:
   pred_type: mix                     # joint: normals and colours of each object | mix: one of them at random | normal | color
   resolution: 256                    # side of the images
   condition_view: front              # the view that is the input image
-  augment: false                     # draw the input image among the views
+  augment: false                     # sample the input image among the views
   background: three_choices          # white | black | gray | "0.5" | random | three_choices; validation is on white
   crop: null                         # null: files are square | center | random: fit the shorter side, one window an object
   check: true                        # before training, test in some objects that normals and views fit together
@@ -30,7 +30,7 @@ val:
   guidance: [1.0, 3.0]               # the first one chooses the best weights; the others are only logged
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
   batch_size: 4                      # objects at a time
-  drawn: 4                           # objects of each set that are drawn
+  drawn: 4                           # objects of each set that are plotted
   first: false                       # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or FILE.py:NAME;
@@ -111,7 +111,7 @@ workers: 8                           # loader processes a GPU
 log_every: 50                        # steps; 0: only at the end
 save_every: 5000                     # 0 or null: only at the end
 validate_every: 1250                 # 0 or null: never, not even at the end
-vis_every: 0                         # images between validations, without scores; validations draw them anyway; 0: never
+vis_every: 0                         # images between validations, without scores; validations plot them anyway; 0: never
 keep_last: 3                         # checkpoints; 0: all
 keep_every: 0                        # also keep those whose step is a multiple of this
 max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient

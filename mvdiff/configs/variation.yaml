@@ -1,4 +1,4 @@
-# One joint training from image-variation weights, by the rules of the users' document: a time step for every view, both
+# One joint training from image-variation weights, with a time step for every view, both
 # conditions dropped together, a sampled latent of the input image.
 # torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --data.root DATA --init variations
 data: {pred_type: joint, background: white}

@@ -1,6 +1,6 @@
 """Rendered objects: check them, convert your own, make them load faster.
 
-python mvdiff/tools/data.py check ROOT                     list unusable objects, draw some others
+python mvdiff/tools/data.py check ROOT                     list unusable objects, plot some others
 python mvdiff/tools/data.py convert PHOTOS OUT             convert turntable images
 python mvdiff/tools/data.py prepare ROOT --out PREPARED    one file an object: loads faster
 python mvdiff/tools/data.py cache CACHE --config FILE ...  store the encoders' output to train on
@@ -222,7 +222,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     is_users = isinstance(source, UserObjects)
     if is_users and source.items.further and dist.is_main():
         keys = ", ".join(source.items.further)
-        print(f"WARNING: a cache holds no further keys, so training from it lacks {keys}")
+        print(f"WARNING: a cache holds no extra keys, so training from it lacks {keys}")
     cache = open_cache(root, cfg, frozen)
     dist.first(lambda: cache.start(dataset.names))
     frozen.to(device).cast(dist.autocast_dtype(cfg.amp, device))
@@ -263,7 +263,7 @@ def main() -> None:
     form.add_argument("--crop", choices=["center"], help="crop files that are not square")
     parser = config.parser(__doc__)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    checking = command("check", parents=[form], help="list bad objects, draw others")
+    checking = command("check", parents=[form], help="list bad objects, plot others")
     survey.add_options(checking, "data.invalid_list", is_all=True)
     add_overwrite(checking)
     add = checking.add_argument

@@ -1,13 +1,13 @@
 # The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys, except for
-#   reader       further arguments of the reader of `kind`
+#   reader       extra arguments of the reader of `kind`
 #   sequences    regular expression for the names of the sequences' folders
-#   list         file in --data that names the sequences, in the order in which views are drawn
+#   list         file in --data that names the sequences, in the order in which views are sampled
 #   last         categories that come after the others in that order
 #   first        the first frame that is used
 #   frames       how many frames all sequences have together
 #   lost_poses   sequences with a frame without a pose are skipped by the protocol itself
 #   cameras      whether the data has poses and intrinsics
-# With `pose`, a generator with seed 42 draws `views` frames of each sequence in turn, and all pairs
+# With `pose`, a generator with seed 42 samples `views` frames of each sequence in turn, and all pairs
 # are pooled. Otherwise every stride-th frame is used, and scores are means over sequences: for
 # depth, weighted by valid pixels.
 shared:

@@ -51,7 +51,7 @@ data:
     scenes: null
     test_scenes: null
     masks: null                      # folder in each scene, its images are 0 where depth is not valid
-    frame_window: 80                 # the next view is drawn from this many neighbours in ranking.npy; uCO3D: 256
+    frame_window: 80                 # the next view is sampled from this many neighbours in ranking.npy; uCO3D: 256
     z_far: null                      # null: all depth is used; uCO3D: 256
     has_normals: false
     metres: false
@@ -89,11 +89,11 @@ data:
     z_far: null                      # ignore depth from this many metres on; null: use all
     has_normals: true                # the depth is smooth enough to train normals
     metres: null                     # as of `wai`; null: unless `convert` has made the sequence of images alone
-  image_num_range: [2, 24]           # views of a sample; drawn for each step, as is the image size
-  resolution: [224, 224]             # width and height; null: drawn from the two ranges below
+  image_num_range: [2, 24]           # views of a sample; sampled for each step, as is the image size
+  resolution: [224, 224]             # width and height; null: sampled from the two ranges below
   pixel_count_range: [100000, 255000]
   aspect_ratio_range: [0.5, 2.0]     # width / height
-  num_resolution: -1                 # number of sizes to draw from, new ones in each epoch; -1: all multiples of 14
+  num_resolution: -1                 # number of sizes to sample from, new ones in each epoch; -1: all multiples of 14
   augment: true                      # crops, colours, JPEG artefacts, blur
   aug_focal: 0.9                     # each view keeps 0.9 to 1 of the field of view; 0: all of it
   aug_crop: 16                       # each view is resized to up to 16 pixels more than needed; 0: off
@@ -117,7 +117,7 @@ val:
     folder: 0
   image_num: 8                       # views of a sample
   resolution: []                     # width and height; []: those of data.resolution, or 518 x 336
-  drawn: 4                           # samples of the first set that are drawn at every validation
+  drawn: 4                           # samples of the first set that are plotted at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or class as of data.folder;
@@ -215,7 +215,7 @@ init_section: auto                   # the section of own.yaml to apply: small |
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 preserve: null                       # outputs that stay as in `init`: confidence, whose head is then frozen, and Pi3X's metric_scale, for
                                      # which a frozen copy of the network is the target, at the cost of a forward pass and its memory.
-                                     # null: those that the data cannot judge, as nothing marks the sky or it has no unit; []: none
+                                     # null: those that the data cannot supervise, as nothing marks the sky or it has no unit; []: none
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
 lora_layers: ["*"]                   # the linear layers that get them, by name
 seed: 666                            # of data and initial weights

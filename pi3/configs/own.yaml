@@ -1,9 +1,9 @@
 # Fine-tuning on your own sequences: see docs/fine-tuning.md.
 # python pi3/tools/data.py convert my_capture my_sequences --val 1    COLMAP, Polycam, Record3D, ARKitScenes, TUM
 # python pi3/tools/data.py check my_sequences
-# python pi3/train.py --config pi3/configs/own.yaml data.folder.root=my_sequences
-# It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `init=base` needs no GPU
-# Pi3X, for lengths in metres, and known cameras and depth beside the images: `init=x`
+# python pi3/train.py --config pi3/configs/own.yaml --data my_sequences
+# It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `--init base` needs no GPU
+# Pi3X, for lengths in metres, and known cameras and depth beside the images: `--init x`
 name: pi3_own                        # the run goes to outputs/pi3_own, unless --workspace names another folder
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}
@@ -21,7 +21,7 @@ batch_size: 24
 lr: 1.0e-5
 save_every: 500
 vis_every: 0
-small: &small                        # replaces the above with `init=small`, which needs no GPU
+small: &small                        # replaces the above with `--init small`, which needs no GPU
   data: {resolution: [112, 84], image_num_range: [2, 4], replay: 0.5}
   val: {image_num: 4, samples: {folder: 12}}
   model: {train_conf: false}
@@ -34,7 +34,7 @@ small: &small                        # replaces the above with `init=small`, whi
   amp: off
   checkpointing: false
   workers: 1
-base:                                # with `init=base`, whose encoder stays frozen
+base:                                # with `--init base`, whose encoder stays frozen
   <<: *small
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true

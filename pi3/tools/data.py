@@ -362,11 +362,11 @@ def main() -> None:
     parser = config.parser(__doc__)
     count = config.number(int, 1)
     commands = parser.add_subparsers(dest="command", required=True)
-    command = commands.add_parser("check", help="list unusable frames and draw samples")
+    command = commands.add_parser("check", help="list unusable frames and plot samples")
     add = command.add_argument
     add("root", type=Path, help="data set folder, in any supported format, or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
-    add("--samples", type=count, default=3, help="samples drawn from each split")
+    add("--samples", type=count, default=3, help="samples from each split")
     add("--views", type=config.number(int, 2), default=4, help="views in a sample")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
     add("--invalid_list", help=argparse.SUPPRESS)  # of earlier versions

@@ -1,4 +1,4 @@
-# Other names of the options, from the users' and the published configurations: {other name: option}.
+# Other names of the options, from stereo_v1.json and the published configurations: {other name: option}.
 # null: it means nothing here, and is accepted.
 num_iterations: steps
 lr: optimizer.params.0.lr

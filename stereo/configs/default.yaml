@@ -10,7 +10,7 @@ data:
   # without disparities of the right view, default where stereo_augmentation is true; and own values of the augmentations below.
   datasets:
     - {name: fsd, path: data/fsd}
-  image_sizes: [[736, 320]]          # [width, height] of the crops, multiples of 32; one is drawn for each step
+  image_sizes: [[736, 320]]          # [width, height] of the crops, multiples of 32; one is sampled for each step
   area_range: null                   # alternative to image_sizes, which is then null: range of pixels ...
   aspect_ratio_range: null           # ... and width / height
   image_augmentation: [disparity_stretching, jittering, eraser, misalignment]  # ... flipping, vertical_flipping, right_perturbation
@@ -31,7 +31,7 @@ val:
   pairs: null                        # use only the first N of each data set; null: all
   iters: 32                          # iterations; the weights keep this number for eval.py and infer.py. With `init`, the default
                                      # is the number that those weights hold
-  drawn: 4                           # pairs of the first set that are drawn at every validation
+  drawn: 4                           # pairs of the first set that are plotted at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)
   keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder | FILE.py:NAME;

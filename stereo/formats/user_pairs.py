@@ -147,7 +147,7 @@ def _arrays_of(item: Item) -> Arrays:
     if not isinstance(sparse, int | np.bool_):
         raise item.mistake("sparse", f"is a {type(sparse).__name__}", "True or False")
     maps, others = item.further(_RESERVED, follow=[("H", "W")])
-    if "non_occluded" in item:  # for scoring, and a further key like any other
+    if "non_occluded" in item:  # for scoring, and an extra key like any other
         maps["non_occluded"] = item.array("non_occluded", ("H", "W"), bool)
     _check_twins(item, maps)
     return Arrays(left, right, disparities, bool(sparse), maps, others, item.path)

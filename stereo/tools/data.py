@@ -1,6 +1,6 @@
 """Stereo pairs: check them, convert them to one format, and generate textures to start on.
 
-python stereo/tools/data.py check ROOT             list unusable pairs, draw others
+python stereo/tools/data.py check ROOT             list unusable pairs, plot others
 python stereo/tools/data.py convert ROOT OUT       convert a data set in any known format
 python stereo/tools/data.py recode a.png a.pfm     convert one disparity file
 python stereo/tools/data.py textures OUT           write random textures with exact disparities
@@ -87,7 +87,7 @@ def write_pair(out: Path, name: str, views: list[np.ndarray], truths: list[np.nd
 
 
 def pairs_item(source: str | Path | None = None) -> Item:
-    """A data set in the users' layout, for `Outputs`. Any other pair there would be mixed in."""
+    """A data set in FSD's layout, for `Outputs`. Any other pair there would be mixed in."""
     files = ("left/rgb/*", "right/rgb/*", "left/disparity/*", "right/disparity/*", "names.txt")
     patterns = [part + file for part in ("", "train/", "val/") for file in files]
     return Item("pairs", patterns=patterns, source=source)
@@ -99,7 +99,7 @@ def check_new(out: Path) -> None:
 
 
 def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
-    """Write pairs in the users' layout, `val` of them into OUT/val. Returns the faults."""
+    """Write pairs in FSD's layout, `val` of them into OUT/val. Returns the faults."""
     parts = {"": pairs}
     if val:
         # A name may be that of a folder or of a file in it: the path of the disparities tells
@@ -186,7 +186,7 @@ def main() -> None:
     words = "pixels by which disparities may be negative: the right images are shifted by it"
     form.add_argument("--x_offset", type=natural, default=0, help=words)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    checking = command("check", parents=[form], help="list bad pairs, draw others")
+    checking = command("check", parents=[form], help="list bad pairs, plot others")
     checking.add_argument("--out", default="check.png", help="output image")
     survey.add_options(checking, "exclude")
     add_overwrite(checking)

@@ -69,7 +69,7 @@ def write(out: Path, args: argparse.Namespace) -> None:
         import bpy  # noqa: F401
     except ImportError as error:
         raise SystemExit(
-            f"rooms: Blender draws these scenes ({error}). Install it by `pip install -r"
+            f"rooms: Blender renders these scenes ({error}). Install it by `pip install -r"
             " requirements-rooms.txt` in an environment with Python 3.11."
         ) from None
     if args.workers > 1:  # they inherit the path, on which bpy puts a folder with another bpy

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from runs import metrics, run
+from runs import metrics, run, script
 from systems import NAMES, SYSTEMS, tiny_data
 
 from bench.recipes import configured_step, read_config
@@ -25,17 +25,33 @@ def test_without_a_compiler_the_run_says_why_and_trains_eagerly(name, tmp_path, 
     assert asked == eager
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_bench_compiles_with_the_function_of_the_trainer(name, monkeypatch):
-    calls = []
-    monkeypatch.setattr(f"{name}.train.compile_regions", lambda *args: calls.append(args))
-    monkeypatch.setattr(f"{name}.train.build_state", lambda model, *_: model)
-    model = torch.nn.Linear(1, 1)
-    model.dtype = None
-    options = {"frozen": type("Frozen", (), {"cast": lambda *_: None})()}
-    monkeypatch.setattr("bench.recipes.PARTS", {name: lambda *_: (model, {}, options)})
-    cfg = read_config(name, ["compile=true"])
-    configured_step(name, cfg, "cpu")
-    assert not calls
-    configured_step(name, cfg, "cpu", compiling=True)
-    assert [call[:2] for call in calls] == [(model, cfg)]
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_factory, monkeypatch):
+    regions = []
+
+    def record(function=None, **options):
+        regions.append(getattr(function, "__qualname__", type(function)))
+        return function
+
+    monkeypatch.setattr(torch, "compile", record)
+    monkeypatch.setattr(f"{name}.compiling.report_failures", print)  # it has a global effect
+    options = {"max_steps": 1, "workers": 0, "compile": "true"}
+    options |= {"data.area_range": "[2000,2000]"} if name == "moge" else {}
+    words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
+    script(*words)
+    expected = set(regions)
+    for compiling in (False, True):
+        regions.clear()
+        step, *_ = configured_step(name, read_config(name, words[1:]), "cpu", compiling=compiling)
+        step()
+        assert len(expected) > 1 and set(regions) == (expected if compiling else set())
+
+
+def test_bench_compiles_the_unet(monkeypatch):
+    compiled = []
+    monkeypatch.setattr(torch.nn.Module, "compile", lambda module: compiled.append(module))
+    monkeypatch.setattr("mvdiff.compiling.report_failures", print)
+    cfg = read_config("mvdiff", ["compile=true", "amp=off", "ema=false"])
+    with torch.device("meta"):  # bench/ has it at the published size only
+        states = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]
+    assert compiled == [states[1].model]

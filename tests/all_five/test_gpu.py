@@ -46,7 +46,7 @@ def cases(names=NAMES, **short: str):
 
 
 def program(*words, card: str = "h100", **options) -> str:
-    return run("tests/gpu_programs.py", *words, gpu=card, **options)
+    return run("tests/all_five/gpu_programs.py", *words, gpu=card, **options)
 
 
 @pytest.fixture

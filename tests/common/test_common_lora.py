@@ -21,8 +21,8 @@ def network() -> nn.Module:
 def test_factors_change_nothing_at_first_and_merge_to_what_they_have_learnt():
     model, x = network(), torch.randn(3, 6)
     before = model(x)
-    line = lora.add_lora(model, 2, ["1.*"])
-    assert line == "LoRA of rank 2 on 1 linear layers: 18 trained parameters"
+    lora.add_lora(model, 2, ["1.*"])
+    assert sum(it.numel() for it in model.parameters() if it.requires_grad) == 2 * (5 + 4)
     assert torch.equal(model(x), before)
     nn.init.normal_(model[1][1].lora_B.weight)
     assert (model(x) - before).abs().min() > 1e-3
@@ -36,8 +36,7 @@ def test_factors_change_nothing_at_first_and_merge_to_what_they_have_learnt():
 
 def test_factors_of_unused_parts_are_stored_but_do_not_train():
     model = network()
-    line = lora.add_lora(model, 2, ["*"], unused=[model[1]])
-    assert line == "LoRA of rank 2 on 1 linear layers: 22 trained parameters"
+    lora.add_lora(model, 2, ["*"], unused=[model[1]])
     trained = [name for name, value in model.named_parameters() if value.requires_grad]
     assert trained == ["0.lora_A.weight", "0.lora_B.weight"]
     assert "1.1.lora_A.weight" in model.state_dict()

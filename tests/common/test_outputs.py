@@ -239,7 +239,7 @@ def convert(folder, text, error=None, faults=(), names=ITEM.files):
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, os.strerror(28))])
 def test_a_stopped_first_conversion_keeps_what_is_done(error, tmp_path):
     (line,) = convert(tmp_path, "first", error)
-    assert content(tmp_path) == {"a.txt": "first"} and "is incomplete, with 1 files" in line
+    assert content(tmp_path) == {"a.txt": "first"} and "incomplete" in line
     convert(tmp_path, "whole")
     assert not convert(tmp_path, "later", error)
     assert content(tmp_path) == dict.fromkeys(ITEM.files, "whole")

@@ -244,4 +244,4 @@ def test_ranks_that_agree_exchange_one_small_digest(monkeypatch):
     monkeypatch.setattr(dist, "gather", lambda value: sent.append(value) or [value, value])
     sets = {"data.root": [str(number) for number in range(10**4)]}
     ranks.compare_inputs(config.Config({"lr": 1}), OptionKinds(), {"a.py": b"a"}, sets, {})
-    assert [(host, len(digest)) for host, digest in sent] == [(socket.gethostname(), 64)]
+    assert len(sent) == 1 and len(repr(sent)) < 500

@@ -26,8 +26,8 @@ CHANGES_OF_LBM = (
     "Another optimizer",
 )
 OWN_DATA = "Your own data set"
-FURTHER_LABEL = "A segmentation head on a further label"
-FURTHER_INPUT = "Sparse depth as a further input"
+FURTHER_LABEL = "A segmentation head on an extra label"
+FURTHER_INPUT = "Sparse depth as an extra input"
 DEPTH_ERROR = "val/depth_scale_invariant.rel"
 
 

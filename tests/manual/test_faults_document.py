@@ -5,10 +5,6 @@ import re
 from runs import ROOT
 
 TESTS = {  # by the fault's name on the page
-    "stop and resume": [
-        "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
-        "test_faults.py::test_one_process_goes_on_where_it_was",
-    ],
     "`kill -9`, even during a save": [
         "test_faults.py::test_killed_at_any_moment_the_run_comes_back_bit_for_bit",
         "test_common_checkpoint.py::test_kill_9_at_every_stage_of_a_save",
@@ -86,20 +82,9 @@ TESTS = {  # by the fault's name on the page
         "test_faults.py::test_drifting_ranks_are_found_and_nothing_is_saved",
         "test_common_dist.py::test_checksum_sees_any_bit_and_the_order",
     ],
-    "the nodes differ in code, options, data or initial weights": [
-        "test_ranks.py::test_a_difference_is_named_on_all_ranks_before_anything_is_written",
-        "test_ranks.py::test_an_edited_file_ends_both_nodes_with_one_line",
-    ],
-    "few samples for many GPUs": [
-        "test_faults.py::test_small_data_sets_give_all_ranks_the_same_steps"
-    ],
     "another number of processes": [
         "test_faults.py::test_world_size_may_change",
         "test_common_data.py::test_a_step_has_the_same_positions_for_any_world_size",
-    ],
-    "another number of loader workers": [
-        "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
-        "test_common_data.py::test_batches_are_bit_identical_for_any_number_of_workers",
     ],
     "`/dev/shm` is full": ["test_clusters.py::test_batches_arrive_although_dev_shm_is_full"],
     "a file system without `fsync` or `mmap`": [
@@ -133,7 +118,6 @@ TESTS = {  # by the fault's name on the page
         "test_common_checkpoint.py::test_weights_that_lie_are_refused_by_name",
         "test_mvdiff_model.py::test_hostile_and_damaged_weights_are_refused_by_name",
     ],
-    "thousands of steps": ["test_faults.py::test_memory_and_files_stay_flat_over_2000_steps"],
 }
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 
@@ -141,7 +125,7 @@ PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 def test_every_fault_has_tests_that_exist():
     table = PAGE.split("| fault | result |\n|---|---|\n")[1].split("\n\n")[0]
     faults = re.findall(r"^\| (.*?) \| .+ \|$", table, re.M)
-    assert faults == list(TESTS) and len(faults) == 31 and all(TESTS.values())
+    assert faults == list(TESTS) and len(faults) == 26 and all(TESTS.values())
     named = [name.split("::") for names in TESTS.values() for name in names]
     assert len(named) >= 40
     for file, test in named:

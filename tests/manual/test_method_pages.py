@@ -32,9 +32,10 @@ def keys_of(tree: dict, prefix: str = "") -> set[str]:
     return keys
 
 
-def test_the_readme_links_the_page(folder: str):
-    readme = (ROOT / folder / "README.md").read_text("utf-8")
-    assert "](docs/method.md)" in readme.split("\n## What it computes\n")[1].split("\n## ")[0]
+def test_both_readmes_link_the_page(folder: str):
+    for home in (ROOT, ROOT / folder):
+        links = re.findall(r"\]\(([^)#]+)", (home / "README.md").read_text("utf-8"))
+        assert page_of(folder) in [home / link for link in links]
 
 
 def test_links_lead_to_files_and_headings(folder: str):

@@ -123,7 +123,7 @@ def test_different_trainings_have_different_workspaces():
 
 def test_only_the_official_commands_use_aliases():
     used = []
-    for system, words in trainings(without_section="Official commands"):
+    for system, words in trainings(without_section="Commands of other trainers"):
         names = {word[2:] for word in words if word.startswith("--")}
         names -= {"lr", "encoder_lr"}  # our own short forms in moge and stereo
         used += [f"{system} --{name}" for name in names & aliases(system).keys()]

@@ -1,6 +1,6 @@
 """The parts of test_gpu.py that run inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/gpu_programs.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/all_five/gpu_programs.py FUNCTION ARGUMENTS
 """
 
 import copy
@@ -9,7 +9,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT))
 
 import numpy as np

@@ -1,6 +1,6 @@
 """The gradient of each loss term in 16 bits against float32, on the first batch of a training.
 
-python tests/pretended_gpu.py tests/precision.py SYSTEM OPTIONS OF ITS train.py
+python tests/pretended_gpu.py tests/all_five/precision.py SYSTEM OPTIONS OF ITS train.py
 
 The last line is JSON: {precision: {term: [cosine, ratio of the norms]}}.
 """
@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 import torch
 

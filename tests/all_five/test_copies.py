@@ -1,11 +1,11 @@
-"""Files that stand in several folders are byte-identical. `python tests/test_copies.py --fix FILE`
+"""Copies in several folders are byte-identical. `python tests/all_five/test_copies.py --fix FILE`
 copies FILE over its twins.
 """
 
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 TWINS = [
     ["stereo/nets/dinov2.py", "moge/nets/dinov2.py", "pi3/nets/dinov2.py"],
     ["moge/nets/timm_vit.py", "pi3/nets/timm_vit.py"],
@@ -20,7 +20,7 @@ def test_twins_are_identical():
         first = (ROOT / names[0]).read_bytes()
         for name in names[1:]:
             assert (ROOT / name).read_bytes() == first, (
-                f"{name} differs from {names[0]}: run tests/test_copies.py --fix FILE"
+                f"{name} differs from {names[0]}: run tests/all_five/test_copies.py --fix FILE"
             )
 
 

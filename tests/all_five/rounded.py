@@ -1,6 +1,6 @@
 """The parts of test_weights_once.py that run inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/rounded.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/all_five/rounded.py FUNCTION ARGUMENTS
 """
 
 import copy
@@ -12,7 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))
+sys.path += map(str, Path(__file__).resolve().parents[1:3])
 
 import numpy as np
 import torch
