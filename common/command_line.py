@@ -170,7 +170,9 @@ def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None])
 def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None]) -> None:
     """Warn of each typed option that another one makes ineffective. idle: the folder's own."""
     typed = {it.key: it.value for it in cfg.given if it.typed}
-    changed = [key for key, value in typed.items() if value != config.find(cfg.defaults, key)]
+    before = {key: config.find(cfg.defaults, key) for key in typed}
+    before |= {it.key: it.value for it in cfg.given if not it.typed}
+    changed = [key for key in typed if typed[key] != before[key]]
     for patterns, reason in [*_idle_in_all(cfg), *idle]:
         if keys := [key for key in changed if matches(key, patterns.split())]:
             verb = "has" if len(keys) == 1 else "have"

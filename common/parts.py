@@ -118,7 +118,7 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
             counts[row] += weight.numel()
 
     rows = [["part", "parameters", "peak learning rate", "weights"]]
-    titles = list(dict.fromkeys(title for title, _, _ in counts))
+    titles = [*parts.titles, *(title for title, _, _ in counts)]
     idle = []
     for title, origin, rate in sorted(counts, key=lambda row: titles.index(row[0])):
         is_new = origin in _UNTRAINED

@@ -130,7 +130,7 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
     rate = cfg.last_given("optimizer.params.0.lr")
     if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
         remedy = "--encoder_lr sets the rate of the encoder and its LoRA factors"
-        warn(f"WARNING: --lr has no effect, as nothing trains at {rate.key}: {remedy}")
+        warn(f"WARNING: --lr has no effect, as no parameter of its group trains: {remedy}")
 
 
 def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:

@@ -12,7 +12,7 @@ These are the published network, losses and optimizer with simpler augmentation:
 reproduce the paper. The differences that change the trained model:
 - crops are centred and keep 60 to 100 % of the image: no perspective crops; only brightness and
   gamma change: no contrast, saturation, hue, JPEG, blur or noise; far depth is not clamped
-- images are sampled with replacement from one folder of one label type, not from a weighted mixture;
+- images are sampled with replacement from one folder of one label type, not a weighted mixture;
   a view without depth is not resampled
 - with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
   which needs the sky marked as infinite

@@ -39,7 +39,7 @@ base:                                # with `--init base`, whose encoder stays f
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true
   batch_size: 8
-  validate_every: 100
+  epochs: 2                          # on 30 frames, 300 steps overfit the cameras: with more data, raise --steps
 base_until_0_10:                     # only to resume the runs of those versions
   <<: *small
   data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5}

@@ -13,7 +13,7 @@ from systems import NAMES
 
 from common.record import training_options
 
-COMMON = "init=small val=null steps=2 workers=0 data.check=false data.replay=0 accumulation=1"
+COMMON = "init=small val=null steps=2 workers=0 data.check=false data.replay=0"
 SHORT = {
     "lbm": "batch_size=1 data.frames=2 data.points=16 model.input_size=[64,64]",
     "stereo": "batch_size=1 train_iters=2 data.image_sizes=[[64,64]]",
@@ -46,9 +46,9 @@ NOT_TRIED = {
 }
 # For the others, a switch is flipped and a number is halved
 VALUES = {
-    "steps": 3, "batch_size": 4, "accumulation": 2, "total_batch_size": 6, "seed": 5,
+    "steps": 300, "batch_size": 4, "accumulation": 2, "total_batch_size": 6, "seed": 5,
     "grad_clip": 1e-6, "clip_loss": 1e-6, "*weight_decay": 0.9, "betas": [0.5, 0.9], "eps": 1e-3,
-    "ema_decay": 0.01, "warmup_steps": 1, "lr_scheduler": "constant", "*lr_lambda": "0.3",
+    "ema_decay": 0.01, "warmup_steps": 1, "lr_scheduler": "constant", "*lr_lambda": "1/3",
     "optimizer.type": "SGD", "bn": "train", "trained_stages": 1, "amp_dtype": "bf16",
     "train_visibility": False, "lora_layers": ["*1*"], "trainable_modules": ["joint_mid"],
     "preserve": ["mask"], "low_resolution_training_steps": 5, "conf_target": "exp",
@@ -65,6 +65,8 @@ VALUES = {
     "noise.drop_rate": 0.0, "noise.drop_rule": "both", "noise.drop_type": "drop_independent",
     "loss.snr_gamma": 0.01, "loss.snr_rule": "paper",
 }  # fmt: skip
+# Options that need more than the smallest run to show
+WITH = {"scale_lr": ["batch_size=2"], "data.clip_resize": ["data.resolution=64"]}
 REFUSED = {"stereo data.area_range", "pi3 preserve"}
 REFUSED_WITH_LORA = {"moge freeze_encoder", "mvdiff trainable_modules"}
 
@@ -86,6 +88,8 @@ def another(name: str, key: str, value, lora: int | None):
 def test_every_option_acts_or_is_reported(name, lora, tmp_path, tmp_path_factory):
     data = generated(tmp_path_factory, name, *SCENES[name].split())
     words = f"--config {name}/configs/own.yaml {COMMON} {SHORT[name]} lora={lora or 'null'}".split()
+    (tmp_path / "short.yaml").write_text("accumulation: 1")  # typed, it excludes total_batch_size
+    words += [f"config={tmp_path}/short.yaml"]
     words += [f"data={data}", f"workspace={tmp_path / 'run'}", "max_steps=2"]
 
     def train(*more: str) -> tuple[str, str]:
@@ -106,16 +110,23 @@ def test_every_option_acts_or_is_reported(name, lora, tmp_path, tmp_path_factory
     found = {"act": [], "are reported": [], "are refused": [], "are wrong": []}
     for key, value in options.items():
         word = f"{key}={json.dumps(another(name, key, value, lora))}"
-        word = word if "[" in word or "lambda" in word else word.replace('"', "")
+        word = word if "[" in word else word.replace('"', "")
         if f"{name} {key}" in REFUSED | (REFUSED_WITH_LORA if lora else set()):
             assert key in script(f"{name}/train.py", *words, word, code=2).splitlines()[-1]
             found["are refused"].append(key)
             continue
-        weights, output = train(word)
-        is_reported = bool(re.search(rf"WARNING: (?=.* no effect, as).*{re.escape(key)}", output))
-        if is_reported == (weights == usual):
+        try:
+            weights, output = train(*WITH.get(key, []), word)
+        except AssertionError as error:  # report all of them at once
+            found["are wrong"].append(f"{word}: {str(error).splitlines()[-1]}")
+            shutil.rmtree(tmp_path / "run", ignore_errors=True)
+            continue
+        shown = "--lr" if key == "optimizer.params.0.lr" else re.escape(key)
+        is_reported = bool(re.search(rf"WARNING: .*{shown}.* no effect, as", output))
+        before = train(*WITH[key])[0] if key in WITH else usual
+        if is_reported == (weights == before):
             found["are reported" if is_reported else "act"].append(key)
         else:
             found["are wrong"].append(word)
     print(name, f"lora={lora}:", ", ".join(f"{len(keys)} {it}" for it, keys in found.items()))
-    assert not found["are wrong"], found["are wrong"]
+    assert not found["are wrong"], "\n".join(found["are wrong"])
