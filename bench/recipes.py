@@ -263,7 +263,7 @@ def _teacher(system: str, model: nn.Module, cfg: Config) -> nn.Module | None:
     """That of a fine-tuning, see preserve.py, as if the data had no unit. Sets `cfg.preserve`."""
     outputs = []
     if system == "moge":
-        outputs = [name for name in ("normal", "metric_scale") if has_output(model, name)]
+        outputs = [name for name in ("mask", "normal", "metric_scale") if has_output(model, name)]
     is_pi3x = system == "pi3" and cfg.model.network == "pi3x" and not cfg.conf_freeze
     if is_pi3x and cfg.init != "official":  # Pi3 has no scale to preserve
         outputs = ["metric_scale"]

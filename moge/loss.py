@@ -25,6 +25,7 @@ MIN_PIXELS = 32  # of a patch
 CANDIDATES = 4096  # pixels of an image among which anchors are drawn by importance
 NEIGHBOURS = 64  # pixels that are looked at to tell how dense the surface is around a candidate
 _ACCEPTED = 0.7  # a mask above this is safely valid: the threshold is 0.5
+_HOLD_MASK = 0.1  # at 0, a fifth of the sky is lost after lidar; at 1, holes close slowly
 _DENSE = 0.02  # share of an image's pixels that must have a normal, to supervise normals
 _LOGGED = ("label_type", "name", "path", "set", "bad")  # lists of a batch that are not the user's
 
@@ -464,9 +465,14 @@ def protecting_losses(
 ) -> dict[str, Tensor]:
     """`preserving_losses` only where there is no ground truth. lacking: see `lacking_labels`."""
     if "mask" in lacking:
-        out = out | {"mask": torch.where(batch["depth"].isfinite(), first["mask"], out["mask"])}
+        is_hole = batch["depth"].isfinite() & (first["mask"] < _ACCEPTED)
+        is_near = F.max_pool2d(is_hole.float(), 7, stride=1, padding=3) > 0  # depth may be sparse
+        out = out | {"mask": torch.where(is_near, first["mask"], out["mask"])}
     terms = preserving_losses(out, first, list(lacking))
-    return {f"preserve_{name}": terms[f"preserve_{name}"] * lacking[name] for name in lacking}
+    for name, images in lacking.items():
+        weight = _HOLD_MASK if name == "mask" else 1.0
+        terms[f"preserve_{name}"] = weight * images * terms[f"preserve_{name}"]
+    return terms
 
 
 def _log_size(out: dict, valid: Tensor) -> Tensor:

@@ -579,8 +579,8 @@ def _with_preserved(model: MoGe, recipe: Recipe) -> Recipe:
 
 
 def _teacher(model: MoGe, recipe: Recipe, saved: dict[str, Any]) -> MoGe | None:
-    """A frozen copy of the initial weights, to hold normals and scale. The mask needs none."""
-    if not {*recipe["preserve"], *recipe.get("protect", [])} - {"mask"}:
+    """A frozen copy of the initial weights, to hold the outputs that lack labels."""
+    if not (recipe.get("protect") or set(recipe["preserve"]) - {"mask"}):
         return None
     frozen = {id(value): value for value in model.parameters() if not value.requires_grad}
     teacher = copy.deepcopy(model, frozen).eval().requires_grad_(False)

@@ -1,9 +1,9 @@
 """Fine-tuning without damage to the outputs that the data cannot supervise.
 
 By default the outputs of the initial weights are "protected", image by image: every label trains.
-Normals and the metric scale drift with the layers below them if no loss holds them, so an image
-that lacks them takes the prediction of a frozen copy of the initial weights, the teacher. For the
-mask, see `loss.with_sky_protected`. The outputs in the option `preserve` ignore all labels instead.
+An output drifts with the layers below it if no loss holds it, so an image without its labels takes
+the prediction of a frozen copy of the initial weights, the teacher. Measured depth still closes
+holes in the mask. The outputs in the option `preserve` ignore all labels instead.
 """
 
 import copy
@@ -106,7 +106,7 @@ def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> di
     found = {}
     for name in state.protected:
         found[name] = lacking[name] | torch.tensor([name not in it for it in trained])
-    return found if any(found[name].any() for name in found if name != "mask") else {}
+    return found if any(images.any() for images in found.values()) else {}
 
 
 @contextmanager
@@ -163,10 +163,10 @@ def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
 def open_teacher(
     cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
 ) -> MoGe | None:
-    """A frozen copy of the run's initial weights, if it preserves more than the mask. They are kept
+    """A frozen copy of the run's initial weights, if any output needs one. They are kept
     in start.pt. resumed: the folder of the checkpoint that the run continues from.
     """
-    if not set(cfg.preserve or state.protected) - {"mask"}:
+    if not (state.protected or set(cfg.preserve or ()) - {"mask"}):
         return None
     frozen = {id(value): value for value in state.model.parameters() if not value.requires_grad}
     teacher: Any = copy.deepcopy(state.model, frozen).eval().requires_grad_(False)

@@ -50,7 +50,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     assert "own: the depth is metric" in output and "no loss has trained" not in output
     row = metrics(tmp_path)[1]
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
-    assert row["loss/mask"] > 0 and "loss/preserve_normal" not in row
+    assert row["loss/mask"] > 0 and row["loss/preserve_normal"] == 0
     assert "loss/mask_l2" not in row
     assert "error of the depth in metres, 1 own" in output
     assert "error of the normals, 1 own" in output

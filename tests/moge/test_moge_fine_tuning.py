@@ -144,7 +144,7 @@ def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):
     words = "data.datasets.0.depth_unit=1 val.datasets=[] steps=8 data.replay=0.5"
     fine_tune(init, images, tmp_path, *words.split(), f"data.replay_from={lidar}")
     rows = [metrics(tmp_path)[step] for step in range(1, 9)]
-    kinds = {("loss/preserve_normal" in row, row["loss/metric_scale"] > 0) for row in rows}
+    kinds = {(row.get("loss/preserve_normal", 0) > 0, row["loss/metric_scale"] > 0) for row in rows}
     # A random network's points may not align, which leaves no scale to learn
     assert kinds - {(False, False)} == {(True, False), (False, True)}
     assert "preserve: null" in (tmp_path / "config.yaml").read_text()
