@@ -117,7 +117,10 @@ class Validation:
                 self.sets["reference"] = reference
         if begins:
             self._score_baseline()
-            initial = self.refinement.initial() if self.refinement else {}
+            try:
+                initial = self.refinement.initial() if self.refinement else {}
+            except FileNotFoundError:  # resumed at step 0, and the run has warned of its `init`
+                initial = self.state.inference
             progress.initial = dict(initial) if initial.get("refine") else {}
         match_best(self.checkpoints, progress, step)
         if not self._has_same_options:  # now, as progress.json is about to name today's

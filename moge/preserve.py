@@ -102,7 +102,7 @@ def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> di
     if not (state.protected and state.teacher):
         return {}
     lacking = lacking_labels(batch["depth"]) | {"metric_scale": ~batch["is_metric"]}
-    trained = [_trained_by(cfg.loss[label]) for label in batch["label_type"]]
+    trained = [{"mask", *_trained_by(cfg.loss[label])} for label in batch["label_type"]]
     found = {}
     for name in state.protected:
         found[name] = lacking[name] | torch.tensor([name not in it for it in trained])

@@ -34,6 +34,7 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
         return function
 
     monkeypatch.setattr(torch, "compile", record)
+    monkeypatch.setattr("moge.compiling._compiled", record)  # without its cache
     monkeypatch.setattr(f"{name}.compiling.report_failures", print)  # it has a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
     options |= {"data.area_range": "[2000,2000]"} if name == "moge" else {}
