@@ -339,6 +339,8 @@ class Validation:
             table += aligned(found.table(self.measures))
             if found.step:  # else no weights have beaten the initial ones, and the verdict says why
                 verdict = found.verdict(self.measures) + self.progress.doubts(with_own=False)
+            elif not found.refine:
+                table.append(found.verdict(self.measures))
         for line in filter(None, [*table, verdict]):
             self.log.text(line)
         self.save(verdict)
