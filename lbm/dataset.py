@@ -29,7 +29,7 @@ from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, ph
 from .clips import ClassClips, Clip
 from .readers import list_sequences, load_frames, load_tracks
 
-_WAY_OUT = "`python lbm/tools/data.py check` plots it; data.check false trains anyway"
+_WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
 
 
 class FolderClips:

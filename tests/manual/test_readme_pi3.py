@@ -102,7 +102,8 @@ def test_every_command_runs(place, monkeypatch):
             if "train_pi3" in text:
                 words += ["val.samples.scannet=1", "val.samples.co3d=1"]
             else:
-                words += ["val.samples.folder=2" if "folder" in text else "val.samples.tartanair=2"]
+                is_own = "own.yaml" in text or "folder" in text
+                words += ["val.samples.folder=2" if is_own else "val.samples.tartanair=2"]
         elif script == "pi3/eval.py":
             words += ["--width", "56", "--max_points", "500", "--min_frames", "2"]
         elif script == "pi3/infer.py":

@@ -21,7 +21,7 @@ LEFT, RIGHT, TRUTH = textured_pair(np.random.default_rng(0), (64, 96))
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory):
-    """Pairs, and `run`: a copy of base, fine-tuned for a step."""
+    """Pairs, and `run`: a copy of base, fine-tuned for a step. It is better without SGBM."""
     place = tmp_path_factory.mktemp("settings")
     for part in ("train", "val"):
         write_pair(place / part, "0", [LEFT, RIGHT], [TRUTH])
@@ -49,9 +49,9 @@ def test_the_table_names_the_options_that_reproduce_it(place):
     assert options == "--no-refine --scale 1 --max_disparity 64".split()
     best = min(row["val/epe"] for row in metrics(place / "run").values())
     assert evaluate(place, place / "run", *options)[0] == pytest.approx(best, rel=1e-6)
-    refined, output = evaluate(place, place / "run")
-    assert "iters 2 (from the weights), refine on (from the weights)" in output
-    assert refined != pytest.approx(best, rel=1e-3)
+    refined, output = evaluate(place, place / "run", "--refine")
+    assert "iters 2 (from the weights), refine on (option)" in output
+    assert refined > 1.01 * best
 
 
 def test_infer_follows_the_weights_unless_told_otherwise(place, tmp_path):
@@ -63,7 +63,8 @@ def test_infer_follows_the_weights_unless_told_otherwise(place, tmp_path):
     model = load_model(place / "run")
     alone = model.infer(LEFT, RIGHT)
     assert np.array_equal(alone, model.infer(LEFT, RIGHT, iters=2))
-    assert np.array_equal(infer(), baselines.refine(LEFT, RIGHT, alone))
+    assert np.array_equal(infer(), alone)
+    assert np.array_equal(infer("--refine"), baselines.refine(LEFT, RIGHT, alone))
     once = model.infer(LEFT, RIGHT, iters=1)
     assert np.array_equal(infer("--iters", 1, "--no-refine"), once) and (once != alone).any()
 
@@ -85,8 +86,8 @@ def test_included_weights_keep_their_defaults_under_any_name(place):
 
 
 def test_a_run_inherits_the_settings_and_resumes_without_its_init(place):
-    shutil.copy(place / "run/checkpoint/best.pt", place / "start.pt")
-    words = f"init={place}/start.pt", "steps=2", "val.datasets=[]"
+    shutil.copy(place / "run/checkpoint/00000001.pt", place / "start.pt")
+    words = f"init={place}/start.pt", "init_section=none", "steps=2", "val.datasets=[]"
     assert "val.iters is 2, from the weights" in train(place, "next", *words, "max_steps=1")
     (place / "start.pt").unlink()
     assert "config changed: val" not in train(place, "next", *words)
@@ -107,4 +108,4 @@ def test_plain_keeps_the_settings_of_its_init(place):
     init = place / "run/checkpoint/best.pt"
     words = "--tiny --steps 1 --batch_size 1".split()
     script("stereo/plain.py", place, place / "plain", "--init", init, *words)
-    assert load_model(place / "plain").inference_settings == {"iters": 2, "refine": True}
+    assert load_model(place / "plain").inference_settings == {"iters": 2, "refine": False}
