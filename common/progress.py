@@ -308,7 +308,8 @@ class Progress:
         if worse:
             text += f". Worse than before: {'; '.join(worse)}"
         if better:
-            text += f". {self.baseline['name']} is still better: {', '.join(better)}"
+            than = " than the network alone" if self.compared else ""
+            text += f". {self.baseline['name']} is still better{than}: {', '.join(better)}"
         if self.count["own"] < FEW:
             few = f"only {self.count['own']} own samples are held out"
             text += f". WARNING: {few}, and the scores of fewer than {FEW} are mostly chance"

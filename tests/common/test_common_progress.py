@@ -65,6 +65,8 @@ def test_every_measure_that_got_worse_is_named():
     assert "Worse than before: AJ of own samples, 10.9 to 10; AJ of reference, 45.9 to" in verdict
     assert "SGBM is still better: error 10 %" in verdict and "AJ 5" not in verdict
     assert "WARNING: only 1 own samples are held out" in verdict
+    progress.compared = {"refine": True}  # the refined network may well beat the baseline
+    assert "SGBM is still better than the network alone" in progress.verdict()
 
 
 def test_there_is_no_verdict_without_a_score_after_the_start():

@@ -94,7 +94,6 @@ def test_every_command_runs(place):
         "data/tiny/moge": place / "my_set",
         "data/my_set": place / "my_set",
         "data/my_rgbd": place / "my_rgbd",
-        "data/converted": place / "converted",
         "data/own": place / "own",
         "moge/configs/eval.json": place / "eval.json",
         "workspace/": f"{place}/workspace_",
@@ -137,7 +136,7 @@ def test_every_command_runs(place):
     assert (place / "geometry/panorama/distance.npy").exists()
     assert (place / "check.png").exists() and list((place / "pictures").glob("*.jpg"))
     assert list((place / "look").rglob("pointcloud.ply"))
-    assert read_index(place / "converted") == ["my_rgbd/000", "my_rgbd/001"]
+    assert read_index(place / "own") == ["my_rgbd/000", "my_rgbd/001"]
     assert (place / "workspace_finetune/checkpoint/00000001.pt").exists()
 
     # the published form, by the snippet
