@@ -279,7 +279,7 @@ def parse(
         files[path] = read(path if path.exists() or not in_project.exists() else in_project)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: it changes none of the defaults")
-    section = _choose_section(defaults, files, words, shared)
+    section = _choose_section(defaults, files, words, aliases, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
@@ -323,7 +323,11 @@ def parse(
 
 
 def _choose_section(
-    defaults: Config, files: dict[Path, Config], words: list[tuple[str, str]], shared: Shared | None
+    defaults: Config,
+    files: dict[Path, Config],
+    words: list[tuple[str, str]],
+    aliases: dict,
+    shared: Shared | None,
 ) -> str | None:
     """The section of the config files that applies; None if they have none."""
     if not any(name in tree for tree in files.values() for name in sections.NAMES):
@@ -331,6 +335,9 @@ def _choose_section(
     options = dict(defaults)
     for tree in files.values():
         options |= tree
+        for name, value in flatten(tree).items():
+            if aliases.get(name) and value is not None:
+                options[aliases[name]] = value
     options |= {key: wrap(value_of(text, "")) for key, text in words}
     return sections.choose(options, read, shared.ancestor_of if shared else None)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from itertools import accumulate
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -40,9 +41,13 @@ class Origins:
         return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
 
 
+# Not an attribute of the model, which may be pickled, or a user's own class
+_origins: WeakKeyDictionary[nn.Module, Origins] = WeakKeyDictionary()
+
+
 def origins_of(model: nn.Module) -> Origins:
     """The record that the code which loads a model's weights fills in."""
-    return vars(model).setdefault("origins", Origins())
+    return _origins.setdefault(model, Origins())
 
 
 def new_parameters(model: nn.Module, saved: Saved | None) -> list[str]:

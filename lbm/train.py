@@ -94,6 +94,7 @@ def main() -> None:
     warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
     state.protected = protected if cfg.train_visibility is None else []
+    visibility.describe(state)
 
     # Resume
     step = run.restore(state)

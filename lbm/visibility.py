@@ -14,6 +14,7 @@ import numpy as np
 from common.config import Config
 from common.log import Logger
 from common.saved import Saved
+from common.state import TrainState
 
 from .dataset import KubricDataset, clips_of
 
@@ -38,6 +39,11 @@ def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
     """For `Run.protected`: the visibility, if a new run starts from weights."""
     is_fine_tuning = not saved.resumes if saved else cfg.init
     return ["visibility"] if is_fine_tuning and cfg.train_visibility is None else []
+
+
+def describe(state: TrainState) -> None:
+    if "visibility" in state.protected:
+        state.log.text("rare hidden points get more weight; train_visibility=true turns that off")
 
 
 def untrained(read: _Read) -> _Read:

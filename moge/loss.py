@@ -398,7 +398,7 @@ def normal_map_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Squared error of the raw mask of version 1: 1 where there is depth, 0 in the sky."""
     mask = output(out, "mask")
-    error = truth["depth_mask_fin"] * (1 - mask).square() + truth["depth_mask_inf"] * mask.square()
+    error = _trained_as_valid(truth) * (1 - mask).square() + truth["depth_mask_inf"] * mask.square()
     return {"loss": error.mean((1, 2))}
 
 
@@ -406,10 +406,14 @@ def mask_l2_loss(out: dict, truth: dict) -> dict[str, Tensor]:
 @region
 def mask_bce_loss(out: dict, truth: dict) -> dict[str, Tensor]:
     """Binary cross-entropy of the mask of version 2, where there is depth and in the sky."""
-    target = truth["depth_mask_fin"]
+    target = _trained_as_valid(truth)
     logit = output(out, "mask_logit")
     error = F.binary_cross_entropy_with_logits(logit, target.float(), reduction="none")
     return {"loss": (error * (target | truth["depth_mask_inf"])).mean((1, 2))}
+
+
+def _trained_as_valid(truth: dict) -> Tensor:
+    return truth.get("trained_as_valid", truth["depth_mask_fin"])  # see `with_sky_protected`
 
 
 @in_float32
@@ -456,7 +460,7 @@ def with_sky_protected(out: dict, batch: dict) -> dict:
     """
     has_sky = batch["depth_mask_inf"].flatten(1).any(1)[:, None, None]
     is_hole = batch["depth"].isfinite() & (out["mask"] < _ACCEPTED)
-    return batch | {"depth_mask_fin": batch["depth_mask_fin"] & (has_sky | is_hole)}
+    return batch | {"trained_as_valid": batch["depth_mask_fin"] & (has_sky | is_hole)}
 
 
 @in_float32

@@ -214,7 +214,7 @@ class EncoderV2(nn.Module):
     """
 
     # Set on two encoders with the same frozen DINOv2: the first to run leaves its layers here
-    shared: list | None = None
+    shared_layers: list | None = None
 
     def __init__(
         self,
@@ -238,14 +238,15 @@ class EncoderV2(nn.Module):
 
     def forward(self, image: Tensor) -> tuple[Tensor, Tensor]:
         """Images (B, 3, H, W) in 0..1 -> features (B, dim_out, h, w) and class token (B, D)."""
-        if self.kept is not None and self.training:
+        in_step = self.training or self.shared_layers is not None  # a teacher is in eval mode
+        if self.kept is not None and in_step:
             layers = self.kept.find(image.to(self.image_mean.dtype), self.layers)
-        elif self.shared and not image.requires_grad:
-            layers = self.shared.pop(0)
+        elif self.shared_layers and not image.requires_grad:
+            layers = self.shared_layers.pop(0)
         else:
             layers = self.layers(image)
-            if self.shared is not None:
-                self.shared.append(layers)
+            if self.shared_layers is not None:
+                self.shared_layers.append(layers)
         features = 0
         for project, (patches, _) in zip(self.output_projections, layers, strict=True):
             features = features + project(patches)

@@ -79,13 +79,14 @@ def outputs_to_protect(
     loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
     rows = [cfg.loss[it.source.label_type] for it in sets.trained]
     has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
-    by_teacher = [name for name in loaded if name != "mask"]
-    if has_own_loss and by_teacher:
+    if not has_own_loss:
+        return loaded
+    has_mask_loss = any("mask" in _trained_by(row) for row in rows)  # else the user's may be one
+    protected = [name for name in loaded if name == "mask" and has_mask_loss]
+    if others := [name for name in loaded if name not in protected]:
         reason = "as a teacher might work against your own loss"
-        remedy = f"preserve=[{','.join(by_teacher)}] turns it on"
-        say(f"{' and '.join(by_teacher)}: not preserved, {reason}; {remedy}")
-        return [name for name in loaded if name == "mask"]
-    return loaded
+        say(f"{' and '.join(others)}: not preserved, {reason}; see the option `preserve`")
+    return protected
 
 
 def describe_preserved(cfg: Config, state: TrainState) -> None:
@@ -117,11 +118,12 @@ def sharing_features(model: Any, teacher: Any) -> Iterator[None]:
     if not is_frozen:
         yield
         return
-    model.encoder.shared = teacher.encoder.shared = []
+    teacher.encoder.kept = model.encoder.kept
+    model.encoder.shared_layers = teacher.encoder.shared_layers = []
     try:
         yield
     finally:
-        model.encoder.shared = teacher.encoder.shared = None
+        model.encoder.shared_layers = teacher.encoder.shared_layers = None
 
 
 def has_output(model: MoGe, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 The values themselves tell, so this also works for copies, conversions, and the results of plain.py
 and of earlier versions. Fine-tuning leaves nearly every tensor strongly correlated with the one
-that it started from. A separate training of the same network does not, even from the same seed.
+that it started from.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from ..weights import read_tensors
 from . import hub, lora
 from .find import find_weights
 
-_RELATED = 0.7  # correlation that two thirds of the tensors must reach
+_RELATED = 0.7  # correlation that two thirds of the tensors must reach; own.yaml leaves 0.99
 
 
 def ancestor_of(name: str, folder: Path, find: Callable[[str], Path] = find_weights) -> str:

@@ -1,6 +1,6 @@
 # One joint training from image-variation weights, with a time step for every view, both
 # conditions dropped together, a sampled latent of the input image.
-# torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --data.root DATA --init variations
+# torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --data DATA --init variations
 data: {pred_type: joint, background: white}
 val: {train_objects: 0, steps: 20, guidance: [1.0], eta: 0.0}
 model: {cd_attention_mid: true}

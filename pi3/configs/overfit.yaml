@@ -1,6 +1,6 @@
 # Overfits a small network to one RGB-D sequence of yours: shows within minutes
 # whether colour, depth, poses and intrinsics belong together. It validates on the same sequence.
-# python pi3/train.py --config pi3/configs/overfit.yaml data.folder.root=my_sequences
+# python pi3/train.py --config pi3/configs/overfit.yaml --data my_sequences
 workspace: workspace/pi3_overfit
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}

@@ -135,3 +135,10 @@ def test_an_export_has_16_iterations(one_step, tmp_path):
 def test_a_named_set_has_its_published_memory(one_step, tmp_path):
     python(*one_step("lbm", SYSTEMS["lbm"].validate))
     assert memory_size(tmp_path / "run", "--dataset", "kinetics") == 36
+
+
+# ------------------------------------------------------------------------------ programs of 0.10
+
+
+def test_training_leaves_the_attributes_of_a_model_alone(one_step):
+    python(PROGRAMS / "own_attributes.py", *one_step("lbm")[1:])

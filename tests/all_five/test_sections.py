@@ -57,6 +57,15 @@ def test_a_run_of_0_10_keeps_its_recipe(name, key, then, tmp_path):
     assert parse(name, tmp_path, f"init={copy}").init_section == "none"
 
 
+def test_a_run_is_found_by_an_alias_in_a_file(tmp_path):
+    (tmp_path / "checkpoint").mkdir()
+    (tmp_path / "checkpoint/00000005.pt").touch()
+    config.save({"init": "base"}, tmp_path / "config.yaml")
+    config.save({"init": "base", "model_save_path": str(tmp_path)}, tmp_path / "mine.yaml")
+    words = ["config=lbm/configs/own.yaml", f"config={tmp_path}/mine.yaml"]
+    assert import_module("lbm.train").parse(words).init_section == "base_until_0_10"
+
+
 def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tmp_path_factory):
     words = "moge/train.py --config moge/configs/own.yaml val=null data.replay=0 data.check=false"
     words += f" workers=0 accumulation=1 data={tiny_data(tmp_path_factory, 'moge')} max_steps=1"

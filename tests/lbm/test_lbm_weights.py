@@ -140,7 +140,8 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
         f"data.replay_from={hidden}",
     )
     for name, (clips, *options) in others.items():
-        fine_tune(clips, refined, tmp_path / name, *options)
+        output = fine_tune(clips, refined, tmp_path / name, *options)
+        assert ("train_visibility=true turns" in output) == (name in ("labelled", "key points"))
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 

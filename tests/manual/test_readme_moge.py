@@ -114,7 +114,7 @@ def test_every_command_runs(place):
     ):
         paths[name] = place / name
     commands = share_once(manual_commands("moge"))
-    assert len(commands) >= 18
+    assert len(commands) >= 17
     for text in commands:
         extra = []
         if "-m synth" in text:

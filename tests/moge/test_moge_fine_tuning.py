@@ -136,8 +136,24 @@ def test_an_image_without_sky_only_closes_holes():
     depth = torch.tensor([[[1, 1, torch.nan, torch.inf]], [[1, 1, torch.nan, 1]]])
     batch = {"depth": depth, "depth_mask_fin": ~depth.isinf(), "depth_mask_inf": depth.isinf()}
     out = {"mask": torch.tensor([0.9, 0.2, 0.2, 0.9]).expand(2, 1, 4)}
-    valid = loss.with_sky_protected(out, batch)["depth_mask_fin"]
+    valid = loss.with_sky_protected(out, batch)["trained_as_valid"]
     assert valid[:, 0].int().tolist() == [[1, 1, 1, 0], [0, 1, 0, 0]]
+
+
+@pytest.mark.parametrize("term, is_held", [("mine", True), ("mask_l2", False)])
+def test_an_own_loss_gets_all_labels(term, is_held, lidar, tmp_path, monkeypatch):
+    """And if it replaces the mask's loss, no teacher works against it."""
+    shares = []
+
+    def my_loss(out, truth):
+        shares.append((truth["depth_mask_fin"].sum() / truth["valid"].sum()).item())
+        return {"loss": out["mask"].mean((1, 2))}
+
+    monkeypatch.setitem(loss.LOSSES, "my_loss", my_loss)
+    mine = f"loss.sfm.{term}={{function: my_loss, weight: 1}}"
+    fine_tune("small", lidar, tmp_path, "data.replay=0", "val=null", "max_steps=1", mine)
+    assert shares == [1]
+    assert ("loss/preserve_mask" in metrics(tmp_path)[1]) == is_held
 
 
 def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):  # noqa: F811
@@ -159,12 +175,14 @@ def test_the_teacher_shares_a_frozen_encoder(init, lidar, tmp_path, monkeypatch)
         return layers(encoder, image)
 
     monkeypatch.setattr(EncoderV2, "layers", counted)
-    words = "val.datasets=[]", "steps=2", "freeze_encoder=true"
+    words = "val.datasets=[]", "steps=2", "freeze_encoder=true", "low_resolution_training_steps=2"
     fine_tune(init, lidar, tmp_path / "shared", *words)
     assert len(calls) == 2
+    fine_tune(init, lidar, tmp_path / "kept", *words, "checkpointing=features", "data.samples=1")
+    assert len(calls) == 3
     monkeypatch.setattr(preserve, "sharing_features", lambda *_: nullcontext())
     fine_tune(init, lidar, tmp_path / "apart", *words)
-    assert len(calls) == 6 and calls[-1] is calls[-2]
+    assert len(calls) == 7 and calls[-1] is calls[-2]
     same_end(tmp_path / "shared", tmp_path / "apart", 2)
 
 
