@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from runs import checkpoint, run, script
+from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
 from common.progress import Measure
@@ -23,8 +23,9 @@ HARMFUL = {
 def words(name, tmp_path, tmp_path_factory):
     """The command that fine-tunes weights which are marked for refinement."""
     system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)
-    script(*system.words(data, tmp_path / "first", {"max_steps": 1, "workers": 0}))
-    marked = checkpoint(tmp_path / "first", 1) | {"inference": {"refine": True, "iters": 2}}
+    train = lambda folder: script(*system.words(data, folder, {"max_steps": 1, "workers": 0}))
+    first = once(tmp_path_factory, f"before_refinement_{name}", train)
+    marked = checkpoint(first, 1) | {"inference": {"refine": True, "iters": 2}}
     torch.save(marked, tmp_path / "init.pt")
     options = {"init": tmp_path / "init.pt", "max_steps": 2, "workers": 0, "val.first": "true"}
     return system.words(data, tmp_path / "run", system.validate, options)

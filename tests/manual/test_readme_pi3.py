@@ -102,7 +102,7 @@ def test_every_command_runs(place, monkeypatch):
             if "train_pi3" in text:
                 words += ["val.samples.scannet=1", "val.samples.co3d=1"]
             else:
-                is_own = "own.yaml" in text or "folder" in text
+                is_own = "my_sequences" in text
                 words += ["val.samples.folder=2" if is_own else "val.samples.tartanair=2"]
         elif script == "pi3/eval.py":
             words += ["--width", "56", "--max_points", "500", "--min_frames", "2"]
