@@ -39,6 +39,8 @@ base:                                # with `--init base`, whose encoder stays f
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true
   batch_size: 8
+  lr: 5.0e-4                         # with the next line, the depth error on a shelf falls from 14.5 to 10.4 %; with neither, to 12.1 %
+  loss: {points: 4.0}
   epochs: 2                          # on 30 frames, 300 steps overfit the cameras: with more data, raise --steps
 base_until_0_10:                     # only to resume the runs of those versions
   <<: *small

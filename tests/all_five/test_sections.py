@@ -38,6 +38,8 @@ def test_descendants_get_the_section_and_other_weights_do_not(name, included, tm
         ("lbm", "trained_stages", None),
         ("stereo", "data.image_sizes", [[128, 96]]),
         ("pi3", "data.resolution", [168, 126]),
+        ("pi3", "lr", 2e-4),
+        ("pi3", "loss.points", 1.0),
     ],
 )
 def test_a_run_of_0_10_keeps_its_recipe(name, key, then, tmp_path):
