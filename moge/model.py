@@ -213,8 +213,7 @@ class EncoderV2(nn.Module):
     keep_features: for a frozen DINOv2 and images that come again: compute its layers once for each.
     """
 
-    # Set on two encoders with the same frozen DINOv2: the first to run leaves its layers here
-    shared_layers: list | None = None
+    keeps_in_eval = False  # true in a teacher, which sees the training images in eval mode
 
     def __init__(
         self,
@@ -238,15 +237,10 @@ class EncoderV2(nn.Module):
 
     def forward(self, image: Tensor) -> tuple[Tensor, Tensor]:
         """Images (B, 3, H, W) in 0..1 -> features (B, dim_out, h, w) and class token (B, D)."""
-        in_step = self.training or self.shared_layers is not None  # a teacher is in eval mode
-        if self.kept is not None and in_step:
+        if self.kept is not None and (self.training or self.keeps_in_eval):
             layers = self.kept.find(image.to(self.image_mean.dtype), self.layers)
-        elif self.shared_layers and not image.requires_grad:
-            layers = self.shared_layers.pop(0)
         else:
             layers = self.layers(image)
-            if self.shared_layers is not None:
-                self.shared_layers.append(layers)
         features = 0
         for project, (patches, _) in zip(self.output_projections, layers, strict=True):
             features = features + project(patches)

@@ -8,7 +8,7 @@ holes in the mask. The outputs in the option `preserve` ignore all labels instea
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from common.weights import fit_weights, matches, read_tensors
 
 from .dataset import MoGeDataset, Source, training_data
 from .loss import lacking_labels
-from .model import MoGe, MoGeV2
+from .model import MoGe
 from .readers import unit_of
 
 # Released versions had these here
@@ -110,22 +110,6 @@ def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> di
     return found if any(images.any() for images in found.values()) else {}
 
 
-@contextmanager
-def sharing_features(model: Any, teacher: Any) -> Iterator[None]:
-    """Run a frozen encoder once for both networks."""
-    is_plain = type(teacher) is MoGeV2 and not teacher.input_keys
-    is_frozen = is_plain and not any(it.requires_grad for it in model.backbone.parameters())
-    if not is_frozen:
-        yield
-        return
-    teacher.encoder.kept = model.encoder.kept
-    model.encoder.shared_layers = teacher.encoder.shared_layers = []
-    try:
-        yield
-    finally:
-        model.encoder.shared_layers = teacher.encoder.shared_layers = None
-
-
 def has_output(model: MoGe, name: str) -> bool:
     """name: mask, normal or metric_scale."""
     if model.version == "v1":
@@ -172,6 +156,9 @@ def open_teacher(
         return None
     frozen = {id(value): value for value in state.model.parameters() if not value.requires_grad}
     teacher: Any = copy.deepcopy(state.model, frozen).eval().requires_grad_(False)
+    if cfg.checkpointing == "features" and teacher.version == "v2":
+        teacher.encoder.kept = state.model.get_submodule("encoder").kept
+        teacher.encoder.keeps_in_eval = True
     path = (resumed or checkpoints.folder) / "start.pt"
     if step and not path.exists():
         state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
@@ -188,6 +175,11 @@ def open_teacher(
 _LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
 _LOOKED_AT = 32  # instances of each data set
 _DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+
+
+def sharing_features(model: Any, teacher: Any) -> AbstractContextManager[None]:
+    """For copies of 0.11's train.py. It does nothing: each network runs its own encoder."""
+    return nullcontext()
 
 
 def choose_preserved(

@@ -299,8 +299,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
             tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
         inputs = further_inputs(state.model, batch)
         with dist.accumulate(net, more=i < count - 1):
-            autocast = torch.autocast(device.type, state.dtype, enabled=state.dtype is not None)
-            with autocast, preserve.sharing_features(state.model, teacher):
+            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
                 first = teacher(image, tokens, **inputs) if teacher else None
                 out = net(image, tokens, **inputs)
             if "mask" in state.protected:

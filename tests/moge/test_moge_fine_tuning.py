@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -166,7 +165,7 @@ def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):
     assert "preserve: null" in (tmp_path / "config.yaml").read_text()
 
 
-def test_the_teacher_shares_a_frozen_encoder(init, lidar, tmp_path, monkeypatch):
+def test_the_teacher_shares_frozen_weights_and_stored_features(init, lidar, tmp_path, monkeypatch):
     calls = []
     layers = EncoderV2.layers
 
@@ -176,14 +175,10 @@ def test_the_teacher_shares_a_frozen_encoder(init, lidar, tmp_path, monkeypatch)
 
     monkeypatch.setattr(EncoderV2, "layers", counted)
     words = "val.datasets=[]", "steps=2", "freeze_encoder=true", "low_resolution_training_steps=2"
-    fine_tune(init, lidar, tmp_path / "shared", *words)
-    assert len(calls) == 2
+    fine_tune(init, lidar, tmp_path / "computed", *words)
+    assert len(calls) == 4 and calls[-1] is calls[-2]
     fine_tune(init, lidar, tmp_path / "kept", *words, "checkpointing=features", "data.samples=1")
-    assert len(calls) == 3
-    monkeypatch.setattr(preserve, "sharing_features", lambda *_: nullcontext())
-    fine_tune(init, lidar, tmp_path / "apart", *words)
-    assert len(calls) == 7 and calls[-1] is calls[-2]
-    same_end(tmp_path / "shared", tmp_path / "apart", 2)
+    assert len(calls) == 5
 
 
 def drift(model, first, data: Path) -> tuple[float, float]:
