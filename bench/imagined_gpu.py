@@ -281,6 +281,8 @@ NO_KERNEL += ("resize",)
 NOTHING = ("device", "dim", "size", "stride", "numel", "sym_", "is_")
 READS_A_PART = ("index", "gather", "embedding", "_embedding_bag", "grid_sampler", "_index_put")
 READS_A_PART += ("scatter",)
+# The host reads a solver's status. linalg.inv, solve and cholesky do so by the last of these
+CHECKED_ON_THE_HOST = ("_linalg_svd", "_linalg_eigh", "linalg_eig", "_linalg_check_errors")
 # {function: the share of a mask that its `nonzero` finds set}. Means of moge's alignments on
 # generated rooms of 790x790, with predictions that are 5 % off; test_bench.py repeats it
 SHARES = {"candidates": 0.6, "survivors": 0.08}
@@ -387,6 +389,8 @@ class Probe(TorchDispatchMode):
                 count = round(first.numel() * SHARES.get(running_line().rpartition(" ")[2], 1))
                 return torch.empty(count, first.dim(), dtype=torch.int64, device="cuda")
             return torch.empty(args[1].numel(), dtype=first.dtype, device="cuda")
+        if name in CHECKED_ON_THE_HOST and first.device.type == "cuda":
+            self.wait(name)
         if name in ("_to_copy", "copy_"):
             source, target = first, kwargs.get("device") or first.device
             waits = not kwargs.get("non_blocking")

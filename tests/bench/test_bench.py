@@ -86,6 +86,7 @@ MOST = {"lbm": (29000, 0), "moge-v1": (7500, 16), "stereo": (24000, 0)}  # launc
 WAITS = {
     "moge/nets/alignment.py candidates: nonzero": "only points with a weight can be anchors",
     "moge/nets/alignment.py survivors: nonzero": "few anchors are left to be solved exactly",
+    "pi3/nets/geometry.py nearest_rotation: _linalg_svd": "PyTorch checks that it has converged",
 }
 
 
@@ -100,6 +101,7 @@ def test_tiny_steps(tmp_path):
     assert {RECIPES[row["recipe"]].system for row in rows} == SYSTEMS.keys()
     for row in rows:
         check(row, TINY[row["recipe"]][1])
+    assert [row["wait_count"] for row in rows if row["recipe"] == "pi3-highres"] == [1]
 
 
 @pytest.mark.slow
