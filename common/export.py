@@ -128,20 +128,38 @@ def compare(path: Path, checks: list[tuple[dict, dict]], limits: dict) -> None:
                 raise SystemExit(f"error: {fault}; allowed {allowed}: {path.name} is not written")
 
 
+def _providers(available: Sequence[str], device: str | torch.device | None) -> list:
+    """onnxruntime's providers for a device, see `OnnxFile`."""
+    cpu, cuda = "CPUExecutionProvider", "CUDAExecutionProvider"
+    wanted = torch.device(device or "cuda")
+    if wanted.type != "cuda" or cuda not in available:
+        if device and wanted.type != "cpu":
+            remedy = (
+                "install onnxruntime-gpu" if wanted.type == "cuda" else "only CUDA is supported"
+            )
+            print(f"WARNING: the ONNX file runs on the CPU, not on {device}: {remedy}", flush=True)
+        return [cpu]
+    index = wanted.index
+    if index is None and torch.cuda.is_available():  # onnxruntime may have a GPU without torch
+        index = torch.cuda.current_device()
+    return [cuda if index is None else (cuda, {"device_id": index}), cpu]
+
+
 class OnnxFile:
-    """file(*tensors) -> {name: tensor}, as the network that was exported, by onnxruntime; on a GPU
-    if that can. about: what `export` was told.
+    """file(*tensors) -> {name: tensor}, as the network that was exported, by onnxruntime.
+    device: where it runs; by default on this process's current GPU, if onnxruntime can use one.
+    gpu=False means the CPU. about: what `export` was told.
     """
 
     device = torch.device("cpu")  # where the tensors go in and come out
 
-    def __init__(self, path: str | Path, gpu: bool = True):
+    def __init__(
+        self, path: str | Path, gpu: bool = True, device: str | torch.device | None = None
+    ):
         if not Path(path).is_file():
             raise FileNotFoundError(f"{path}: no such file")
         runtime = package("onnxruntime")
-        providers = ["CPUExecutionProvider"]
-        if gpu and "CUDAExecutionProvider" in runtime.get_available_providers():
-            providers.insert(0, "CUDAExecutionProvider")
+        providers = _providers(runtime.get_available_providers(), device if gpu else "cpu")
         self.path = path
         try:
             self.session = runtime.InferenceSession(path, providers=providers)

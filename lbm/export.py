@@ -101,8 +101,8 @@ class OnnxLBM:
 
     device = torch.device("cpu")
 
-    def __init__(self, path: str | Path):
-        self.file = OnnxFile(path)
+    def __init__(self, path: str | Path, device: str | torch.device | None = None):
+        self.file = OnnxFile(path, device=device)
         self.file.require("lbm", (4, 2, 1, 2, 3, 3, 2), list(LIMITS), ("memory_size", "embed_dim"))
 
     def follow(

@@ -66,7 +66,7 @@ def main() -> None:
 
         dtype = None
         if args.onnx:
-            model = OnnxLBM(args.onnx)
+            model = OnnxLBM(args.onnx, args.device)
         else:
             dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
             model = open_model(args, device, args.memory_size, dtype)

@@ -109,8 +109,8 @@ class OnnxMoGe(MoGe):
 
     device = torch.device("cpu")
 
-    def __init__(self, path: str | Path):
-        file = OnnxFile(path)
+    def __init__(self, path: str | Path, device: str | torch.device | None = None):
+        file = OnnxFile(path, device=device)
         ranks = (4,) if file.about.get("size") else (4, 2)
         file.require("moge", ranks, ["points"], (*_ATTRIBUTES, "size"))
         super().__init__("linear", file.about["num_tokens_range"])

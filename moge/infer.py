@@ -272,7 +272,7 @@ def _check_space(args: argparse.Namespace, inputs: list[_Work]) -> None:
 def _open_model(
     args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None, inputs: list[_Work]
 ) -> MoGe:
-    model = OnnxMoGe(args.onnx) if args.onnx else open_model(args, device, dtype)
+    model = OnnxMoGe(args.onnx, args.device) if args.onnx else open_model(args, device, dtype)
     if args.version not in (None, model.version):
         raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
     if not (isinstance(model, OnnxMoGe) and model.file.about["size"]):

@@ -92,8 +92,8 @@ class Graph(nn.Module):
 class OnnxPi3(OnnxFile):
     """A file of this script in place of a network. size: its (height, width), None if any."""
 
-    def __init__(self, path: str | Path):
-        super().__init__(path)
+    def __init__(self, path: str | Path, device: str | torch.device | None = None):
+        super().__init__(path, device=device)
         self.require("pi3", (5,), ("points", "local_points", "camera_poses"))
         height, width = self.session.get_inputs()[0].shape[-2:]
         self.size = None

@@ -52,8 +52,8 @@ class Graph(nn.Module):
 class OnnxStereo:
     """A file of this script in the place of a network. Its size and iterations are fixed."""
 
-    def __init__(self, path: str | Path):
-        self.file = OnnxFile(path)
+    def __init__(self, path: str | Path, device: str | torch.device | None = None):
+        self.file = OnnxFile(path, device=device)
         self.file.require("stereo", (4, 4), ["disparity"])
         self.device = self.file.device
 
