@@ -21,12 +21,12 @@ import torch.distributed
 from PIL import Image
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 from . import system, versions, watch
 from .errors import Failure, reason_of, tell
-from .gpu import check_gpu, configure_allocator, named_device
+from .gpu import check_gpu, configure_allocator, named_device, set_tf32
 from .rendezvous import join
 
 # Released versions had these here
@@ -144,12 +144,14 @@ def start(
     configure_allocator()
     device = named_device(chosen or ("cuda" if torch.cuda.is_available() else "cpu"))
     if device.type == "cuda":
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # for deterministic kernels
+        if deterministic:  # only then: some versions of PyTorch parse it for every product
+            os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         if device.index is None:
             local_rank = int(os.environ.get("LOCAL_RANK", 0))
             device = torch.device("cuda", local_rank % torch.cuda.device_count())
         torch.cuda.set_device(device)
         torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
+        set_tf32(False)  # only training steps use it, by `allow_tf32`
     else:
         system.keep_freed_memory()
     if not chosen or device.type == "cuda":
@@ -244,8 +246,13 @@ def machines(device: torch.device) -> DeviceMesh | None:
     row = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     if row in (1, world_size()):
         return None
-    shape = (world_size() // row, row)
-    return init_device_mesh(device.type, shape, mesh_dim_names=("machine", "rank"))
+    ranks = torch.arange(world_size(), device="cpu").view(-1, row)
+    # The groups of init_device_mesh would time out after 30 minutes, whatever `timeout` says
+    timeout = torch.distributed.group.WORLD._get_backend(device).options._timeout
+    across, _ = torch.distributed.new_subgroups_by_enumeration(ranks.T.tolist(), timeout)
+    within, _ = torch.distributed.new_subgroups_by_enumeration(ranks.tolist(), timeout)
+    names = ("machine", "rank")
+    return DeviceMesh.from_group([across, within], device.type, ranks, mesh_dim_names=names)
 
 
 def accumulate(net: nn.Module, more: bool):

@@ -1,8 +1,9 @@
-"""Can the installed torch use this machine's GPU?"""
+"""Whether the installed torch can use this machine's GPU, and its settings for a whole process."""
 
 import os
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import torch
@@ -84,3 +85,26 @@ def configure_allocator() -> None:
     """
     if system.IS_NATIVE_LINUX and "PYTORCH_ALLOC_CONF" not in os.environ:
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+
+
+def set_tf32(allowed: bool) -> None:
+    """Whether float32 products and convolutions may round to TF32. By PyTorch's default, only the
+    convolutions do.
+    """
+    torch.backends.cuda.matmul.allow_tf32 = allowed
+    torch.backends.cudnn.allow_tf32 = allowed
+
+
+@contextmanager
+def without_tf32() -> Iterator[None]:
+    """Within a training, compute as eval.py and infer.py do."""
+    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+    if hasattr(cudnn, "conv"):  # once a program has set these, reading `allow_tf32` is an error
+        before = matmul.fp32_precision == "tf32", cudnn.conv.fp32_precision == "tf32"
+    else:
+        before = matmul.allow_tf32, cudnn.allow_tf32
+    set_tf32(False)
+    try:
+        yield
+    finally:
+        matmul.allow_tf32, cudnn.allow_tf32 = before

@@ -10,7 +10,7 @@ import torch.distributed
 from torch import Tensor, nn
 
 from . import aside, dist, system
-from .gpu import name_of
+from .gpu import name_of, set_tf32
 from .log import Logger
 from .parts import origins_of
 
@@ -180,8 +180,7 @@ def new_state(
     """The state of a run at step 0, by the config's `amp`, `allow_tf32` and `max_bad_steps`."""
     device = next(model.parameters()).device
     dtype = dist.autocast_dtype(cfg.amp, device)
-    torch.backends.cuda.matmul.allow_tf32 = cfg.allow_tf32
-    torch.backends.cudnn.allow_tf32 = cfg.allow_tf32
+    set_tf32(cfg.allow_tf32)
     precision = "float32"
     if dtype:
         precision = f"{str(dtype).removeprefix('torch.')} by autocast, else float32"

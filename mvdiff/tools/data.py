@@ -35,6 +35,7 @@ from common.files.faults import noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import MAP_NAME
+from common.gpu import set_tf32
 from common.images import read_image, write_image
 from common.sets import check_files, survey
 from common.sets.folders import COLOUR, part_of
@@ -212,6 +213,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     if cfg.debug:
         raise ValueError("debug trains on noise, which cannot be cached: leave it out")
     device = dist.start(cfg.timeout)
+    set_tf32(cfg.allow_tf32)  # as the training would encode them
     frozen = load_frozen(weights_folders(cfg))
     dataset, *_ = open_data(cfg, frozen)
     if cfg.data.check:

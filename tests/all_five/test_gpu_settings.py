@@ -1,0 +1,135 @@
+"""What a process sets for its GPU: TF32, cuBLAS's workspace, an ONNX file's device, time-outs."""
+
+import sys
+from importlib import import_module
+from unittest.mock import MagicMock
+
+import pytest
+import torch
+from runs import run
+
+from common import dist, gpu
+from common.export import OnnxFile
+
+CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
+
+START = """
+import os, sys, torch
+from common import dist
+
+os.environ.pop("CUBLAS_WORKSPACE_CONFIG", None)
+dist.start(deterministic=sys.argv[1] == "True")
+print("tf32:", torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
+print("workspace:", os.environ.get("CUBLAS_WORKSPACE_CONFIG"))
+"""
+
+
+@pytest.mark.parametrize("deterministic, workspace", [(False, None), (True, ":4096:8")])
+def test_a_script_starts_without_tf32(deterministic, workspace, root, tmp_path):
+    script = tmp_path / "start.py"
+    script.write_text(START)
+    output = run(script, deterministic, gpu="h100", PYTHONPATH=str(root))
+    assert "tf32: False False" in output and f"workspace: {workspace}" in output
+
+
+@pytest.fixture(autouse=True)
+def tf32_is_off_afterwards():
+    yield
+    gpu.set_tf32(False)
+
+
+@pytest.mark.parametrize("products, convolutions", [(True, True), (False, True), (False, False)])
+def test_tf32_is_restored(products, convolutions):
+    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+    matmul.allow_tf32, cudnn.allow_tf32 = products, convolutions
+    with gpu.without_tf32():
+        assert not matmul.allow_tf32 and not cudnn.allow_tf32
+    assert (matmul.allow_tf32, cudnn.allow_tf32) == (products, convolutions)
+
+
+@pytest.mark.torch_from("2.9")
+def test_tf32_may_have_been_set_by_its_newer_name():
+    matmul = torch.backends.cuda.matmul
+    matmul.fp32_precision = "tf32"
+    with gpu.without_tf32():
+        assert matmul.fp32_precision != "tf32"
+    assert matmul.fp32_precision == "tf32"
+
+
+# ------------------------------------------------------------------------------ ONNX
+
+
+class Opened(BaseException):
+    """Ends a script where onnxruntime is given its providers."""
+
+
+@pytest.fixture
+def runtime(tmp_path, monkeypatch):
+    """A stand-in for onnxruntime-gpu, in a process whose current GPU is number 3."""
+
+    def session(path, providers):
+        raise Opened(*providers)
+
+    runtime = MagicMock(get_available_providers=lambda: [CUDA, CPU], InferenceSession=session)
+    monkeypatch.setitem(sys.modules, "onnxruntime", runtime)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+    (tmp_path / "model.onnx").touch()
+    return runtime
+
+
+INPUTS = {
+    "lbm": ["demo/clip"],
+    "moge": ["demo/cup.jpg"],
+}
+
+
+@pytest.mark.parametrize("name", INPUTS)
+@pytest.mark.parametrize("device, index", [(None, 3), ("cuda", 3), ("cuda:1", 1), ("cpu", None)])
+def test_an_onnx_file_runs_on_the_scripts_device(name, device, index, runtime, root, tmp_path):
+    words = [*(root / it for it in INPUTS[name]), "--onnx", tmp_path / "model.onnx"]
+    words += ["--out", tmp_path / "out", *(["--device", device] if device else [])]
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Opened) as opened:
+        patch.setattr(sys, "argv", ["infer.py", *map(str, words)])
+        patch.setattr(dist, "start", lambda chosen: torch.device("cpu"))
+        import_module(f"{name}.infer").main()
+    expected = (CPU,) if index is None else ((CUDA, {"device_id": index}), CPU)
+    assert opened.value.args == expected
+
+
+@pytest.mark.parametrize(
+    "device, remedy", [(None, ""), ("cpu", ""), ("cuda:1", "onnxruntime-gpu"), ("mps", "only CUDA")]
+)
+def test_a_device_that_onnxruntime_lacks_is_named(device, remedy, runtime, tmp_path, capsys):
+    runtime.get_available_providers = lambda: [CPU]
+    with pytest.raises(Opened, match=f"^{CPU}$"):
+        OnnxFile(tmp_path / "model.onnx", device=device)
+    output = capsys.readouterr().out
+    assert remedy in output and bool(output) == bool(remedy)
+
+
+# ------------------------------------------------------------------------------ several machines
+
+MESH = """
+import os, torch
+from common import dist
+
+device = dist.start(5000)
+os.environ["LOCAL_WORLD_SIZE"] = "2"
+mesh = dist.machines(device)
+for name in mesh.mesh_dim_names:
+    group = mesh.get_group(name)
+    seconds = group._get_backend(device).options._timeout.total_seconds()
+    ranks = torch.distributed.get_process_group_ranks(group)
+    print(f"{dist.rank()} {name} {ranks} {seconds:.0f}\\n", end="", flush=True)
+dist.finish()
+"""
+
+
+@pytest.mark.torch_from("2.10")
+def test_the_groups_of_fsdp_wait_as_long_as_the_default_group(root, tmp_path):
+    script = tmp_path / "mesh.py"
+    script.write_text(MESH)
+    output = run(script, ranks=4, PYTHONPATH=str(root))
+    day = 24 * 3600
+    assert f"1 machine [1, 3] {5000 + day}" in output and f"2 rank [2, 3] {5000 + day}" in output
