@@ -32,7 +32,7 @@ from .files.disk import is_full, tell_once
 from .files.mapped import load_torch
 from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
-from .record import Record
+from .record import FORMAT, Record
 from .saved import Saved
 from .state import TrainState
 from .weights import fit_weights, read_weights
@@ -41,7 +41,6 @@ from .zoo.find import find_checkpoint
 # Released versions had these here
 from .optim import REMEDY, numbered  # noqa: F401
 
-FORMAT = 6  # docs/contributing.md says what the earlier ones lack
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 _DENIED = "permission denied: ask its owner for read access"

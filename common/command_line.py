@@ -195,6 +195,9 @@ def section_lines(cfg: Config) -> Iterator[str]:
         yield "recipe: the config's values for published weights, without section small or base"
     elif section != "auto":
         yield f"recipe: section `{section}` of the config, for the weights of {cfg.init}"
+    if kept := [key for key in cfg.kept if not is_typed(cfg, key)]:
+        reason = "own.yaml has changed since the run began, and only the command line overrides"
+        yield f"recipe: the run keeps its {', '.join(kept)}: {reason} these"
 
 
 def warnings_of(cfg: Config) -> Iterator[str]:

@@ -44,6 +44,7 @@ class Config(dict):
     files: tuple[Path, ...] = ()
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
     given: tuple[Given, ...] = ()  # in the order in which they override each other
+    kept: tuple[str, ...] = ()  # keys of own.yaml for which a resumed run has its own values
     as_parsed: "Config | None" = None  # a copy from before the program changed any option
     defaults: "Config"
 
@@ -279,15 +280,19 @@ def parse(
         files[path] = read(path if path.exists() or not in_project.exists() else in_project)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: it changes none of the defaults")
-    section = _choose_section(defaults, files, words, aliases, shared)
+    section, resumed = _choose_section(defaults, files, words, aliases, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     object.__setattr__(config, "free_sections", tuple(free))
     ignored = []  # options that mean nothing here
     for path, tree in files.items():
-        special = sections.take(tree, section or "none")
-        for key, value in (flatten(tree, free) | flatten(special, free)).items():
+        if path.resolve() == defaults_file.with_name("own.yaml").resolve():
+            recipe, kept = _own_recipe(tree, section or "none", resumed, defaults_file, free)
+            object.__setattr__(config, "kept", kept)
+        else:
+            recipe = _recipe(tree, section or "none", free)
+        for key, value in recipe.items():
             if key in aliases and aliases[key] is None:
                 ignored.append(key)
             elif value is not None or key not in optional:
@@ -328,10 +333,12 @@ def _choose_section(
     words: list[tuple[str, str]],
     aliases: dict,
     shared: Shared | None,
-) -> str | None:
-    """The section of the config files that applies; None if they have none."""
+) -> tuple[str | None, sections.Resumed | None]:
+    """The section of the config files that applies, and the run that the command continues. Both
+    are None if the files have no sections.
+    """
     if not any(name in tree for tree in files.values() for name in sections.NAMES):
-        return None
+        return None, None
     options = dict(defaults)
     for tree in files.values():
         options |= tree
@@ -339,7 +346,39 @@ def _choose_section(
             if aliases.get(name) and value is not None:
                 options[aliases[name]] = value
     options |= {key: wrap(value_of(text, "")) for key, text in words}
-    return sections.choose(options, read, shared.ancestor_of if shared else None)
+    resumed = sections.resumed_run(options, read)
+    return sections.section_of(options, resumed, shared.ancestor_of if shared else None), resumed
+
+
+def _recipe(tree: Config, section: str, free: tuple) -> dict[str, Any]:
+    """{dotted key: value} of a file, with those of a section in their place."""
+    tree = Config(tree)
+    special = sections.take(tree, section)
+    return flatten(tree, free) | flatten(special, free)
+
+
+def _own_recipe(
+    tree: Config, section: str, run: sections.Resumed | None, defaults_file: Path, free: tuple
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """`_recipe` of the folder's own.yaml, and the keys in which a resumed run departs from it."""
+    file = defaults_file.with_name("earlier.yaml")
+    earlier = read(file) if file.exists() else Config()
+    changed = earlier.pop("changed", {})
+    recipe = _recipe(earlier | tree, section, free)
+    if run is None:
+        return recipe, ()
+    keys = [key for number in changed if number > run.first_format for key in changed[number]]
+    if section == sections.EARLIER_BASE and section not in tree:
+        keys += flatten(earlier.get(section, {}), free)
+    today = _recipe(tree, section, free)
+    for key in keys:
+        value = find(run.options, key)
+        if value is not MISSING:
+            recipe[key] = value
+        elif find(earlier.get(section), key) is MISSING:  # a new option, whose default is as before
+            recipe.pop(key, None)
+    kept = [key for key in today if today[key] != recipe.get(key, MISSING)]
+    return recipe, tuple(kept)
 
 
 def _take(

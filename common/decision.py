@@ -8,7 +8,7 @@ import os
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
-from .record import LENGTH, Command, Record
+from .record import FORMAT, LENGTH, Command, Record
 from .weights import matches
 
 BY_NAME = "name:"  # before a digest that is only a name, as there is no file to read
@@ -134,7 +134,7 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
 
 
 def _compare(then: Record, now: Record, command: Command) -> _Comparison:
-    differences = _differences(then, now)
+    differences = [it for it in _differences(then, now) if not _is_new_option(it, then, command)]
     options = [it for it in differences if _is_by_user(it.key, then, now, command)]
     options = [it for it in options if it.key not in now.weights]
     return _Comparison(differences, options, *_changed_weights(then, now, command))
@@ -155,6 +155,12 @@ def _differences(then: Record, now: Record) -> list[Change]:
         if not (matches(key, PATHS) and _is_same_path(before, after)):
             differences.append(Change(key, before, after))
     return _with_one_length(differences, then, now)
+
+
+def _is_new_option(change: Change, then: Record, command: Command) -> bool:
+    """Whether the version that began the run lacked an option, and the command leaves it alone."""
+    is_unset = change.key not in then.options and change.key not in command.given
+    return is_unset and then.first_format < FORMAT
 
 
 def _with_one_length(differences: list[Change], then: Record, now: Record) -> list[Change]:

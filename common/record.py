@@ -13,6 +13,7 @@ from .weights import matches
 # Released versions had this here
 from .commands import began_with  # noqa: F401 - in compat/
 
+FORMAT = 7  # of checkpoints; docs/contributing.md says what the earlier ones lack
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
@@ -71,6 +72,8 @@ class Record:
     # Outputs that each sample trains only as far as its labels go: see moge/preserve.py and
     # lbm/visibility.py
     protected: list[str] = field(default_factory=list)
+    first_format: int = 6  # of the run's first checkpoint; 6 also stands for all earlier ones
+    init_section: str | None = None  # of its config files, see sections.py
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

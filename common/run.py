@@ -33,7 +33,7 @@ from .log import Logger
 from .origin import with_digests
 from .parts import Parts, describe_parts, origins_of
 from .progress import is_out_of_patience
-from .record import OptionKinds, Record, command_of, training_options
+from .record import FORMAT, OptionKinds, Record, command_of, training_options
 from .saved import Saved
 from .sets.user_set import source_files
 from .state import TrainState
@@ -77,6 +77,10 @@ class Run:
         self._now = self._ask(self.saved)
         self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
         self._now.class_mode = self._then.class_mode if self.resumed_folder else "fixed"
+        # By which a script keeps the earlier behaviour for a run that an earlier version began
+        self.first_format = self._then.first_format if self.resumed_folder else FORMAT
+        self._now.first_format = self.first_format
+        self._now.init_section = cfg.get("init_section")
         self.checkpoints.run = self._now
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()

@@ -1,35 +1,53 @@
-"""Which section of a config file applies to a run: `small`, `base`, or none.
+"""Which recipe of a config file applies to a run: its section `small`, `base`, or none.
 
 A new run gets the section of the included model that its initial weights descend from. A resumed
-run keeps the one that it began with, which its config.yaml has as `init_section`.
+run keeps the one that it began with. Where an upgrade has changed the folder's own.yaml since then,
+the run takes those options from its checkpoint; configs/earlier.yaml lists them. A user's edits of
+other options apply as always.
 """
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 INCLUDED = ("small", "base")
-EARLIER_BASE = "base_until_0_10"  # for runs that those versions began; `base` in files without it
+EARLIER_BASE = "base_until_0_10"  # in earlier.yaml and in copies of 0.11's own.yaml; else `base`
 NAMES = (*INCLUDED, EARLIER_BASE)
 _Options = Mapping[str, Any]
+_Read = Callable[[Path], _Options]
 
 
-def choose(
-    options: _Options, read: Callable[[Path], _Options], ancestor_of: Callable[[str], str] | None
-) -> str:
+class Resumed(NamedTuple):
+    """The run that a command continues."""
+
+    weights: Path
+    options: dict[str, Any]  # nested, as in a config file
+    first_format: int  # see `Record.first_format`
+
+
+def choose(options: _Options, read: _Read, ancestor_of: Callable[[str], str] | None) -> str:
     """One of NAMES, or "none". options: the top-level ones of a command, without any section."""
+    return section_of(options, resumed_run(options, read), ancestor_of)
+
+
+def section_of(
+    options: _Options, run: Resumed | None, ancestor_of: Callable[[str], str] | None
+) -> str:
+    """`choose`, for a command that continues this run."""
     asked = options.get("init_section") or "auto"
     if asked not in ("auto", "none", *NAMES):
         raise ValueError(f"init_section must be auto, small, base or none, not {asked}")
     if asked != "auto":
         return asked
-    if stored := _resumed_config(options, read):
-        earlier = {"small": "small", "base": EARLIER_BASE}.get(stored.get("init") or "", "none")
-        return earlier if stored.get("init_section", "auto") == "auto" else stored["init_section"]
-    init = options.get("init")
+    init = (run.options if run else options).get("init")
+    stored = run.options.get("init_section", "auto") if run else None
+    if stored == "auto":  # up to 0.10, the name alone chose the section
+        return {"small": "small", "base": EARLIER_BASE}.get(init or "", "none")
+    if stored:
+        return stored
     if init in INCLUDED:
         return str(init)
-    return ancestor_of(str(init)) if init and ancestor_of else "none"
+    return ancestor_of(str(run.weights if run else init)) if init and ancestor_of else "none"
 
 
 def take(tree: dict[str, Any], name: str) -> dict[str, Any]:
@@ -40,23 +58,78 @@ def take(tree: dict[str, Any], name: str) -> dict[str, Any]:
     return found.get(name) or {}
 
 
-def _resumed_config(options: _Options, read: Callable[[Path], _Options]) -> _Options:
-    """The config.yaml of the run that a command continues; {} if it starts at step 0."""
+# ------------------------------------------------------------------------------ the resumed run
+
+
+def resumed_run(options: _Options, read: _Read) -> Resumed | None:
+    """The run that a command continues; None if it starts at step 0."""
     which = str(options.get("checkpoint") or "none")
     if which == "latest" and not options.get("auto_resume", True):
         which = "none"
     workspace = options.get("workspace") or f"outputs/{options.get('name')}"
-    stored = _config_of(Path(str(workspace)), read)
+    run = _run_in(Path(str(workspace), "checkpoint"), which, read)
+    if which == "latest" or which.isdigit():
+        return run
+    stored = run.options if run else {}
     start = str(stored.get("checkpoint") or "none"), stored.get("init")
-    if which == "latest" or which.isdigit() or (stored and start == (which, options.get("init"))):
-        return stored
+    if run and start == (which, options.get("init")):
+        return run
     folder, _, step = which.rpartition(":")
     path = Path(folder if step.isdigit() else which)
     if path.suffix == ".pt" and (path.stem.isdigit() or path.stem == "latest"):
-        path = path.parent
-    return _config_of(path.parent if path.name == "checkpoint" else path, read)
+        path, step = path.parent, path.stem
+    return _run_in(path if any(path.glob("*_optimizer.pt")) else path / "checkpoint", step, read)
 
 
-def _config_of(run: Path, read: Callable[[Path], _Options]) -> _Options:
-    steps = [int(path.stem) for path in run.glob("checkpoint/*.pt") if path.stem.isdigit()]
-    return read(run / "config.yaml") if any(steps) and (run / "config.yaml").is_file() else {}
+def _run_in(folder: Path, step: str, read: _Read) -> Resumed | None:
+    """The run in a folder of checkpoints, at this step if there is one, else at its last."""
+    steps = {int(path.stem): path for path in folder.glob("*.pt") if path.stem.isdigit()}
+    if not any(steps):
+        return None
+    if step.isdigit() and int(step) in steps:
+        steps = {int(step): steps[int(step)]}
+    paths = [steps[number] for number in sorted(steps, reverse=True)]
+    record = next(filter(None, map(_record_of, paths)), {})
+    options = _nested(record.get("options", {}))
+    file = folder.with_name("config.yaml")
+    if file.is_file():  # also has the options that do not change the weights
+        options = _merged(read(file), options)
+    elif options:
+        options["checkpoint"] = record["checkpoint"]
+        is_early = record.get("class_mode", "0.10") == "0.10"
+        options["init_section"] = "auto" if is_early else record.get("init_section")
+    else:
+        return None
+    return Resumed(paths[0], options, record.get("first_format", 6))
+
+
+def _record_of(weights: Path) -> dict[str, Any]:
+    """The `Record` of a checkpoint; {} before format 3, and for damage, which the run reports."""
+    import torch  # slow, and a configuration without a run does not need it
+
+    try:
+        path = weights.with_stem(f"{weights.stem}_optimizer")
+        return torch.load(path, "meta", weights_only=True).get("record", {})
+    except Exception:  # a damaged archive raises anything
+        return {}
+
+
+def _nested(leaves: _Options) -> dict[str, Any]:
+    """The reverse of `config.flatten` with `lists`."""
+    tree: dict[str, Any] = {}
+    for name in dict.fromkeys(key.partition(".")[0] for key in leaves):
+        prefix = f"{name}."
+        below = {key.removeprefix(prefix): leaves[key] for key in leaves if key.startswith(prefix)}
+        value = _nested(below) if below else leaves[name]
+        is_list = below and list(value) == [str(number) for number in range(len(value))]
+        tree[name] = list(value.values()) if is_list else value
+    return tree
+
+
+def _merged(tree: _Options, over: _Options) -> dict[str, Any]:
+    """Nested options, with those of `over` in their place."""
+    merged = dict(tree)
+    for key, value in over.items():
+        are_sections = isinstance(value, dict) and isinstance(tree.get(key), dict)
+        merged[key] = _merged(tree[key], value) if are_sections else value
+    return merged

@@ -31,6 +31,3 @@ base:                                  # with `--init base`
   data: {frames: 6, max_stride: 4, points: 128, aug_scale: 0.5, replay: 0.2}
   trained_stages: 0
   batch_size: 1
-base_until_0_10:                       # only to resume the runs of those versions
-  <<: *small
-  data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5}

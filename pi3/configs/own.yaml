@@ -42,7 +42,3 @@ base:                                # with `--init base`, whose encoder stays f
   lr: 5.0e-4                         # with the next line, the depth error on a shelf falls from 14.5 to 10.4 %; with neither, to 12.1 %
   loss: {points: 4.0}
   epochs: 2                          # on 30 frames, 300 steps overfit the cameras: with more data, raise --steps
-base_until_0_10:                     # only to resume the runs of those versions
-  <<: *small
-  data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5}
-  freeze_encoder: true

@@ -50,4 +50,3 @@ base:                                    # with `--init base`: wide crops, so th
   data: {image_sizes: [[320, 64]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.2}
   batch_size: 1
   validate_every: 100
-base_until_0_10: *small                  # only to resume the runs of those versions

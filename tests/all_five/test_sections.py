@@ -1,6 +1,7 @@
 """own.yaml's section follows the initial weights, and a resumed run keeps its own."""
 
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 import torch
@@ -8,6 +9,8 @@ from runs import ROOT, script
 from systems import NAMES, tiny_data
 
 from common import config
+from common.command_line import section_lines
+from common.record import training_options
 from common.weights import read_tensors
 
 
@@ -76,3 +79,57 @@ def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tm
     assert "recipe: section `small`" in script(*second)
     (tmp_path / "a").rename(tmp_path / "gone")
     assert "resume: the command matches" in script(*second, "max_steps=2")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_recipe_of_0_10_is_not_in_own_yaml(name):
+    assert "until_0" not in (ROOT / name / "configs/own.yaml").read_text(encoding="utf-8")
+
+
+def stored_run(cfg, **record) -> None:
+    """A checkpoint of this config that holds the run's record alone, and no config.yaml."""
+    folder = Path(cfg.workspace, "checkpoint")
+    folder.mkdir()
+    (folder / "00000005.pt").touch()
+    record = {"options": training_options(cfg), "checkpoint": "latest"} | record
+    torch.save({"record": record}, folder / "00000005_optimizer.pt")
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "pi3"])
+@pytest.mark.parametrize(
+    "section, record",
+    [
+        ("base_until_0_10", {}),
+        ("base_until_0_10", {"class_mode": "0.10"}),
+        ("base", {"class_mode": "varied"}),
+        ("none", {"class_mode": "varied", "first_format": 7, "init_section": "none"}),
+    ],
+)
+def test_the_checkpoint_alone_gives_the_recipe(name, section, record, tmp_path):
+    began = parse(name, tmp_path, "init=base", f"init_section={section}")
+    stored_run(began, **record)
+    assert parse(name, tmp_path, "init=base") == began
+
+
+def test_an_upgrade_changes_no_run_but_an_edit_does(tmp_path):
+    files = {
+        "default.yaml": "{workspace: w, checkpoint: latest, init: base, init_section: auto,"
+        " lr: 1.0, steps: 1, groups: [], new: false}",
+        "own.yaml": "{steps: 10, base: {lr: 2.0, groups: [{lr: 3.0}]}}",
+    }
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    words = [f"config={tmp_path}/own.yaml", f"workspace={tmp_path}"]
+    read = lambda *more: config.parse([*words, *more], "", tmp_path / "default.yaml", ("groups",))
+    began = read()
+    del began["new"]
+    stored_run(began, class_mode="varied")
+
+    edited = "steps: 20"
+    upgraded = "new: true, base: {lr: 5.0, groups: [{lr: 6.0}, {lr: 7.0}]}"
+    (tmp_path / "own.yaml").write_text(f"{{{edited}, {upgraded}}}")
+    (tmp_path / "earlier.yaml").write_text("changed: {6: [steps], 7: [lr, groups, new]}")
+    assert read() == began | {"steps": 20, "new": False}
+    assert "keeps its new, lr, groups:" in list(section_lines(read()))[-1]
+    assert read("lr=4").lr == 4
+    assert read("checkpoint=none").lr == 5 and read("checkpoint=none").new

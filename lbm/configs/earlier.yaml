@@ -1,0 +1,10 @@
+# Only for runs and commands of earlier versions: see common/sections.py.
+changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+  7: []
+base_until_0_10:
+  data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5}
+  val: {memory_size: 8}
+  lr: 3.0e-4
+  amp: off
+  workers: 1
+  validate_every: 50

@@ -1,0 +1,16 @@
+# Only for runs and commands of earlier versions: see common/sections.py.
+changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+  7: []
+base_until_0_10:
+  data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5}
+  val: {image_num: 4, samples: {folder: 12}}
+  model: {train_conf: false}
+  freeze_encoder: true
+  epochs: 6
+  iters_per_epoch: 50
+  batch_size: 12
+  lr: 2.0e-4
+  encoder_lr: 5.0e-5
+  amp: off
+  checkpointing: false
+  workers: 1

@@ -1,0 +1,18 @@
+# Only for runs and commands of earlier versions: see common/sections.py.
+changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+  7: []
+base_until_0_10:
+  data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
+  val: {iters: 8}
+  train_iters: 3
+  optimizer:
+    type: AdamW
+    no_decay_1d: true
+    params:
+      - {params: {include: ["*"]}, lr: 2.0e-4, weight_decay: 0.0}
+  steps: 300
+  amp: off
+  checkpointing: false
+  workers: 1
+  save_every: 100
+  validate_every: 50
