@@ -1,8 +1,9 @@
 """Runs the code of a user's data set, FILE.py:NAME.
 
 Forked workers inherit the data set and share its memory, as under a plain DataLoader. But open
-files, such as those of HDF5 and LMDB, and threads must not cross a fork. A data set that holds any
-is released before the fork, and each process builds it again when it first needs it.
+files, such as those of HDF5 and LMDB, threads, and a random generator that its items draw from must
+not cross a fork. A data set that holds any is released before the fork, and each process builds it
+again when it first needs it.
 """
 
 import gc
@@ -26,6 +27,7 @@ from tqdm import TMonitor
 
 from .. import system
 from ..errors import ROOT
+from .generators import generator_states
 from .user_imports import import_folders, import_package, name_clash, project_root
 
 
@@ -42,6 +44,8 @@ class _File:
     builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # by NAME
     handles: set[object] = field(default_factory=set)  # that its code has opened, see `_handles`
     opens_when_built: bool = False  # and not just when an item is read
+    generators: dict[int, str] = field(default_factory=dict)  # their states after the last build
+    has_drawn: bool = False  # from one of those, see `draws_from_own_generator`
     was_released: bool = False
 
 
@@ -118,10 +122,12 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
     with _lock:
         file = _files[path]
         if name not in file.built:
+            draws_from_own_generator(path)  # in the items of the file's other data sets
             before = set(file.handles)
             file.built[name] = builder()
             file.builders[name] = builder
             file.opens_when_built |= bool(file.handles - before)
+            file.generators = _generators_of(file)
         return file.built[name]
 
 
@@ -248,14 +254,31 @@ def _holds_handles(file: _File) -> bool:
     return bool(file.handles and file.handles & _handles())
 
 
+def _generators_of(file: _File) -> dict[int, str]:
+    datasets = [file.built[name] for name in file.builders if name in file.built]
+    return generator_states(file.module, datasets) if file.module and datasets else {}
+
+
+def draws_from_own_generator(path: Path) -> bool:
+    """Whether reading an item of an opened file has made or advanced a generator that it keeps."""
+    file = _files[path]
+    if not file.has_drawn:
+        file.has_drawn = not _generators_of(file).items() <= file.generators.items()
+    return file.has_drawn
+
+
 def is_built_by_each_worker(path: Path) -> bool:
     """Whether the workers cannot share the data sets of an opened file."""
-    return system.CAN_FORK and _files[path].opens_when_built
+    return system.CAN_FORK and (_files[path].opens_when_built or draws_from_own_generator(path))
 
 
 def forks_are_costly() -> bool:
     """Whether starting workers would make this process or them build a data set again."""
-    return any(file.was_released or _holds_handles(file) for file in _files.values())
+    return any(file.was_released or _must_release(file) for file in _files.values())
+
+
+def _must_release(file: _File) -> bool:
+    return _holds_handles(file) or (file.module is not None and draws_from_own_generator(file.path))
 
 
 def prepare_workers() -> None:
@@ -264,21 +287,22 @@ def prepare_workers() -> None:
     """
     with _lock:
         for file in _files.values():
-            if _release_file(file) and not file.opens_when_built:
+            if _release_file(file) and not (file.opens_when_built or file.has_drawn):
                 for name, builder in file.builders.items():
                     with suppress(ValueError):  # the workers try again, and report it
                         build(file.path, name, builder)
 
 
 def _release_file(file: _File) -> bool:
-    """Drop as much of a file's objects as it takes to close its handles. False: it has none."""
+    """Drop as much of a file's objects as must not cross a fork. False: nothing."""
     for name in file.built.keys() - file.builders.keys():  # the last item may have opened them
         del file.built[name]
-    if not _holds_handles(file):
+    if not _must_release(file):
         return False
+    has_drawn = draws_from_own_generator(file.path)
     file.built.clear()
     gc.collect()
-    if _holds_handles(file):
+    if has_drawn or _holds_handles(file):
         _drop_module(file)
         gc.collect()  # a module and its classes refer to each other
     file.handles = set()

@@ -1,0 +1,60 @@
+"""Finds the random generators that a user's data set keeps for itself.
+
+Forked workers would inherit such a generator in the same state, and all draw the same numbers.
+"""
+
+import gc
+import random
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from types import ModuleType
+
+import numpy as np
+import torch
+
+_VISITED = 100_000  # objects, the nearest ones first
+_MEMBERS = 1000  # of one container: a longer one holds data
+
+
+def generator_states(module: ModuleType, datasets: Iterable[object]) -> dict[int, str]:
+    """{id: state} of the generators that these data sets and their module refer to."""
+    states = {}
+    for value in _reachable(module, datasets):
+        kind = type(value)  # `isinstance` would run the code of lazy proxies
+        if issubclass(kind, np.random.BitGenerator):
+            states[id(value)] = str(value.state)  # type: ignore
+        elif issubclass(kind, torch.Generator):
+            states[id(value)] = str(value.get_state().tolist())  # type: ignore
+        elif issubclass(kind, random.Random):
+            states[id(value)] = str(random.Random.getstate(value))  # type: ignore
+    return states
+
+
+def _reachable(module: ModuleType, datasets: Iterable[object]) -> Iterator[object]:
+    """Without other modules, their classes and the global generators, which are seeded anyway."""
+    modules = [it for it in list(sys.modules.values()) if issubclass(type(it), ModuleType)]
+    namespaces = [object.__getattribute__(it, "__dict__") for it in modules]
+    shared = [random.seed.__self__, np.random.rand.__self__, torch.default_generator]  # type: ignore
+    seen = {id(it) for it in (*modules, *namespaces, *shared)}
+    queue = deque([*datasets, *vars(module).values()])
+    for _ in range(_VISITED):
+        if not queue:
+            return
+        value = queue.popleft()
+        is_foreign = issubclass(type(value), type) and value.__module__ != module.__name__
+        if id(value) in seen or is_foreign:
+            continue
+        seen.add(id(value))
+        yield value
+        if len(queue) < _VISITED:
+            queue.extend(_members(value))
+
+
+def _members(value: object) -> Iterable[object]:
+    if type(value) is dict:
+        return islice(value.values(), _MEMBERS)
+    if type(value) in (list, tuple, set):
+        return islice(value, _MEMBERS)  # type: ignore
+    return gc.get_referents(value)[:_MEMBERS]

@@ -1,0 +1,90 @@
+"""Workers share a user's data set, unless its items draw from a generator that it keeps."""
+
+import pytest
+
+from common import data
+from common.sets import user_code
+from common.sets.user_set import UserSet
+
+FILE = """
+import random
+from functools import cache
+from random import uniform
+import numpy as np, torch
+from numpy.random import rand
+
+def from_torch():
+    generator = torch.Generator()
+    generator.seed()
+    return generator
+
+@cache
+def cached():
+    return np.random.default_rng()
+
+at_top = np.random.default_rng()
+
+class Transform:
+    def __init__(self):
+        self.rng = random.Random()
+
+class Set:
+    rng = None
+    def __init__(self):
+        self.table = [[i] for i in range(5000)]
+        self.split = np.random.default_rng(0)
+        self.order = self.split.permutation(8)
+        self.transforms = [Transform()]
+    def lazily(self, make, owner=None):
+        (owner or self).rng = self.rng or make()
+        return self.rng
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        return {"x": float(DRAW)}
+"""
+
+
+def opened(folder, draw: str) -> UserSet:
+    (folder / "mine.py").write_text(FILE.replace("DRAW", draw))
+    source = UserSet(f"{folder}/mine.py:Set")
+    source.probe(source.item)
+    return source
+
+
+@pytest.mark.parametrize(
+    "draw",
+    [
+        "self.lazily(np.random.default_rng).random()",
+        "self.lazily(np.random.RandomState).rand()",
+        "self.lazily(random.Random, Set).random()",
+        "torch.rand((), generator=self.lazily(from_torch), dtype=float)",
+        "self.transforms[0].rng.random()",
+        "at_top.random()",
+        "cached().random()",
+    ],
+)
+def test_workers_draw_different_numbers(draw, tmp_path):
+    source = opened(tmp_path, draw)
+    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
+    found = [batch["x"].item() for batch in data.loader(read, [[i] for i in range(4)], 2)]
+    assert len(set(found)) == 4
+
+
+@pytest.mark.parametrize(
+    "draw", ["self.order[index]", "uniform(0, 1) + rand()", "np.random.default_rng().random()"]
+)
+def test_other_data_sets_stay_shared(draw, tmp_path):
+    source = opened(tmp_path, draw)
+    built = user_code.built_of(source.file)["Set"]
+    user_code.prepare_workers()
+    assert user_code.built_of(source.file)["Set"] is built
+
+
+def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
+    text = FILE.replace("DRAW", "at_top.random()") + "Other = [{'x': 0}]"
+    (tmp_path / "mine.py").write_text(text)
+    source = UserSet(f"{tmp_path}/mine.py:Set")
+    source.item(0)
+    UserSet(f"{tmp_path}/mine.py:Other")
+    assert user_code.draws_from_own_generator(source.file)
