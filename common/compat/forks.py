@@ -79,6 +79,9 @@ def started_from(self: Any) -> str:
 
 def start_log(self: Any, cfg: dict, model: Any, samples: int, step: int, last_step: int) -> None:
     """Take the folder for a training with this total batch size; note the config's changes."""
+    steps = cfg.get("steps") if "epochs" in cfg else None
+    if steps and last_step != min(steps, cfg.get("max_steps") or steps):
+        self.text("WARNING: steps has no effect, as this script counts in epochs: set epochs")
     keeps_config = self.main and _take_workspace(self, cfg, step, last_step)
     self.begin(cfg, model, samples, step, last_step, keeps_config)
 

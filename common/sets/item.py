@@ -98,7 +98,10 @@ class Item:
         """A mask or flag that several systems know by this key, as bool; None without one. It also
         remains an extra key, and is only that if it has another form.
         """
-        if key not in self or not self._shared_keys:
+        if key not in self:
+            return None
+        if not self._shared_keys:
+            self.understood.add(key)  # so that the log can say that it is ignored
             return None
         array = None
         with suppress(Mistake):

@@ -25,11 +25,22 @@ T = TypeVar("T")
 _CLASS = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*|\w+\(.*\)))?")
 _PROBED = 4  # items that are read when a set is opened
 _MAP_STYLE = "a map-style data set, with __len__ and __getitem__"
+_as_in_0_10: set[Path] = set()  # the files of a resumed run's classes, see `set_run_mode`
 
 
 def is_class(path: str | Path | None) -> bool:
     """Whether a path of a data set means FILE.py:NAME, perhaps with NAME forgotten."""
     return _CLASS.fullmatch(str(path)) is not None and not Path(str(path)).is_dir()
+
+
+def set_run_mode(mode: str, options: Iterable[object]) -> None:
+    """Tell the classes among a run's option values its `Record.class_mode`, before they are opened.
+    In a copy of 0.10's train.py nothing else does.
+    """
+    _as_in_0_10.clear()
+    for value in options if mode == "0.10" else ():
+        if found := _CLASS.fullmatch(str(value)):
+            _as_in_0_10.add(Path(found["file"]).expanduser().resolve())
 
 
 class Numbers(Sequence[str]):
@@ -77,7 +88,7 @@ class UserSet:
         self.understood: set[str] = set()  # those that the reader uses, too
         self.added: set[str] = set()  # those that the reader adds
         self.warnings: list[str] = []  # of `probe`, which has printed them
-        self.mode = "fixed"  # see `Record.class_mode`
+        self.mode = "0.10" if self.file in _as_in_0_10 else "fixed"  # see `Record.class_mode`
         self._probed: list[Item] | None = None
 
     def __len__(self) -> int:
