@@ -53,6 +53,9 @@ def total_loss(out: dict, batch: dict, table: dict) -> dict[str, Tensor]:
         for name, entry in sorted(table[label].items(), key=is_later):
             if entry["function"] == "metric_scale_loss" and "metric_scale" not in out:
                 continue  # one table for models with this head and without
+            is_optional = entry["function"] == "normal_map_loss" and entry.get("optional")
+            if is_optional and "normal" not in out:
+                continue  # in a table that has not passed through `losses_for`
             result = LOSSES[entry["function"]](pred, truth, **entry.get("params") or {})
             if "scale" in result:
                 pred["scale"] = result.pop("scale")
@@ -507,7 +510,7 @@ def check_table(table: dict, label_types: set[str]) -> None:
             if entry.get("function") not in LOSSES or "weight" not in entry:
                 raise ValueError(f"{where} needs a weight and a function of {', '.join(LOSSES)}")
             for key in entry:
-                if key not in ("function", "weight", "params"):
+                if key not in ("function", "weight", "params", "optional"):
                     raise ValueError(f"{where}: unknown key '{key}': function, weight or params")
             known = unwrap(LOSSES[entry["function"]]).__kwdefaults__ or {}
             for key in (entry.get("params") or {}).keys() - known.keys():

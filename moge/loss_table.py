@@ -29,13 +29,18 @@ def default_losses(model: MoGe) -> config.Config:
 
 def has_head(model: MoGe, term: dict) -> bool:
     head = HEAD_OF.get(term["function"])
-    return head is None or getattr(model, head) is not None
+    return head is None or getattr(model, head, None) is not None
 
 
 def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
     """The table of a run. A table from a config file is used as it is. Otherwise `cfg.loss` is
     MoGe-1's with the changes of the command line, which are then made to the network's own.
+    Terms marked `optional` are removed from `cfg.loss` if the network has no head for them.
     """
+    for row in cfg.loss.values():
+        for name, term in list((row or {}).items()):
+            if term.pop("optional", False) and not (term.typed or has_head(model, term)):
+                del row[name]
     first = cfg.defaults.loss
     keeps_terms = all(row.keys() <= cfg.loss.get(label, {}).keys() for label, row in first.items())
     if model.version == "v1" or not keeps_terms:

@@ -94,6 +94,17 @@ def describe_preserved(cfg: Config, state: TrainState) -> None:
         state.log.text(f"{name} is preserved in all images, and its labels are unused (`preserve`)")
     for name in state.protected:
         state.log.text(f"{name} is preserved in {_WHERE[name]}; preserve=[] turns that off")
+        for label in sorted({it.label_type for it in cfg.data.datasets if it.get("weight", 1)}):
+            if label in cfg.loss and name not in _trained_by(cfg.loss[label]):
+                state.log.text(_describe_untrained(name, label))
+
+
+def _describe_untrained(output: str, label: str) -> str:
+    fact = f"no label of the type {label} trains {output}"
+    if output == "normal" and label in ("lidar", "rough_real"):  # as in the published table
+        return f"{fact}: it is preserved in all of those images"
+    remedy = f"give loss.{label} a term with {_LOSSES_OF[output][-1]}, or list it in `preserve`"
+    return f"WARNING: {fact}: {remedy}"
 
 
 def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
