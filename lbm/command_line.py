@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from common import config
+from common import config, sections
 from common.command_line import beside, check_steps, inside, is_overridden, number_of, put
 from common.command_line import Idle, put_default
 from common.config import Config, Given
@@ -80,8 +80,28 @@ def _set_rate(cfg: Config, rate: Given) -> None:
 def _set_frozen(cfg: Config, freeze: Given) -> None:
     if config.fit(freeze.value, False, freeze.name):
         put(cfg, freeze, "backbone_lr", 0.0)
-    elif not cfg.backbone_lr:
+        return
+    if not cfg.backbone_lr:
         put(cfg, freeze, "backbone_lr", 1.0)
+    if cfg.trained_stages == 0 and not _resumes_frozen(cfg):
+        put_default(cfg, freeze, "trained_stages", None)
+
+
+def _resumes_frozen(cfg: Config) -> bool:
+    """Whether the command continues a run in which version 0.11 has left the ResNet frozen."""
+    run = sections.resumed_run(cfg, config.read)
+    return run is not None and run.first_format < 7 and run.options.get("trained_stages") == 0
+
+
+def warn_of_frozen_resnet(cfg: Config, warn: Callable[[str], None]) -> None:
+    """Warn if an option asks to train the encoder, and `trained_stages` freezes its ResNet."""
+    if cfg.trained_stages != 0 or cfg.lora or not cfg.backbone_lr:
+        return
+    options = map(cfg.last_given, ("encoder_lr", "backbone_lr", "freeze_encoder"))
+    if asked := [it.key for it in options if it and (it.typed or it.key != "backbone_lr")]:
+        fault = f"despite {' and '.join(asked)}, the encoder's ResNet is frozen"
+        remedy = "set trained_stages=null, or 1 to 3"
+        warn(f"WARNING: {fault} by trained_stages=0, and only the layers on it train: {remedy}")
 
 
 def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:

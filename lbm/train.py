@@ -35,7 +35,7 @@ from common.validation import Validation, warn_if_shared
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
-from .command_line import SHARED, warn_of_small_factor, idle_options
+from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor
 from .compiling import compile_regions
 from .dataset import open_data, training_data, videos_in
 from .draw import draw_batch
@@ -92,6 +92,7 @@ def main() -> None:
     # Optimizer
     warn_of_idle(cfg, idle_options(cfg), log.text)
     warn_if_frozen(cfg, model.backbone, log.text)
+    warn_of_frozen_resnet(cfg, log.text)
     state = build_state(model.to(device), cfg, log)
     state.protected = protected if cfg.train_visibility is None else []
     visibility.describe(state)
