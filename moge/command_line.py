@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from common import config
+from common import config, optim, sections
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.command_line import Idle
@@ -17,6 +17,8 @@ from common.zoo.ancestry import ancestor_of
 
 _ALL, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"  # as `convert` writes them
 _MEASURED = {"name": "own", "label_type": "sfm", "finite_depth_mask": "only_known"}
+_ENCODER_WORDS = ("backbone", "encoder", "*blocks", "lora")  # in the patterns of its group
+_LAYER = "encoder.backbone.blocks.0.attn.qkv"  # one that LoRA adapts
 _HINTS = {
     "length": "moge does not count epochs; --steps sets the length of the schedule",
     "schedule": "the warm-up and the decay are in the section lr_scheduler; with own.yaml, in the"
@@ -43,7 +45,7 @@ def _translate(cfg: Config) -> None:
         _set_val(cfg, val)
     rate = cfg.last_given("encoder_lr")
     if rate and rate.value is not None and not is_overridden(cfg, rate, "optimizer.params"):
-        put(cfg, rate, f"optimizer.params.{_encoder_group(cfg)}.lr", number_of(rate))
+        _set_rate(cfg, rate)
     decay = cfg.last_given("weight_decay")
     if decay:
         _set_decay(cfg, decay)
@@ -97,15 +99,55 @@ def _listed(root: str, index: str) -> set[str]:
     return {line.strip() for line in lines} - {""}
 
 
-def _encoder_group(cfg: Config) -> int:
-    """The index of the encoder's group in `optimizer.params`, which is added if there is none."""
+def _set_rate(cfg: Config, rate: Given) -> None:
     groups = cfg.optimizer.params
-    named = groups_naming(cfg, ("backbone", "encoder", "*blocks", "lora"))
-    if named:
-        return 1 if 1 in named else named[0]
-    if len(groups) > 1 and (groups[1].get("params") or {}).get("include", ["*"]) == ["*"]:
+    first = groups[0].get("params") or {}
+    has_factors = optim.chosen(f"{_LAYER}.lora_A.weight", first) and optim.chosen("neck", first)
+    if has_factors and not optim.chosen(f"{_LAYER}.weight", first):  # as in own.yaml's `base`
+        first["exclude"] = [*first.get("exclude", []), "*backbone.*"]
+
+    number = _group_of_resumed_run(cfg, number_of(rate))
+    if number is None:
+        number = _encoder_group(cfg)
+    if number == len(groups):
+        add_group(cfg, ["*backbone.*"])
+    put(cfg, rate, f"optimizer.params.{number}.lr", number_of(rate))
+
+
+def _encoder_group(cfg: Config) -> int:
+    """The index of the encoder's group in `optimizer.params`; its length if there is none."""
+    groups = cfg.optimizer.params
+    patterns = [(group.get("params") or {}).get("include", ["*"]) for group in groups]
+    if len(groups) > 1 and any(map(_names_encoder, patterns[1])):
+        return 1  # with whatever else it has
+    if named := groups_naming(cfg, _ENCODER_WORDS):
+        return named[0]
+    if len(groups) > 1 and patterns[1] == ["*"]:
         return 1  # all that the first group leaves
-    return add_group(cfg, ["*backbone.*"])
+    return len(groups)
+
+
+def _names_encoder(pattern: str) -> bool:
+    words = (*_ENCODER_WORDS, "attn", "mlp", "_embed")
+    return any(word in pattern for word in words) and "output_projections" not in pattern
+
+
+def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
+    """The group that has this `encoder_lr` in the run to resume; versions 0.10 and 0.11 chose it by
+    other rules. None for a new run, and where that does not show.
+    """
+    run = sections.resumed_run(cfg, config.read)
+    stored = config.find(run.options, "optimizer.params") if run else None
+    if run is None or run.first_format > 6 or not isinstance(stored, list):
+        return None
+    groups = cfg.optimizer.params
+    if len(stored) == len(groups) + 1 and stored[-1].get("params") == {"include": ["*backbone.*"]}:
+        return len(groups)
+    if len(stored) != len(groups):
+        return None
+    numbers = range(1 if cfg.last_given("optimizer.params.0.lr") else 0, len(groups))  # not --lr's
+    changed = [i for i in numbers if groups[i].get("lr") != stored[i].get("lr") == rate]
+    return changed[0] if len(changed) == 1 else None
 
 
 def _set_decay(cfg: Config, decay: Given) -> None:
@@ -131,6 +173,14 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
     if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
         remedy = "--encoder_lr sets the rate of the encoder and its LoRA factors"
         warn(f"WARNING: --lr has no effect, as no parameter of its group trains: {remedy}")
+
+
+def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) -> None:
+    """Warn where the section `base` of an earlier own.yaml meets an encoder that trains."""
+    trains = not cfg.lora and any(weight.requires_grad for weight in model.backbone.parameters())
+    if trains and cfg.init_section == "base" and len(cfg.optimizer.params) == 1:
+        fault = f"the encoder trains at the decoder's learning rate, {cfg.optimizer.params[0].lr:g}"
+        warn(f"WARNING: {fault}: set --encoder_lr 1e-6, or --freeze_encoder")
 
 
 def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:

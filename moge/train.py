@@ -40,7 +40,8 @@ from common.zoo.lora import frozen_layers
 
 from . import earlier, official, preserve
 from .baselines import constant_plane
-from .command_line import SHARED, check_encoder, warn_of_idle_rate, idle_options
+from .command_line import SHARED, check_encoder, idle_options, warn_of_idle_rate
+from .command_line import warn_of_single_rate
 from .compiling import compile_regions
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
@@ -99,6 +100,7 @@ def main() -> None:
     state.protected = protected if cfg.preserve is None else []
     preserve.describe_preserved(cfg, state)
     warn_of_idle_rate(cfg, state.optimizer, log.text)
+    warn_of_single_rate(cfg, model, log.text)
 
     # Resume
     step = run.restore(state)
