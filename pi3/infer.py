@@ -171,7 +171,7 @@ def _open_model(
 ) -> tuple[Pi3 | OnnxPi3, int]:
     """The network, and the most pixels of an image."""
     if args.onnx:
-        model = OnnxPi3(args.onnx)
+        model = OnnxPi3(args.onnx, args.device)
         pixel_limit = model.pixel_limit
     else:
         model = load_model(args.checkpoint, "cpu" if dtype else device)
