@@ -9,7 +9,6 @@ import torch
 
 from . import dist
 from .decision import BY_NAME
-from .files import pickled
 from .weights import read_tensors
 from .zoo import hub
 from .zoo.find import find_weights
@@ -58,20 +57,9 @@ def weights_digest(name: str | Path, checkpoints: Path) -> str:
 
 def _files_of(name: str | Path) -> list[Path]:
     if hub.is_name(name):
-        return _cached(str(name))
+        cached = hub.find_cached(str(name))
+        return [cached] if cached else []
     try:
         return [find_weights(name)]
     except (FileNotFoundError, ValueError):  # perhaps a folder with several networks
         return sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
-
-
-def _cached(name: str) -> list[Path]:
-    from huggingface_hub import try_to_load_from_cache  # half a second
-
-    found = hub.NAME.fullmatch(name)
-    for file in [found["file"]] if found["file"] else hub.FILES:
-        path = try_to_load_from_cache(found["repo"], file, revision=found["revision"])
-        if isinstance(path, str) and pickled.may_download(found["repo"], file, found["revision"]):
-            pickled.trust(Path(path))
-            return [Path(path)]
-    return []

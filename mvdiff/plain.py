@@ -553,7 +553,7 @@ def write_pipeline(out: Path, frozen: Frozen, configs: dict[str, dict], recipe: 
     files = {"vae": "diffusion_pytorch_model.safetensors", "image_encoder": "model.safetensors"}
     for part, name in files.items():
         path = out / part / name
-        save_file(getattr(frozen, part).state_dict(), path)
+        save_file(getattr(frozen, part).state_dict(), path, {"format": "pt"})  # for transformers
         with suppress(OSError):  # some file systems have no modes
             shutil.copymode(path.with_name(config_name(part)), path)  # save_file ignores the umask
 

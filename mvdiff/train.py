@@ -33,6 +33,7 @@ from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
 from common.validation import Validation
 from common.weights import fit_weights, read_tensors
+from common.zoo import provenance
 from common.zoo.find import find_weights
 
 from . import settings
@@ -256,7 +257,8 @@ def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict)
     path = find_weights(workspace)
     if path.name == "best.pt":
         fit_weights(unet, read_tensors(path)[0], origin=str(path))
-    write_part(workspace / "pipeline", "unet", unet_config, unet, inference)
+    origin = provenance.of_weights(path, folder_of)
+    write_part(workspace / "pipeline", "unet", unet_config, unet, inference, origin)
 
 
 def _show(

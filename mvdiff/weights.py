@@ -9,6 +9,7 @@ A run writes such a folder, WORKSPACE/pipeline.
 """
 
 import fnmatch
+import inspect
 import json
 import re
 import shutil
@@ -23,7 +24,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common import data
-from common.files.mapped import read_metadata, save_safetensors
+from common.files.mapped import load_safetensors, read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
 from common.log import Logger
 from common.parts import WIDENED, Parts, origins_of, start_lora
@@ -35,6 +36,7 @@ from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
 from common.zoo.pretrained import fitting, start_lines
+from common.zoo.provenance import Provenance, as_metadata
 
 from . import settings
 from .dataset import PRED_TYPES
@@ -63,7 +65,7 @@ QUALITY = {  # of the included models, docs/results.md
     "base": "is 23° off in the normals of generated objects",
 }
 START = "lambdalabs/sd-image-variations-diffusers"
-TERMS = "its repository is under MIT; the weights' own terms were not seen"
+TERMS = "licence unknown: AGPL-3.0 until February 2025, and in a copy of its card"
 NETWORKS = [
     Network("official", "flamehaze1115/wonder3d-v1.0", "Wonder3D", TERMS),
     Network("variations", START, "Stable Diffusion, to train from", "CreativeML Open RAIL-M"),
@@ -411,9 +413,12 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
     for part in ("vae", "image_encoder"):
         (out / part).mkdir(parents=True, exist_ok=True)
         source = part_folder(roots[part], part)
+        file = part_file(roots[part], part)
         if not source.samefile(out / part):  # a run may start from itself
             _copy(source / "config.json", out / part)
-            _copy(part_file(roots[part], part), out / part)
+            _copy(file, out / part)
+        _add_format(out / part / file.name)
+    write_json(out / "vae" / "config.json", _complete_vae(read_json(out / "vae" / "config.json")))
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}
     schedule = ours | read_config(roots["scheduler"], "scheduler")  # others' defaults differ
     schedule["_class_name"] = "DDIMScheduler"
@@ -444,6 +449,25 @@ def _copy(file: Path, folder: Path) -> None:
         shutil.copyfile(file, new)
 
 
+def _add_format(file: Path) -> None:
+    """transformers 4.31 fails on a .safetensors file that does not name its framework."""
+    if file.suffix != ".safetensors":
+        return
+    metadata = read_metadata(file)
+    if "format" not in metadata:
+        save_safetensors(load_safetensors(file), file, metadata | {"format": "pt"})
+
+
+def _complete_vae(vae_config: dict) -> dict:
+    """With the types of its blocks, from whose number diffusers takes that of the levels."""
+    parameters = inspect.signature(AutoencoderKL).parameters
+    defaults = {name: parameter.default for name, parameter in parameters.items()}
+    levels = len((defaults | vae_config)["block_out_channels"])
+    defaults["down_block_types"] = ["DownEncoderBlock2D"] * levels
+    defaults["up_block_types"] = ["UpDecoderBlock2D"] * levels
+    return defaults | vae_config
+
+
 def pipeline_item(out: Path) -> Item:
     """The files of `start_pipeline` and of the UNet's `write_part`, for `Outputs`."""
     files = ["model_index.json", "feature_extractor/preprocessor_config.json"]
@@ -451,7 +475,9 @@ def pipeline_item(out: Path) -> Item:
     patterns = [f"{part}/*.{kind}" for part in PARTS for kind in ("safetensors", "bin")]
 
     def unrecorded() -> list[str]:
-        if read_json(out / files[0]) != read_json(HERE / "configs" / "model_index.json"):
+        index = read_json(HERE / "configs" / "model_index.json")
+        until_0_11 = index | {"unet": ["mvdiffusion", "UNetMV2DConditionModel"]}
+        if read_json(out / files[0]) not in (index, until_0_11):
             return []
         weights = [path for part in PARTS for path in (out / part).glob("*.safetensors")]
         return files + [path.relative_to(out).as_posix() for path in weights]
@@ -460,7 +486,12 @@ def pipeline_item(out: Path) -> Item:
 
 
 def write_part(
-    folder: Path, part: str, config: dict, network: nn.Module, inference: dict | None = None
+    folder: Path,
+    part: str,
+    config: dict,
+    network: nn.Module,
+    inference: dict | None = None,
+    provenance: Provenance | None = None,
 ) -> None:
     """Write FOLDER/part/ with config.json and weights, LoRA factors merged. inference: how a UNet
     is to be sampled.
@@ -471,7 +502,7 @@ def write_part(
     name = "model" if part == "image_encoder" else "diffusion_pytorch_model"
     path = folder / part / f"{name}.safetensors"
     write_json(folder / part / "config.json", config)
-    metadata = {"format": "pt"}
+    metadata = {"format": "pt"} | as_metadata(provenance or {})
     if inference:
         metadata["inference"] = json.dumps(inference)
     save_safetensors(weights, path, metadata)
@@ -479,7 +510,8 @@ def write_part(
 
 def write_json(path: Path, value: dict) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")
+    with replacing(path) as new:
+        new.write_text(json.dumps(value, indent=2) + "\n", encoding="utf-8")
 
 
 # ------------------------------------------------------------------------------ released names

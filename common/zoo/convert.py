@@ -1,56 +1,133 @@
-"""What the folders' tools/convert.py share: the command line, and LoRA factors in files of their
-own.
+"""What the folders' tools/convert.py share: the command line, the folder to upload, and LoRA
+factors in files of their own.
 """
 
 import argparse
 import json
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from torch import Tensor
 
 from ..config import parser
 from ..files.mapped import save_safetensors
-from ..files.outputs import add_overwrite, check_file
+from ..files.outputs import Item, Outputs, add_overwrite, check_file
+from ..system import command_line
 from ..weights import read_tensors, read_weights
-from . import lora
-from .find import find_weights
+from . import card, hub, lora, provenance
+from .find import find_best, find_checkpoint, find_weights
 
 
 def parse(
     doc: str | None, file_of: Callable[[str], str | Path], output: str, is_folder: bool = False
 ) -> argparse.Namespace:
     """The arguments of a tools/convert.py. file_of: what names such as `small` stand for.
-    is_folder: the output is a folder. With --lora_only the factors are written here, and the script
-    ends.
+    is_folder: any output may be a folder, and the script checks it. With --lora_only the factors
+    are written here, and the script ends.
+
+    Added to the arguments: `to_folder`, whether the output ends in a slash or is a folder already;
+    and, unless `is_folder`, `provenance`: see `provenance_of`.
     """
     options = parser(doc)
     add = options.add_argument
     add("-i", "--input", "--ckpt", required=True, help="weights, named as for infer.py")
-    add("-o", "--output", "--export", required=True, type=Path, help=output)
+    add("-o", "--output", "--export", required=True, help=output)
     add("--lora", type=Path, metavar="FILE", help="merge these LoRA factors into the weights")
     add("--lora_only", action="store_true", help="write only the LoRA factors, a .safetensors file")
-    if is_folder:
-        add_overwrite(options)
+    add_overwrite(options)
     args = options.parse_args()
     args.input = file_of(args.input)
+    args.to_folder = args.output.endswith(("/", os.sep)) or Path(args.output).is_dir()
+    args.output = Path(args.output)
+    if args.lora_only and args.to_folder:
+        raise ValueError(f"{args.output} is a folder: for --lora_only, name a .safetensors file")
     if args.lora_only or not is_folder:
-        check_file(args.output, [find_weights(args.input), args.lora])
+        inputs = [find_weights(args.input), args.lora]  # downloads them
+        if not args.to_folder:
+            check_file(args.output, inputs)
+        args.provenance = provenance_of(args, file_of)
     args.output.parent.mkdir(parents=True, exist_ok=True)
     if args.lora_only:
-        write_factors(args.input, args.output)
+        write_factors(args.input, args.output, args.provenance)
         raise SystemExit
     return args
+
+
+def provenance_of(
+    args: argparse.Namespace, file_of: Callable[[str], str | Path]
+) -> provenance.Provenance:
+    """That of the result. Weights on Hugging Face must have been downloaded."""
+    found = provenance.of_weights(args.input, file_of)
+    if args.lora and not args.lora_only:
+        factors = provenance.of_weights(find_weights(args.lora), file_of)
+        return provenance.with_factors(found, factors)
+    return found
 
 
 def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
     """What `read_weights` finds in the input, with the factors of `--lora` merged."""
     weights, about = read_weights(args.input)
+    about.pop("provenance", None)
+    if found := getattr(args, "provenance", None):
+        about["provenance"] = found
     if args.lora:
         weights = add_factors(weights, args.lora)
         if config := changed_config(args.lora):
             about["config"] = config
     return weights, about
+
+
+@contextmanager
+def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]:
+    """Yields the path to write the weights to: the output itself, or the file `name` of a folder.
+    others: the folder's further files, which the block writes beside it.
+    """
+    if not args.to_folder:
+        yield args.output
+        return
+    refuse_run(args.output)
+    for other in hub.ALL_FILES:
+        if other != name and (args.output / other).exists():
+            raise ValueError(f"{args.output} holds other weights, {other}: choose another folder")
+    inputs = [find_weights(args.input), args.lora]
+    check_file(args.output / name, inputs)  # plain.py's checkpoint may have that name
+    outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
+    item = Item("weights", [name, *others])
+    outputs.check([item])
+    with outputs.staging(item) as stage:
+        yield stage / name
+
+
+def refuse_run(folder: Path) -> None:
+    """ValueError for a folder with checkpoints, which its name stands for."""
+    if find_checkpoint(folder) or find_best(folder):
+        raise ValueError(f"{folder} holds a run's checkpoints: choose another folder")
+
+
+def finish(
+    args: argparse.Namespace, system: card.System, loading: str, notes: Sequence[str]
+) -> None:
+    """Print the notes on the official code. In a folder, write the model card, unless it has one
+    that this script did not write, or that was edited. loading: see `card.text`.
+    """
+    for line in notes:
+        print(line)
+    if not args.to_folder:
+        return
+    path = args.output / "README.md"
+    outputs = Outputs(args.output, "convert.py")
+    item = Item("card", [path.name])
+    if os.path.lexists(path) and not outputs.files_of(item):
+        remedy = "check that it describes the new weights, or remove it and convert again"
+        print(f"WARNING: {path} is kept, as it was edited or written by others: {remedy}")
+    else:
+        with outputs.staging(item) as stage:
+            text = card.text(system, args.provenance, loading, notes)
+            (stage / path.name).write_text(text, encoding="utf-8", newline="\n")
+    print(card.licence_line(provenance.origins_in(args.provenance)))
+    print(f"To publish: hf upload OWNER/NAME {command_line([str(args.output)])}")
 
 
 def changed_config(path: Path) -> dict:
@@ -71,9 +148,11 @@ def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
     return lora.merge(weights | factors)
 
 
-def write_factors(name: str | Path, path: Path) -> None:
+def write_factors(
+    name: str | Path, path: Path, origin: provenance.Provenance | None = None
+) -> None:
     """Write a checkpoint's LoRA factors in 16 bits, with the norms that `add_factors` compares, and
-    any layers that the run has added to its initial weights.
+    any layers that the run has added to its initial weights. origin: stored with them.
     """
     weights, about = read_tensors(find_weights(name))
     whole = about.get("trained_whole", [])
@@ -91,6 +170,7 @@ def write_factors(name: str | Path, path: Path) -> None:
     if not factors:
         raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
     config = {"norms": norms} | ({"model": about["config"]} if new else {})
-    save_safetensors(new | factors, path, {"config": json.dumps(config)})
+    metadata = {"config": json.dumps(config)} | provenance.as_metadata(origin or {})
+    save_safetensors(new | factors, path, metadata)
     content = f"{len(factors) // 2} layers" + (f" and {len(whole)} new tensors" if new else "")
     print(f"{path}: LoRA factors of {content}, {path.stat().st_size / 1000:.0f} kB")

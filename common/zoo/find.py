@@ -26,10 +26,11 @@ def find_weights(name: str | Path) -> Path:
     best = find_best(path)
     if best and not (found and list(scores_of(best)) == ["0"]):
         return best
-    if found is None and (path / "model.pt").is_file():  # of plain.py
-        return path / "model.pt"
+    for file in ("model.pt", *hub.OTHER_FILES):  # of plain.py, or of convert.py
+        if found is None and (path / file).is_file():
+            return path / file
     if hub.is_name(name):
-        return hub.download(name)
+        return hub.download(name, hub.ALL_FILES)
     if found is None:
         raise FileNotFoundError(f"weights {name}: no such file or folder with checkpoints")
     folder, step = found

@@ -1,6 +1,6 @@
 """Weights on Hugging Face, wherever weights are named:
 
-    owner/name                    the file with the weights of a model, see FILES
+    owner/name                    the file with the weights of a model, see ALL_FILES
     owner/name@revision           of a branch, a tag or a commit
     owner/name/file               one of its files
 A file or folder of that name wins. huggingface_hub keeps what it fetches, and its variables count:
@@ -21,6 +21,8 @@ NO_OWNERS = ("ckpts", "data", "outputs", "weights", "workspace")  # folders of o
 ENDINGS = (".bin", ".pt", ".pth", ".safetensors")
 # What models call their weights, the first one that is there counts
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")
+OTHER_FILES = ("lbm.pt", "model_best_bp2.pth", "model.pth")  # of LBM and FoundationStereo
+ALL_FILES = (*FILES, *OTHER_FILES)
 
 
 class Network(NamedTuple):
@@ -110,6 +112,21 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
         missing += f" Hugging Face cannot be reached, {obstacle}"
         raise FileNotFoundError(f"{missing}: {by_hand} {page}, and name the file")
     raise FileNotFoundError(f"{name}: name one of the files at {page}, as {repo}/FILE")
+
+
+def find_cached(name: str, files: Sequence[str] = ALL_FILES) -> Path | None:
+    """What `download` would return, if it is in the cache already."""
+    from huggingface_hub import try_to_load_from_cache  # half a second
+
+    found = NAME.fullmatch(name)
+    if found is None:
+        return None
+    for file in [found["file"]] if found["file"] else files:
+        path = try_to_load_from_cache(found["repo"], file, revision=found["revision"])
+        if isinstance(path, str) and pickled.may_download(found["repo"], file, found["revision"]):
+            pickled.trust(Path(path))
+            return Path(path)
+    return None
 
 
 def fetch(network: Network, option: str) -> str:

@@ -4,6 +4,7 @@ added if they are known. Warnings say what to set in the official code for the s
 that ends in .safetensors gives that format.
 
 python lbm/tools/convert.py -i checkpoint.pt -o lbm.pt
+python lbm/tools/convert.py -i workspace/lbm -o my_model/     to upload: lbm.pt and a model card
 python lbm/tools/convert.py -i workspace/lbm -o mine.safetensors --lora_only    LoRA factors
 python lbm/tools/convert.py -i lbm.pt --lora mine.safetensors -o merged.pt
 """
@@ -23,31 +24,39 @@ import torch
 from common import dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
-from common.zoo import convert
+from common.zoo import card, convert
 
-from ..model import LBM
+from ..model import LBM, MEMORY
 from ..weights import file_of
 
 # Arguments of LBM that change its results, and are keys of the official config too. The others
 # are fixed there, see `_differences`, or matter only in training; msda only chooses a kernel.
 _CONFIGURED = ("input_size", "num_layers", "num_heads", "num_neighbors", "top_k_regions")
-_CONFIGURED += ("memory_size", "visibility_threshold")
+_CONFIGURED += ("memory_size",)
+_CODE = "https://github.com/George-Zhuang/lbm"
+_SYSTEM = card.System("lbm", "LBM", "point tracking in videos", "keypoint-detection", _CODE)
+_LOADING = card.code(
+    "bash",
+    "hf download OWNER/NAME --local-dir weights",
+    "python demo_click.py --checkpoint_path weights/lbm.pt",
+)
 
 
 def main() -> None:
-    words = "a .pt file for the public code, or a .safetensors file"
+    words = "a .pt file for the public code, a .safetensors file, or FOLDER/ to upload"
     args = convert.parse(__doc__, file_of, words)
     weights, about = convert.read(args)
-    about = {key: about[key] for key in ("config", "inference") if key in about}
-    if args.output.suffix == ".safetensors":
-        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
-        save_safetensors(tensors, args.output, {key: json.dumps(about[key]) for key in about})
-    else:
-        with replacing(args.output) as new:
-            torch.save({"model": weights} | about, new)
+    about = {key: about[key] for key in ("config", "inference", "provenance") if key in about}
+    with convert.writing(args, "lbm.pt") as path:
+        if path.suffix == ".safetensors":
+            tensors = {name: value.contiguous().clone() for name, value in weights.items()}
+            save_safetensors(tensors, path, {key: json.dumps(about[key]) for key in about})
+        else:
+            with replacing(path) as new:
+                torch.save({"model": weights} | about, new)
     print(f"{args.output}: {len(weights)} tensors, without the optimizer")
-    for line in _differences(about.get("config", {}), about.get("inference", {})):
-        print(f"WARNING: {line}")
+    lines = _differences(about.get("config", {}), about.get("inference", {}))
+    convert.finish(args, _SYSTEM, _LOADING, [f"WARNING: {line}" for line in lines])
 
 
 def _differences(config: dict, settings: dict) -> list[str]:
@@ -66,12 +75,18 @@ def _differences(config: dict, settings: dict) -> list[str]:
     changes = [own[key] for key in _CONFIGURED if key in own]
     if changes:
         lines.append(f"set in the official code's config: {', '.join(changes)}")
+    if "visibility_threshold" in own:
+        setting = f"model.visibility_treshold = {ours['visibility_threshold']}"
+        lines.append(f"after building the official model, set {setting} (spelled so there)")
     if ours["spatial_penalty"]:
         setting = f"add_spatial_penalty: true, spa_corr_thre: {ours['spatial_penalty']}"
-        lines.append(f"for spatial_penalty, the nearest in the official code is {setting}")
-    if "memory_size" in settings:
-        size = settings["memory_size"]
-        lines.append(f"for the memory of the run's validation, call set_memory_size({size}) there")
+        fault = "the official code's spatial penalty was removed in cf39292 (October 2025)"
+        lines.append(f"{fault}: in an earlier commit, the nearest to ours is {setting}")
+    size = settings.get("memory_size", MEMORY)
+    if size != ours["memory_size"]:
+        fault = f"infer.py remembers {size} frames, the official demos {ours['memory_size']}"
+        lines.append(f"{fault}: call set_memory_size({size}) there")
+    lines.append("the official demos skip the first frame: call online_forward on it too")
     if settings.get("refine"):
         lines.append("the official code does not refine by OpenCV: compare it with --no-refine")
     return lines

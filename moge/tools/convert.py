@@ -1,6 +1,7 @@
 """Write the published form {"model_config", "model"} from any MoGe checkpoint, for the public code.
 
 python moge/tools/convert.py -i workspace/moge -o model.pt
+python moge/tools/convert.py -i workspace/moge -o my_model/     to upload: model.pt and a model card
 python moge/tools/convert.py -i workspace/moge -o mine.safetensors --lora_only    LoRA factors
 python moge/tools/convert.py -i model.pt --lora mine.safetensors -o merged.pt
 """
@@ -20,8 +21,9 @@ import torch
 from common import dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
-from common.zoo import convert
+from common.zoo import card, convert
 
+from ..model import kind_and_arguments
 from ..nets.decoder import for_each_level
 from ..nets.timm_vit import PREFIX
 from ..weights import arguments_of, file_of, refuse_moge3
@@ -34,6 +36,8 @@ _STACKS = ("neck", "points_head", "mask_head", "normal_head")
 _OFFICIAL = {*_V1.split(), *_STACKS, "scale_head"}
 # Of a stack: the official code has one value for all levels, and takes a list of norms for none
 _SINGLE = ("dim_times_res_block_hidden", "res_block_in_norm", "res_block_hidden_norm")
+_CODE = "https://github.com/microsoft/MoGe"
+_SYSTEM = card.System("moge", "MoGe", "3-D points from one image", "depth-estimation", _CODE)
 
 
 def _in_official_form(arguments: dict) -> dict:
@@ -72,23 +76,36 @@ def _unofficial_parts(arguments: dict) -> list[str]:
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, "a .pt file for the public code, or a .safetensors file")
+    words = "a .pt file for the public code, a .safetensors file, or FOLDER/ to upload"
+    args = convert.parse(__doc__, file_of, words)
     weights, about = convert.read(args)
     refuse_moge3(weights, about, args.input)
     arguments = _in_official_form(arguments_of(about, args.input))
-    is_safetensors = args.output.suffix == ".safetensors"
-    if is_safetensors:
-        tensors = {name: value.contiguous().clone() for name, value in weights.items()}
-        save_safetensors(tensors, args.output, {"config": json.dumps(arguments)})
-    else:
-        with replacing(args.output) as new:
-            torch.save({"model_config": arguments, "model": weights}, new)
+    stored = {"provenance": args.provenance} if args.provenance else {}
+    with convert.writing(args, "model.pt") as path:
+        if path.suffix == ".safetensors":
+            tensors = {name: value.contiguous().clone() for name, value in weights.items()}
+            stored["config"] = arguments
+            save_safetensors(tensors, path, {key: json.dumps(stored[key]) for key in stored})
+        else:
+            with replacing(path) as new:
+                torch.save({"model_config": arguments, "model": weights} | stored, new)
     print(f"{args.output}: {len(weights)} tensors, without optimizer")
-    own = _unofficial_parts(arguments)
-    if own:
-        print(f"WARNING: the official code cannot load these weights: they use {' and '.join(own)}")
-    elif is_safetensors:
-        print("the official code reads no .safetensors file: for that, name the output model.pt")
+
+    version = kind_and_arguments(arguments)[0].version
+    module = f"moge.model.{version}"
+    note = f"note: give the official scripts --version {version}, or use {module}.MoGeModel"
+    if own := _unofficial_parts(arguments):
+        note = f"WARNING: the official code cannot load these weights: they use {' and '.join(own)}"
+        note += f". {module} may not report that: run them with our moge/infer.py"
+    elif path.suffix == ".safetensors":
+        note = "the official code reads no .safetensors file: for that, name the output model.pt"
+    loading = card.code(
+        "python",
+        f"from {module} import MoGeModel  # its scripts need --version {version}",
+        'model = MoGeModel.from_pretrained("OWNER/NAME")  # or the path of model.pt',
+    )
+    convert.finish(args, _SYSTEM, loading, [note])
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Write a weights folder in the layout of diffusion pipelines, from any checkpoint of a run.
 
-python mvdiff/tools/convert.py -i workspace/mvdiff -o released
+python mvdiff/tools/convert.py -i workspace/mvdiff -o released/     to upload, with a model card
 python mvdiff/tools/convert.py -i workspace/mvdiff -o unet.safetensors      the UNet alone; or .pt
 python mvdiff/tools/convert.py -i workspace/mvdiff -o mine.safetensors --lora_only    LoRA factors
 python mvdiff/tools/convert.py -i released --lora mine.safetensors -o merged
@@ -25,27 +25,36 @@ from common import dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import Outputs, check_file, replacing
 from common.weights import fit_weights
-from common.zoo import convert
-from common.zoo.find import find_checkpoint
+from common.zoo import card, convert
 
 from ..model import UNet
 from ..nets.camera import VIEWS
-from ..nets.vae import AutoencoderKL
-from ..weights import folder_of, folders_of, load_frozen, read_config, read_trained, unet_arguments
-from ..weights import part_folder, pipeline_item, start_pipeline, unet_file, write_json, write_part
+from ..weights import folder_of, folders_of, load_frozen, read_trained, unet_arguments
+from ..weights import part_folder, pipeline_item, start_pipeline, unet_file, write_part
 
 # Released versions had these here
-from ..weights import read_unet  # noqa: F401
+from ..weights import read_config, read_unet, write_json  # noqa: F401
 
 _FILE_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
+_CODE = "https://github.com/xxlong0/Wonder3D"
+_SYSTEM = card.System(
+    "mvdiff", "Wonder3D", "views of an object from one image", "image-to-3d", _CODE
+)
+_LOADING = card.code(
+    "python",
+    "# With the official repository on sys.path, and diffusers 0.19.3",
+    "from mvdiffusion.pipelines.pipeline_mvdiffusion_image import MVDiffusionImagePipeline",
+    'pipeline = MVDiffusionImagePipeline.from_pretrained("OWNER/NAME")',
+)
 
 
 def main() -> None:
     words = "a weights folder; or a .safetensors or .pt file for the UNet alone"
     args = convert.parse(__doc__, folder_of, words, is_folder=True)
-    is_file = args.output.suffix in _FILE_SUFFIXES and not args.output.is_dir()
-    if not is_file and find_checkpoint(args.output):  # which --checkpoint would load instead
-        raise ValueError(f"{args.output} holds a run's checkpoints: choose another folder")
+    args.to_folder = args.to_folder or args.output.suffix not in _FILE_SUFFIXES
+    is_file = not args.to_folder
+    if args.to_folder:
+        convert.refuse_run(args.output)
     roots = folders_of(args.input)
     inputs = [args.lora, args.input if Path(args.input).is_file() else None]
     for part, root in roots.items():
@@ -63,22 +72,24 @@ def main() -> None:
     if args.lora:
         weights = convert.add_factors(weights, args.lora)
         unet_config = convert.changed_config(args.lora) or unet_config
+    args.provenance = convert.provenance_of(args, folder_of)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
     unet_config = _complete_config(unet_config)
     if is_file:
         unet_config["prediction_type"] = frozen.diffusion.prediction_type
-        _write_file(args.output, unet, {"config": unet_config, "inference": inference})
+        about = {"config": unet_config, "inference": inference}
+        about |= {"provenance": args.provenance} if args.provenance else {}
+        _write_file(args.output, unet, about)
         print(f"{args.output}: the UNet alone, {len(weights)} tensors: name it with --unet")
         return
     with outputs.staging(item) as stage:
         start_pipeline(stage, roots, frozen, unet_config)
-        write_part(stage, "unet", unet_config, unet, inference)
-        write_json(stage / "vae" / "config.json", _complete_vae(read_config(roots["vae"], "vae")))
+        write_part(stage, "unet", unet_config, unet, inference, args.provenance)
     print(f"{args.output}: a weights folder, its UNet has {len(weights)} tensors")
     needs = _official_needs(unet, inference, unet.sample_size * frozen.vae.stride)
-    if needs:
-        print(f"The official pipeline reads no settings from it: use {', '.join(needs)}")
+    note = f"WARNING: the official pipeline reads no stored settings: use {', '.join(needs)}"
+    convert.finish(args, _SYSTEM, _LOADING, [note] if needs else [])
 
 
 def _complete_config(unet_config: dict[str, Any]) -> dict[str, Any]:
@@ -99,16 +110,6 @@ def _complete_config(unet_config: dict[str, Any]) -> dict[str, Any]:
     }
     others = {key: value for key, value in unet_config.items() if key not in parameters}
     return others | arguments | names
-
-
-def _complete_vae(vae_config: dict[str, Any]) -> dict[str, Any]:
-    """With the types of its blocks, from whose number diffusers takes that of the levels."""
-    parameters = inspect.signature(AutoencoderKL).parameters
-    defaults = {name: parameter.default for name, parameter in parameters.items()}
-    levels = len((defaults | vae_config)["block_out_channels"])
-    defaults["down_block_types"] = ["DownEncoderBlock2D"] * levels
-    defaults["up_block_types"] = ["UpDecoderBlock2D"] * levels
-    return defaults | vae_config
 
 
 def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[str]:

@@ -1,6 +1,7 @@
 """Write the weights of a checkpoint as a flat file with the names of the published one.
 
 python pi3/tools/convert.py -i outputs/pi3_conf -o pi3.safetensors
+python pi3/tools/convert.py -i outputs/pi3_conf -o my_model/     to upload, with a model card
 python pi3/tools/convert.py -i outputs/pi3_conf -o mine.safetensors --lora_only    LoRA factors
 python pi3/tools/convert.py -i pi3.safetensors --lora mine.safetensors -o merged.safetensors
 
@@ -25,7 +26,7 @@ from torch import Tensor
 from common import dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
-from common.zoo import convert
+from common.zoo import card, convert, provenance
 
 from ..model import Pi3, Pi3X
 from ..weights import file_of
@@ -33,25 +34,55 @@ from ..weights import file_of
 # Arguments that only matter in training, and those that `_differences` has a line of its own for
 _TRAINING = ("checkpointing", "num_dec_blk_not_to_checkpoint", "checkpoint_heads", "keep_features")
 _NAMED = ("train_conf", "use_global_points", "conditions", "rope_base", "rope_angles")
+_CODE = "https://github.com/yyfz/Pi3"
+_SYSTEM = card.System("pi3", "Pi3", "cameras and 3-D points from many images", "image-to-3d", _CODE)
+_NOT_FLAT = (
+    'WARNING: beside the tensors this file has the keys "model" and "config", which a strict loader'
+    " such as the official example.py refuses: for the official code, write a .safetensors file"
+)
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, ".safetensors file, or a PyTorch file such as .pt")
+    words = "a .safetensors file, a PyTorch file such as .pt, or FOLDER/ to upload"
+    args = convert.parse(__doc__, file_of, words)
     weights, about = convert.read(args)
     weights = {name: value.contiguous() for name, value in weights.items()}
     stored = {key: about[key] for key in ("config", "inference") if key in about}
     lines = _differences(weights, stored.get("config", {}), stored.get("inference", {}))
-    if args.output.suffix == ".safetensors":
-        metadata = {key: json.dumps(value) for key, value in stored.items()}
-        save_safetensors(weights, args.output, metadata or None)
-    else:
-        with replacing(args.output) as new, open(new, "wb") as file:
-            torch.save({"model": weights} | stored if stored else weights, file)
-        if stored:
-            lines.append('note: in the official code, load torch.load(FILE)["model"]')
+    with convert.writing(args, "model.safetensors", "config.json") as path:
+        if path.suffix == ".safetensors":
+            metadata = {key: json.dumps(value) for key, value in stored.items()}
+            metadata |= provenance.as_metadata(args.provenance)
+            save_safetensors(weights, path, metadata or None)
+        else:
+            content = weights
+            if stored:
+                # The official scripts give all of a file to load_state_dict, mostly without
+                # `strict`, so the tensors are at the top as well. They are stored once.
+                content = weights | {"model": weights} | stored
+                content |= {"provenance": args.provenance} if args.provenance else {}
+                lines.append(_NOT_FLAT)
+            with replacing(path) as new, open(new, "wb") as file:
+                torch.save(content, file)
+        if args.to_folder:
+            arguments = _official_arguments(weights, stored.get("config", {}))
+            path.with_name("config.json").write_text(json.dumps(arguments) + "\n", encoding="utf-8")
     print(f"{args.output}: {len(weights)} tensors")
-    for line in lines:
-        print(line)
+
+    name = "Pi3X" if "metric_token" in weights else "Pi3"
+    loading = card.code(
+        "python",
+        f"from pi3.models.{name.lower()} import {name}",
+        f'model = {name}.from_pretrained("OWNER/NAME")',
+    )
+    convert.finish(args, _SYSTEM._replace(title=name), loading, lines)
+
+
+def _official_arguments(weights: dict[str, Tensor], config: dict) -> dict:
+    """config.json: what `from_pretrained` is to give the official class."""
+    if "metric_token" in weights:
+        return {"use_multimodal": any(name.startswith("depth_encoder.") for name in weights)}
+    return {"pos_type": f"rope{config.get('rope_base', _defaults(Pi3)['rope_base']):g}"}
 
 
 def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> list[str]:
@@ -67,7 +98,8 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
     lines = []
     if changed:
         reason = f"the published network differs in {', '.join(changed)}"
-        lines.append(f"WARNING: the official inference code cannot load these weights: {reason}")
+        fault = "the official inference code cannot load these weights, and may not report that"
+        lines.append(f"WARNING: {fault}; run them with our pi3/infer.py, as {reason}")
     lines += _other_parts(weights, is_x)
     base = config.get("rope_base", published["rope_base"])
     if base != published["rope_base"]:
@@ -88,16 +120,18 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
 def _other_parts(weights: dict[str, Tensor], is_x: bool) -> list[str]:
     """A line for each part that the official class has and the weights lack, or the reverse."""
     has = lambda prefix: any(name.startswith(prefix) for name in weights)
-    refused = "WARNING: the official inference code refuses weights"
+    refused = "WARNING: the official example.py --ckpt refuses weights"
     lines = []
     if not has("conf_head."):
         remedy = "train stage 3 first, or load them with strict=False and ignore its random `conf`"
-        lines.append(f"{refused} without a confidence head: {remedy}")
+        silent = "from_pretrained loads them silently, with a random one"
+        lines.append(f"{refused} without a confidence head; {silent}: {remedy}")
     if has("global_point_head."):
         lines.append(f"{refused} with a global point head: load them with strict=False")
     if is_x and not has("depth_encoder."):
-        remedy = "load them with strict=False, and give it images alone"
-        lines.append(f"{refused} without the layers for conditions: {remedy}")
+        fault = "the official Pi3X loads weights without the layers for conditions silently"
+        remedy = "build it with use_multimodal=False, and give it images alone"
+        lines.append(f"WARNING: {fault}, and those stay random: {remedy}")
     return lines
 
 

@@ -1,6 +1,7 @@
 """Write any checkpoint in the published form: FILE with model, global_step and epoch, and cfg.yaml.
 
 python stereo/tools/convert.py -i workspace/stereo -o released/model.pth
+python stereo/tools/convert.py -i workspace/stereo -o my_model/     to upload, with a model card
 python stereo/tools/convert.py -i workspace/stereo -o shared/model.safetensors       for our scripts
 python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_only    LoRA factors
 python stereo/tools/convert.py -i model.pth --lora mine.safetensors -o merged/model.pth
@@ -22,11 +23,11 @@ import yaml
 from common import dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
-from common.zoo import convert
+from common.zoo import card, convert
 from common.zoo.find import find_weights
 
 from ..model import FoundationStereo
-from ..weights import SETTINGS, arguments_of, file_of
+from ..weights import PAGE, SETTINGS, arguments_of, file_of
 
 _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults__))  # with lists
 # The official code reads these from cfg.yaml and has no defaults for them
@@ -36,11 +37,21 @@ _REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed
 _FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
 # It reads these from cfg.yaml, or they only concern the training
 _SAME = ("vit_size", "max_disp", "corr_levels", "corr_radius", "checkpointing", "bn_frozen")
-_OVER_HEADS = "note: these weights attend over heads: use official code from June 2025 or later"
+_OVER_HEADS = "note: these weights attend over heads: use official code later than b5de537"
 _OVER_DISPARITIES = (
-    "note: these weights attend over disparities, as the published ones do. Since June 2025 the"
-    " official code attends over heads, and gives other results: use an earlier commit, or in its"
-    " disparity transformer swap axes 1 and 2 of the attention's queries, keys, values and result"
+    "WARNING: these weights attend over disparities, as the published ones do. Today's official"
+    " code attends over heads, and gives other results: use its commit b5de537 (25 June 2025; it"
+    " needs flash_attn, and predates July's revision of the ONNX export); or in its disparity"
+    " transformer swap axes 1 and 2 of the attention's queries, keys, values and result; or train"
+    " with model.legacy_head_attention=true"
+)
+_SYSTEM = card.System(
+    "stereo", "FoundationStereo", "disparity from an image pair", "depth-estimation", PAGE
+)
+_LOADING = card.code(
+    "bash",
+    "hf download OWNER/NAME --local-dir weights",
+    "python scripts/run_demo.py --ckpt_dir weights/model_best_bp2.pth",
 )
 
 
@@ -86,11 +97,11 @@ def _differences(network: dict, inference: dict) -> list[str]:
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, "a file for the public code")
+    args = convert.parse(__doc__, file_of, "a file for the public code, or FOLDER/ to upload")
     weights, about = convert.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
-    beside = args.output.with_name("cfg.yaml")
-    existing = _read_config(beside)
+    beside = args.output.parent / "cfg.yaml"
+    existing = {} if args.to_folder else _read_config(beside)  # a folder gets its own
     if existing and _network(existing) != _network(arguments):
         raise ValueError(f"{beside} belongs to another network: choose another folder")
     original = _read_config(find_weights(args.input).with_name("cfg.yaml"))
@@ -99,14 +110,16 @@ def main() -> None:
     progress = {"global_step": int(step), "epoch": int(about.get("epoch", 0))}
     inference = about.get("inference", {})
     stored = {"config": arguments} | ({"inference": inference} if inference else {})
-    _write(args.output, weights, stored, progress)
-    if cfg != existing:
-        beside.write_text(yaml.safe_dump(cfg), encoding="utf-8")
-    print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is beside it")
-    if args.output.suffix == ".safetensors":
+    stored |= {"provenance": args.provenance} if args.provenance else {}
+    with convert.writing(args, "model_best_bp2.pth", "cfg.yaml") as path:
+        _write(path, weights, stored, progress)
+        if cfg != existing:
+            path.with_name("cfg.yaml").write_text(yaml.safe_dump(cfg), encoding="utf-8")
+    place = "in" if args.to_folder else "beside"
+    print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is {place} it")
+    if path.suffix == ".safetensors":
         print("note: the official code cannot read .safetensors: for it, name a .pth file")
-    for line in _differences(_network(cfg), inference):
-        print(line)
+    convert.finish(args, _SYSTEM, _LOADING, _differences(_network(cfg), inference))
 
 
 if __name__ == "__main__":

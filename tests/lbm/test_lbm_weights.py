@@ -194,7 +194,7 @@ OTHER_VALUES = {
     "num_neighbors": (4, "config: num_neighbors: 4"),
     "top_k_regions": (4, "config: top_k_regions: 4"),
     "memory_size": (6, "config: memory_size: 6"),
-    "visibility_threshold": (0.5, "config: visibility_threshold: 0.5"),
+    "visibility_threshold": (0.5, "model.visibility_treshold = 0.5"),
     "spatial_penalty": (100, "spa_corr_thre: 100"),
     "dropout": (0.0, ""),
     "random_memory_mask_drop": (0.0, ""),
@@ -208,7 +208,8 @@ def test_convert_says_what_to_set_for_every_argument(tmp_path):
     for key, (value, advice) in OTHER_VALUES.items():
         torch.save({"model": {"a": torch.ones(1)}, "config": {key: value}}, tmp_path / "in.pt")
         output = script("lbm/tools/convert.py", "-i", tmp_path / "in.pt", "-o", tmp_path / "out.pt")
-        assert advice in output and output.count("WARNING") == bool(advice), key
+        always = 2  # the size of the memory, and the first frame
+        assert advice in output and output.count("WARNING") == always + bool(advice), key
 
 
 def test_rare_hidden_points_weigh_more_and_sure_visible_ones_nothing():

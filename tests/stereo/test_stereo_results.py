@@ -19,7 +19,7 @@ def convert(source, target, code=0) -> str:
 def test_converted_weights_have_what_the_official_code_reads(tmp_path):
     source, target = tmp_path / "in.pth", tmp_path / "out/model.pth"
     torch.save({"model": VITS, "config": {"max_disp": 192}, "step": 7}, source)
-    assert "WARNING" not in convert(source, target)
+    assert "cannot load" not in convert(source, target)
     expected = {"vit_size": "vits", "max_disp": 192, "corr_levels": 2, "corr_radius": 4}
     expected |= {"hidden_dims": [128] * 3, "n_gru_layers": 3, "n_downsample": 2}
     beside = target.with_name("cfg.yaml")

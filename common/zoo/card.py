@@ -1,0 +1,100 @@
+"""The model card, README.md, of a folder that is to be uploaded to Hugging Face."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import yaml
+
+from .. import __version__
+from . import licences
+from .licences import UNKNOWN, Origin
+from .provenance import Provenance, origins_in
+
+_SETS = {"own": "validation", "reference": "reference"}
+
+
+class System(NamedTuple):
+    """What a card says about one of the five."""
+
+    folder: str
+    title: str
+    task: str
+    pipeline_tag: str  # one of Hugging Face's tasks
+    code: str  # address of the official code
+
+
+def text(system: System, provenance: Provenance, loading: str, notes: Sequence[str]) -> str:
+    """loading: a block of Markdown that loads OWNER/NAME in the official code. notes: the lines of
+    convert.py about that code.
+    """
+    origins = origins_in(provenance)
+    metadata: dict[str, Any] = licences.strictest(origins)
+    repos = [origin["repo"] for origin in origins if "repo" in origin]
+    if repos:
+        metadata["base_model"] = repos[0]
+    metadata |= {"library_name": "pytorch", "pipeline_tag": system.pipeline_tag}
+    metadata["tags"] = [system.title.lower(), "trainers3d"]
+    ours = [f"from {system.folder}.weights import load_model", 'model = load_model("OWNER/NAME")']
+    blocks = [
+        f"---\n{yaml.safe_dump(metadata, sort_keys=False, allow_unicode=True)}---",
+        f"# {system.title}: {system.task}",
+        f"Weights for {system.title}, written by `{system.folder}/` of trainers3d {__version__}.",
+        "## Origin and licence",
+        "These weights come from:",
+        "\n".join(map(_origin_line, origins)),
+        licence_line(origins),
+        "## Validation",
+        *_score_blocks(provenance.get("scores", {})),
+        "## Use",
+        "OWNER/NAME stands for this repository. With trainers3d, a folder's path works too:",
+        code("python", *ours),
+        f"Its scripts take `--checkpoint OWNER/NAME`. With the [official code]({system.code}):",
+        loading,
+        "\n".join(f"- {line.removeprefix('note: ')}" for line in notes),
+    ]
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def code(language: str, *lines: str) -> str:
+    return "\n".join([f"```{language}", *lines, "```"])
+
+
+def licence_line(origins: Sequence[Origin]) -> str:
+    """What follows from the licences of the origins."""
+    named = [origin["license"] for origin in origins if "license" in origin]
+    if not named:
+        return "The licence is unknown: no initial weights impose one, so their author chooses it."
+    terms = licences.strictest(origins)
+    if terms["license"] == UNKNOWN:
+        return "The licence is unknown: find out the initial weights' terms before use or sharing."
+    line = f"The most restrictive licence of the initial weights is {licences.title(terms)}."
+    return f"{line} That of some of them is unknown." if UNKNOWN in named else line
+
+
+def _origin_line(origin: Origin) -> str:
+    line = f"- {origin['name']}"
+    if "repo" in origin:
+        line = f"- [{origin['repo']}](https://huggingface.co/{origin['repo']})"
+    if "license" in origin:
+        line += f", licence: {licences.title(origin)}"
+    if "license_link" in origin:
+        line += f" ({origin['license_link']})"
+    return f"{line}. {origin['remark']}" if "remark" in origin else line
+
+
+def _score_blocks(scores: dict[str, Any]) -> list[str]:
+    if not scores:
+        return ["No validation scores are known for these weights."]
+    weights = f"the weights of step {scores['step']}"
+    if scores["share"]:
+        weights = f"a blend, {scores['share']:.0%} of the way from the first weights to the last"
+    rows = ["| set | samples | measure | initial weights | these weights |", "|---" * 5 + "|"]
+    for name, found in scores["sets"].items():
+        for measure, score in found["now"].items():
+            before = f"{found['before'][measure]:.4g}" if measure in found["before"] else ""
+            cells = [_SETS.get(name, name), found["samples"], f"`{measure}`", before]
+            rows.append(f"| {' | '.join(map(str, cells))} | {score:.4g} |")
+    words = f"The run's own scores of {weights}, for the network alone. They are no benchmark."
+    if "reference" in scores["sets"]:
+        words += " The reference samples are of the kind that the initial weights were trained on."
+    return [words, "\n".join(rows)]

@@ -1,0 +1,252 @@
+"""Where weights come from, under which licences, and how they scored.
+
+Files store it under the key "provenance", so that it outlives the folders of earlier runs:
+
+    "origins"    the weights that the run started from, then theirs, and so on: see licences.py
+    "scores"     in converted files, the validation scores of these weights: see `_scores`
+
+It is meant to be published, so it holds no local path.
+"""
+
+import filecmp
+import json
+import math
+import re
+import zipfile
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from ..files.mapped import load_torch, read_metadata
+from ..parts import COPY, NEW, WIDENED, origins_of
+from ..sections import INCLUDED
+from . import hub, licences
+from .find import find_weights
+from .licences import UNKNOWN, Origin
+from .pretrained import ENCODER
+
+Provenance = dict[str, Any]
+_Locate = Callable[[str], str | Path]  # what a short name such as `base` stands for
+
+_RANDOM = {"name": "random weights"}
+_LOCAL = {"name": "local weights"}
+_UNTRACED = {"name": "weights of unknown origin", "license": UNKNOWN}
+_NO_NAMES = (NEW, WIDENED, COPY)  # among `Origins.sources`
+_UNETS = tuple(f"unet/{name}" for name in ("diffusion_pytorch_model.safetensors", "config.json"))
+_IN_CACHE = re.compile(r"/models--([^/]+?)--([^/]+)/snapshots/")
+
+
+def of_new_run(
+    model: nn.Module, others: Iterable[nn.Module], checkpoint: str | None, locate: _Locate
+) -> Provenance:
+    """That of a run whose initial weights have just been loaded. others: frozen networks that are
+    published with the model. checkpoint: the run starts from this, instead of `init`.
+    """
+    names = [checkpoint] if checkpoint else _loaded(model)
+    origins = [] if names else [_RANDOM]
+    names += [name for network in others for name in _loaded(network)]
+    origins += [origin for name in dict.fromkeys(names) for origin in _trace(name, locate)]
+    return {"origins": _unique(origins)}
+
+
+def of_weights(name: str | Path, locate: _Locate) -> Provenance:
+    """That of a converted copy of these weights; {} if nothing is known."""
+    origins = _trace(str(name), locate)
+    if origins[0] == _LOCAL:
+        origins = origins[1:]
+    found: Provenance = {} if origins == [_UNTRACED] else {"origins": origins}
+    file = _file_of(locate(str(name)))
+    if file and (scores := _scores(file)):
+        found["scores"] = scores
+    return found
+
+
+def with_factors(weights: Provenance, factors: Provenance) -> Provenance:
+    """That of weights into which LoRA factors are merged."""
+    origins = weights.get("origins", [])
+    if "origins" in factors:  # they know the weights that they were trained on
+        origins = _unique([*factors["origins"], *(it for it in origins if it != _UNTRACED)])
+    return factors | ({"origins": origins} if origins else {})
+
+
+def as_metadata(provenance: Provenance) -> dict[str, str]:
+    """For a .safetensors file."""
+    return {"provenance": json.dumps(provenance)} if provenance else {}
+
+
+def origins_in(provenance: Provenance) -> list[Origin]:
+    return provenance.get("origins", [_UNTRACED])
+
+
+def _loaded(network: nn.Module) -> list[str]:
+    """The names of the weights that have been loaded into a network."""
+    sources = map(str, origins_of(network).sources.values())
+    return [name for name in sources if name not in _NO_NAMES and not name.startswith("a fit to ")]
+
+
+def _unique(origins: Sequence[Origin]) -> list[Origin]:
+    return [origin for place, origin in enumerate(origins) if origin not in origins[:place]]
+
+
+# ------------------------------------------------------------------------------ origins
+
+
+def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]:
+    """The weights of this name, then all that they come from. Nothing is downloaded. before: a time
+    from which on their file cannot have been written.
+    """
+    try:
+        source = locate(name)
+    except FileNotFoundError:  # the short name of weights that are downloaded by hand
+        return [_UNTRACED]
+    file = _file_of(source)
+    if included := _included(file or Path(source), locate):
+        return included
+
+    repo = _repo_of(source, file)
+    if repo and (known := licences.published(repo)):
+        return [known]
+    if file is None or file.stat().st_mtime >= before:
+        return [_UNTRACED]
+    own = {"name": repo, "repo": repo} if repo else dict(_LOCAL)
+    folder = file.parent.parent if file.parent.name == "unet" else file.parent
+    if repo or file.name in hub.ALL_FILES or folder != file.parent:  # what a card there is about
+        own |= licences.of_card(folder / "README.md")
+
+    about = _about(file)
+    if earlier := _stored(about).get("origins") or _of_unrecorded_run(file, about, locate):
+        if repo and "license" not in own:
+            own["remark"] = "Its own card was not read, and may add terms."
+        return [own, *earlier]
+    if file.name == "model_best_bp2.pth" and "config" not in about:  # ours have one
+        return [own, licences.FOUNDATION_STEREO]
+    return [_UNTRACED if own == _LOCAL else {"license": UNKNOWN} | own]
+
+
+def _file_of(name: str | Path) -> Path | None:
+    """The file of a name, on disk or in Hugging Face's cache; of a pipeline, that of its UNet."""
+    if hub.is_name(name):
+        return hub.find_cached(str(name), [*hub.ALL_FILES, *_UNETS])
+    with suppress(OSError, ValueError):
+        return find_weights(name)
+    folders = (Path(name, "unet"), Path(name, "pipeline", "unet"), Path(name))
+    parts = [folder for folder in folders if (folder / "config.json").is_file()]
+    files = (file for part in parts for end in hub.ENDINGS for file in sorted(part.glob(f"*{end}")))
+    return next(files, None)
+
+
+def _repo_of(source: str | Path, file: Path | None) -> str | None:
+    """owner/name of weights that are named so, or by their path in Hugging Face's cache."""
+    if hub.is_name(source) and (found := hub.NAME.fullmatch(str(source))):
+        return found["repo"]
+    found = _IN_CACHE.search(file.absolute().as_posix()) if file else None
+    return f"{found[1]}/{found[2]}" if found else None
+
+
+def _included(path: Path, locate: _Locate) -> list[Origin]:
+    """An included model, also a copy, and the published encoder in it; [] for other weights."""
+    small = Path(locate("small"))
+    folder = small.parent
+    if not small.is_file():
+        return []
+    if path.resolve() in ((folder / "tiny").resolve(), (folder / "base").resolve()):
+        return [{"name": "the included autoencoder and image encoder", "license": "mit"}]
+    for name in INCLUDED:
+        file = folder / f"{name}.safetensors"
+        if not (file.is_file() and path.is_file() and filecmp.cmp(file, path, shallow=False)):
+            continue
+        metadata = read_metadata(file)
+        encoder = ENCODER if "encoder" in metadata else ""
+        if "backbone_dim" in metadata.get("config", ""):  # a ResNet wider than lbm's tracker
+            encoder = "timm/resnet18.a1_in1k"
+        own = {"name": f"the included `{name}` model", "license": "mit"}
+        return [own, *filter(None, [licences.published(encoder)])]
+    return []
+
+
+def _of_unrecorded_run(file: Path, about: dict[str, Any], locate: _Locate) -> list[Origin]:
+    """plain.py and versions up to 0.11 store only the names that a run was given. A file that
+    is newer than the run's has replaced the one that was meant.
+    """
+    recipe = about.get("recipe")
+    if isinstance(recipe, dict):
+        names = [recipe.get(key) for key in ("init", "resnet18", "cnn_checkpoint")]
+    else:
+        given = _given_weights(file)
+        names = [given.get("checkpoint") or given.get("parts.unet"), given.get("init")]
+        names = names[:1] if "checkpoint" in given else names
+    origins = []
+    for name in map(str, filter(None, names)):
+        origins += _trace(name, locate, before=file.stat().st_mtime)
+    return _unique(origins)
+
+
+def _given_weights(file: Path) -> dict[str, Any]:
+    """{option: value} of `Record.weights`, for a file in a run's checkpoint/ or pipeline/."""
+    folder = file.parent
+    if folder.match("pipeline/unet"):
+        folder = folder.parent.with_name("checkpoint")
+    elif not re.fullmatch(r"(\d{8}(_ema)?|best|start)\.pt", file.name):
+        return {}
+    newest = max(folder.glob("*_optimizer.pt"), default=None)
+    weights = _about(newest).get("record", {}).get("weights", {}) if newest else {}
+    return {option: value for option, (value, _) in weights.items()}
+
+
+# ------------------------------------------------------------------------------ files
+
+
+def _about(file: Path) -> dict[str, Any]:
+    """What a file holds, without reading its tensors; {} if it cannot tell."""
+    with suppress(Exception):  # a damaged file raises anything, and loading it reports that
+        if file.suffix == ".safetensors":
+            return {"provenance": json.loads(read_metadata(file)["provenance"])}
+        if zipfile.is_zipfile(file):
+            return dict(load_torch(file))
+    return {}
+
+
+def _stored(about: dict[str, Any]) -> Provenance:
+    """A file's provenance; {} if another program has used that key."""
+    with suppress(KeyError, TypeError, AttributeError):
+        stored = about["provenance"]
+        origins = stored.get("origins", [])
+        texts = [text for origin in origins for text in (origin["name"], *origin.values())]
+        if all(isinstance(text, str) for text in texts):
+            return stored
+    return {}
+
+
+def _scores(file: Path) -> dict[str, Any]:
+    """{"step", "share": of a blend, "sets": {"own" or "reference": {"samples", "now": {measure:
+    score}, "before": the same at step 0}}}; {} if these weights were not validated.
+    """
+    about = _about(file)
+    if scores := _stored(about).get("scores"):
+        return scores
+    is_unaveraged = file.with_stem(f"{file.stem}_ema").exists()  # the averages were scored
+    if file.parent.name != "checkpoint" or is_unaveraged:
+        return {}
+    try:
+        progress = json.loads(file.parent.with_name("progress.json").read_text(encoding="utf-8"))
+        step = about["step"] if "step" in about else int(file.stem.removesuffix("_ema"))
+        share = about.get("share")
+        now, before = progress["scores"][str(share or step)], progress["scores"].get("0", {})
+        counts = progress["count"]
+    except (OSError, ValueError, KeyError):
+        return {}
+
+    sets = {}
+    for name in counts:
+        if scores := _measures(now.get(name, {})):
+            first = _measures(before.get(name, {}))
+            sets[name] = {"samples": counts[name], "now": scores, "before": first}
+    return {"step": step, "share": share, "sets": sets} if sets else {}
+
+
+def _measures(row: dict[str, float]) -> dict[str, float]:
+    """Without standard errors, and without what could not be scored."""
+    return {key: it for key, it in row.items() if math.isfinite(it) and not key.endswith(" error")}

@@ -1,0 +1,387 @@
+"""What tools/convert.py writes for the official code and for Hugging Face.
+
+The names, keys and metadata were read in the official code at these commits: LBM cf39292,
+FoundationStereo 6e88068, MoGe 0744441, Pi3 9fa3ddb, and Wonder3D d894f82 with diffusers 0.19.3 and
+transformers 4.31.
+"""
+
+import json
+import os
+import shutil
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from huggingface_hub import ModelCard, constants
+from runs import ROOT, script
+from safetensors.torch import load_file, save_file
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common.files.mapped import read_metadata
+from common.weights import read_weights
+from common.zoo import hub, licences
+from common.zoo.find import find_weights
+from lbm.weights import IMAGENET
+from stereo.weights import BRANCHES
+
+FILES = {
+    "lbm": {"lbm.pt"},
+    "stereo": {"model_best_bp2.pth", "cfg.yaml"},
+    "moge": {"model.pt"},
+    "pi3": {"model.safetensors", "config.json"},
+    "mvdiff": {
+        "model_index.json",
+        "feature_extractor/preprocessor_config.json",
+        "scheduler/scheduler_config.json",
+        "image_encoder/config.json",
+        "image_encoder/model.safetensors",
+        "unet/config.json",
+        "unet/diffusion_pytorch_model.safetensors",
+        "vae/config.json",
+        "vae/diffusion_pytorch_model.safetensors",
+    },
+}
+LOADING = {
+    "lbm": "--checkpoint_path weights/lbm.pt",
+    "stereo": "--ckpt_dir weights/model_best_bp2.pth",
+    "moge": "from moge.model.v1 import MoGeModel",
+    "pi3": 'Pi3.from_pretrained("OWNER/NAME")',
+    "mvdiff": 'MVDiffusionImagePipeline.from_pretrained("OWNER/NAME")',
+}
+UNET_CLASS = ["mvdiffusion.models.unet_mv2d_condition", "UNetMV2DConditionModel"]
+
+
+def convert(name: str, source, target, *words, code: int = 0) -> str:
+    return script(f"{name}/tools/convert.py", "-i", source, "-o", target, *words, code=code)
+
+
+def shared(name: str, source, folder: Path, *words) -> ModelCard:
+    convert(name, source, f"{folder}/", *words)
+    return ModelCard.load(folder / "README.md")
+
+
+def state_of(name: str, source) -> dict:
+    model = import_module(f"{name}.weights").load_model(source)
+    return (model.unet if name == "mvdiff" else model).state_dict()
+
+
+def read_json(path: Path):
+    return json.loads(path.read_text())
+
+
+@pytest.fixture
+def publish(tmp_path, monkeypatch):
+    """A function that puts a folder into Hugging Face's cache, which is all that tests reach."""
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+
+    def put(folder: Path, repo: str) -> Path:
+        model = tmp_path / "cache" / f"models--{repo.replace('/', '--')}"
+        (model / "refs").mkdir(parents=True)
+        (model / "refs" / "main").write_text(40 * "a")
+        return shutil.copytree(folder, model / "snapshots" / (40 * "a"))
+
+    return put
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    """A function that trains one step into a folder of `tmp_path`."""
+
+    def run(name: str, folder: str, **options) -> Path:
+        system = SYSTEMS[name]
+        short = system.one | {"max_steps": 1, "workers": 0, "accumulation": 1}
+        script(*system.words(tiny_data(tmp_path_factory, name), tmp_path / folder, short, options))
+        return tmp_path / folder
+
+    return run
+
+
+def strip(source: Path, target: Path) -> Path:
+    """The weights and arguments of a run or file, as another program would save them."""
+    weights, about = read_weights(source)
+    target.parent.mkdir(exist_ok=True)
+    torch.save({"model": weights, "config": about["config"]}, target)
+    return target
+
+
+# ------------------------------------------------------------------------------ the folder
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp_path, publish):
+    folder = tmp_path / "yes: [1.0].pt"
+    card = shared(name, "small", folder)
+    files = {path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()}
+    assert {file for file in files if not file.startswith(".written")} == {
+        *FILES[name],
+        "README.md",
+    }
+    assert (card.data.license, card.data.base_model) == ("mit", None)
+    assert card.data.pipeline_tag in ("keypoint-detection", "depth-estimation", "image-to-3d")
+    assert LOADING[name] in card.text and f"from {name}.weights import load_model" in card.text
+    assert "the included `small` model" in card.text and "No validation scores" in card.text
+    assert str(tmp_path) not in card.content and str(ROOT) not in card.content
+
+    publish(folder, "owner/name")
+    for source in (folder, "owner/name"):
+        torch.testing.assert_close(state_of(name, source), state_of(name, "small"), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "name, file, keys",
+    [
+        ("lbm", "lbm.pt", {"model"}),
+        ("stereo", "model_best_bp2.pth", {"model", "global_step", "epoch"}),
+        ("moge", "model.pt", {"model", "model_config"}),
+    ],
+)
+def test_files_have_the_keys_that_the_official_code_reads(name, file, keys, tmp_path):
+    convert(name, "small", tmp_path)  # a folder that exists needs no slash
+    assert keys <= torch.load(tmp_path / file, weights_only=True).keys()
+    convert(name, "small", tmp_path / "bare")
+    assert (tmp_path / "bare").is_file()
+
+
+@pytest.mark.parametrize("name, file", [("lbm", "lbm.pt"), ("stereo", "model.pth")])
+def test_a_converted_file_is_found_in_its_folder_but_hides_no_run(name, file, tmp_path, publish):
+    convert(name, "small", tmp_path / "out" / file)
+    assert find_weights(tmp_path / "out") == tmp_path / "out" / file
+    assert publish(tmp_path / "out", "owner/name") / file == find_weights("owner/name")
+    for checkpoint in ("00000003.pt", "latest.pt"):
+        torch.save({"step": 3}, tmp_path / "out" / checkpoint)
+    assert find_weights(tmp_path / "out").name == "00000003.pt"
+
+
+@pytest.mark.parametrize("name", ["stereo", "mvdiff"])
+def test_only_an_unedited_card_is_replaced(name, tmp_path):
+    path = tmp_path / "README.md"
+    assert "`small`" in shared(name, "small", tmp_path).text
+    assert "`base`" in shared(name, "base", tmp_path).text
+    edited = path.read_text() + "Trained on my own images.\n"
+    path.write_text(edited)
+    for words in ([], ["--overwrite"]):
+        assert f"WARNING: {path} is kept" in convert(name, "small", tmp_path, *words)
+        assert path.read_text() == edited
+    torch.testing.assert_close(state_of(name, tmp_path), state_of(name, "small"))
+
+
+def test_a_folder_with_other_weights_is_refused(tmp_path):
+    convert("moge", "small", f"{tmp_path}/a/")
+    before = (tmp_path / "a/model.pt").read_bytes()
+    assert "holds other weights, model.pt" in convert("lbm", "small", tmp_path / "a", code=2)
+    assert "is an input" in convert("moge", tmp_path / "a", tmp_path / "a", "--overwrite", code=2)
+    assert "a .safetensors file" in convert("moge", "small", tmp_path, "--lora_only", code=2)
+    assert "is a file" in convert("moge", "small", f"{tmp_path}/a/model.pt/", code=2)
+    assert (tmp_path / "a/model.pt").read_bytes() == before
+
+    torch.save({"optimizer": {"param_groups": []}}, tmp_path / "model.pt")  # as plain.py does
+    assert "a run's checkpoint" in convert("moge", "small", tmp_path, "--overwrite", code=2)
+    torch.save({}, tmp_path / "00000001.pt")
+    assert "holds a run's checkpoints" in convert("pi3", "small", tmp_path, code=2)
+
+
+# ------------------------------------------------------------------------------ each system
+
+
+def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
+    def told(config: dict, inference: dict) -> str:
+        content = {"model": {"a": torch.ones(1)}, "config": config, "inference": inference}
+        torch.save(content, tmp_path / "in.pt")
+        return convert("lbm", tmp_path / "in.pt", tmp_path / "lbm.pt")
+
+    assert "set_memory_size(20)" in told({}, {})
+    assert "set_memory_size(48)" in told({}, {"memory_size": 48})
+    same = told({}, {"memory_size": 12})
+    assert "set_memory_size" not in same and "call online_forward on it too" in same
+    output = told({"visibility_threshold": 0.5, "spatial_penalty": 100}, {})
+    assert "model.visibility_treshold = 0.5" in output and "removed in cf39292" in output
+    assert "config:" not in output
+
+
+@pytest.mark.parametrize(
+    "version, encoder", [("v1", "dinov2_vits14"), ("v2", {"backbone": "dinov2_vits14"})]
+)
+def test_moge_names_the_official_version(version, encoder, tmp_path):
+    torch.save({"model": {"a": torch.ones(1)}, "config": {"encoder": encoder}}, tmp_path / "in.pt")
+    assert f"--version {version}" in convert("moge", tmp_path / "in.pt", tmp_path / "out.pt")
+    card = shared("moge", tmp_path / "in.pt", tmp_path / "out")
+    assert f"from moge.model.{version} import MoGeModel" in card.text
+
+
+def test_a_pt_file_of_pi3_loads_whole_and_by_its_key(tmp_path):
+    output = convert("pi3", "small", tmp_path / "pi3.pt")
+    assert "WARNING: beside the tensors" in output and "write a .safetensors file" in output
+    assert "from_pretrained loads them silently" in output  # without a confidence head
+    content = torch.load(tmp_path / "pi3.pt", weights_only=True)
+    model = import_module("pi3.weights").load_model(tmp_path / "pi3.pt")
+    assert not model.load_state_dict(content, strict=False).missing_keys
+    model.load_state_dict(content["model"])
+    assert (tmp_path / "pi3.pt").stat().st_size < 1.1 * (
+        ROOT / "pi3/small.safetensors"
+    ).stat().st_size
+
+
+@pytest.mark.parametrize(
+    "tensors, config, expected",
+    [
+        (["a"], {}, {"pos_type": "rope100"}),
+        (["a"], {"rope_base": 50.0}, {"pos_type": "rope50"}),
+        (["metric_token"], {}, {"use_multimodal": False}),
+        (["metric_token", "depth_encoder.a"], {}, {"use_multimodal": True}),
+    ],
+)
+def test_pi3_has_the_arguments_of_the_official_class(tensors, config, expected, tmp_path):
+    weights = {name: torch.ones(1) for name in tensors}
+    torch.save({"model": weights, "config": config}, tmp_path / "in.pt")
+    card = shared("pi3", tmp_path / "in.pt", tmp_path / "out")
+    assert read_json(tmp_path / "out/config.json") == expected
+    assert load_file(tmp_path / "out/model.safetensors").keys() == set(tensors)
+    assert ("import Pi3X" in card.text) == ("metric_token" in tensors)
+
+
+def assert_official_pipeline(folder: Path) -> None:
+    assert read_json(folder / "model_index.json")["unet"] == UNET_CLASS
+    vae = read_json(folder / "vae/config.json")
+    assert vae["down_block_types"] == ["DownEncoderBlock2D"] * len(vae["block_out_channels"])
+    assert vae["up_block_types"] == ["UpDecoderBlock2D"] * len(vae["block_out_channels"])
+    assert [read_metadata(file)["format"] for file in folder.glob("*/*.safetensors")] == 3 * ["pt"]
+
+
+def test_a_run_of_mvdiff_writes_an_official_pipeline(train, tmp_path):
+    run = train("mvdiff", "run")
+    assert_official_pipeline(run / "pipeline")
+    shutil.move(run / "pipeline", tmp_path / "alone")
+    card = shared("mvdiff", tmp_path / "alone", tmp_path / "out")
+    assert "the included autoencoder" in card.text
+
+
+def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(tmp_path, tmp_path_factory):
+    old = tmp_path / "old"
+    data = tiny_data(tmp_path_factory, "mvdiff")
+    script("mvdiff/plain.py", data, old, "--tiny", "--steps", 1, "--batch_size", 1)
+    files = list(old.glob("*/*.safetensors"))
+    assert [read_metadata(file) for file in files] == 2 * [{"format": "pt"}]
+    for file in files:
+        save_file({key: value.clone() for key, value in load_file(file).items()}, file)
+    out = tmp_path / "out"
+    convert("mvdiff", old, out)
+    assert_official_pipeline(out)
+
+    shutil.rmtree(out / ".written")
+    index = read_json(out / "model_index.json") | {"unet": ["mvdiffusion", UNET_CLASS[1]]}
+    (out / "model_index.json").write_text(json.dumps(index))
+    convert("mvdiff", old, out)  # still known as its own
+    assert_official_pipeline(out)
+
+
+# ------------------------------------------------------------------------------ origin and licence
+
+
+def test_the_licences_are_those_of_the_published_networks():
+    networks = [IMAGENET, *(BRANCHES[size] for size in ("vits", "vitb", "vitl"))]
+    for name in set(NAMES) - {"stereo"}:
+        networks += import_module(f"{name}.weights").NETWORKS
+    for network in networks:
+        terms = licences.published(hub.NAME.fullmatch(network.source)["repo"])
+        assert licences.title(terms).partition(",")[0] in network.terms, network
+
+
+def test_base_names_its_published_part(tmp_path):
+    copy = shutil.copy(ROOT / "lbm/base.safetensors", tmp_path / "copy.safetensors")
+    card = shared("lbm", copy, tmp_path / "out")
+    assert (card.data.license, card.data.base_model) == ("apache-2.0", "timm/resnet18.a1_in1k")
+
+
+def test_unknown_weights_have_an_unknown_licence(tmp_path):
+    source = strip(ROOT / "lbm/small.safetensors", tmp_path / "alice/lbm.pt")
+    card = shared("lbm", source, tmp_path / "out")
+    assert card.data.license == "unknown" and "weights of unknown origin" in card.text
+    assert "MIT" not in card.content and "alice" not in card.content
+
+    (tmp_path / "alice/README.md").write_text("---\nlicense: gpl-3.0\n---\n")
+    assert shared("lbm", source, tmp_path / "out").data.license == "gpl-3.0"
+
+
+@pytest.mark.parametrize("value", ["made by me", "[1]", '{"origins": [{"name": 1}]}'])
+def test_another_program_s_provenance_is_ignored(value, tmp_path):
+    save_file({"a": torch.ones(1)}, tmp_path / "in.safetensors", {"provenance": value})
+    assert shared("lbm", tmp_path / "in.safetensors", tmp_path / "out").data.license == "unknown"
+
+
+def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
+    weights, about = read_weights(ROOT / "stereo/small.safetensors")
+    torch.save({"model": weights, "global_step": 9, "epoch": 3}, tmp_path / "model_best_bp2.pth")
+    (tmp_path / "cfg.yaml").write_text(yaml.safe_dump(about["config"]))
+    data = shared("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out").data
+    assert (data.license, data.license_name) == ("other", "non-commercial-research")
+    assert data.license_link == "https://github.com/NVlabs/FoundationStereo"
+
+
+def test_names_stay_text_in_the_metadata(tmp_path, publish):
+    convert("lbm", "small", f"{tmp_path}/a/")
+    (tmp_path / "a/README.md").write_text("---\nlicense: other\nlicense_name: 'no: #1'\n---\n")
+    publish(tmp_path / "a", "1e3/null")
+    data = shared("lbm", "1e3/null", tmp_path / "out").data
+    assert (data.base_model, data.license, data.license_name) == ("1e3/null", "other", "no: #1")
+
+
+@pytest.fixture
+def official(train, tmp_path, publish) -> Path:
+    """A tiny Pi3 in the place of the published one. Returns its file."""
+    weights, about = read_weights(train("pi3", "scratch"))
+    (tmp_path / "published").mkdir()
+    metadata = {"config": json.dumps(about["config"])}
+    save_file(weights, tmp_path / "published/model.safetensors", metadata)
+    return publish(tmp_path / "published", "yyfz233/Pi3") / "model.safetensors"
+
+
+def assert_from_pi3(source, folder: Path, *words) -> ModelCard:
+    card = shared("pi3", source, folder / "out", *words)
+    assert (card.data.license, card.data.base_model) == ("cc-by-nc-4.0", "yyfz233/Pi3")
+    assert "unknown" not in card.content and str(folder) not in card.content
+    return card
+
+
+def test_a_run_that_stored_only_names_is_traced_while_they_last(official, train, tmp_path):
+    first = train("pi3", "first", init="official")
+    second = train("pi3", "second", init=first)
+    for number, run in enumerate([first, second]):  # as version 0.11 wrote them
+        file = find_weights(run)
+        content = torch.load(file, weights_only=True)
+        content.pop("provenance", None)
+        torch.save(content, file)
+        os.utime(file, (1000 + number, 1000 + number))
+    assert_from_pi3(second, tmp_path)
+    os.utime(find_weights(first))  # replaced since
+    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
+    shutil.rmtree(first)
+    assert shared("pi3", second, tmp_path / "out").data.license == "unknown"
+
+
+def test_a_run_of_plain_is_traced(tmp_path):
+    weights, about = read_weights(ROOT / "pi3/small.safetensors")
+    content = {"model": weights, "config": about["config"]}
+    torch.save(content | {"recipe": {"init": "yyfz233/Pi3"}}, tmp_path / "model.pt")
+    assert_from_pi3(tmp_path / "model.pt", tmp_path)
+    torch.save(content | {"recipe": {"init": "alice/gone"}}, tmp_path / "model.pt")
+    card = shared("pi3", tmp_path / "model.pt", tmp_path / "out")
+    assert card.data.license == "unknown" and "alice" not in card.content
+
+
+def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
+    options = SYSTEMS["stereo"].validate | {"validate_every": 1, "val.first": "true"}
+    run = train("stereo", "run", **options, **{"val.keep": "off", "max_steps": 2})
+    progress = read_json(run / "progress.json")
+    epe = {int(step): f"{row['own']['epe']:.4g}" for step, row in progress["scores"].items()}
+    assert len(set(epe.values())) == 3
+    row = lambda step: f"| validation | 1 | `epe` | {epe[0]} | {epe[step]} |"
+    assert row(2) in shared("stereo", f"{run}:2", tmp_path / "last").text
+    assert (
+        row(progress["best"]) in shared("stereo", run / "checkpoint/best.pt", tmp_path / "a").text
+    )
+    unaveraged = run / "checkpoint/00000002.pt"
+    assert "No validation scores" in shared("stereo", unaveraged, tmp_path / "b").text
+    shutil.rmtree(run)
+    assert row(2) in shared("stereo", tmp_path / "last", tmp_path / "again").text
