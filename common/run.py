@@ -35,7 +35,7 @@ from .parts import Parts, describe_parts, origins_of
 from .progress import is_out_of_patience
 from .record import FORMAT, OptionKinds, Record, command_of, training_options
 from .saved import Saved
-from .sets.user_set import source_files
+from .sets.user_set import set_run_mode, source_files
 from .state import TrainState
 from .zoo.find import find_checkpoint
 
@@ -81,6 +81,7 @@ class Run:
         self.first_format = self._then.first_format if self.resumed_folder else FORMAT
         self._now.first_format = self.first_format
         self._now.init_section = cfg.get("init_section")
+        set_run_mode(self._now.class_mode, config.flatten(cfg, lists=True).values())
         self.checkpoints.run = self._now
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
@@ -234,6 +235,9 @@ class Run:
         self.log.text(f"{decision.action}: {decision.reason}")
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
+        if cfg.get("steps") not in (None, 0, length):  # as in a copy of 0.10's lbm/train.py
+            fault = f"steps has no effect, as this script makes a schedule of {length} steps"
+            self.log.text(f"WARNING: {fault}: set epochs, or let the script read cfg.steps")
         if not decision.is_finished:
             for key, before, after in decision.differences:
                 self.log.text(f"config changed: {key}: {before} -> {after}")
