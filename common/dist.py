@@ -12,8 +12,8 @@ import socket
 import sys
 import time
 import warnings
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 
 import numpy as np
 import torch
@@ -35,6 +35,7 @@ from .gpu import DRIVER  # noqa: F401
 from .rendezvous import own_store  # noqa: F401
 
 CALLS = itertools.count()  # of `first`, the same on all ranks
+_OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
 # Variables in which launchers other than torchrun give their number of tasks
 LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 
@@ -264,6 +265,8 @@ def accumulate(net: nn.Module, more: bool):
 
 def reduce(tensor: Tensor, operation=torch.distributed.ReduceOp.SUM) -> Tensor:
     """All-reduce in place. A failure says where this rank is."""
+    if _OPTIONAL:
+        gather(None)
     if world_size() > 1:
         try:
             with watch.waiting():
@@ -286,7 +289,48 @@ def gather(value) -> list:
     if world_size() > 1:
         with watch.waiting():
             torch.distributed.all_gather_object(values, value)
+    for found in values:
+        if isinstance(found, _GivenUp):
+            raise found
     return values
+
+
+def from_first(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """The first rank's CPU tensors, on all ranks."""
+    forms = gather({name: (value.shape, value.dtype) for name, value in tensors.items()})[0]
+    if world_size() == 1:
+        return tensors
+    received = {}
+    for name, (shape, dtype) in forms.items():
+        value = tensors[name].contiguous() if is_main() else torch.empty(shape, dtype=dtype)
+        with watch.waiting():
+            torch.distributed.broadcast(value.view(-1).view(torch.uint8), 0)
+        received[name] = value
+    return received
+
+
+class _GivenUp(Exception):
+    """What a rank sends to `gather` when it leaves an `optional` block, with its reason."""
+
+
+@contextmanager
+def optional(tell_reason: Callable[[str], None]) -> Iterator[None]:
+    """A block that all ranks enter. After an error on any of them, all leave it at their next
+    `gather` or `reduce`, and are told the reason. Call `gather` before any other collective.
+    """
+    _OPTIONAL.append(tell_reason)
+    try:
+        try:
+            yield
+        except (_GivenUp, Failure):
+            raise
+        except Exception as error:
+            gather(_GivenUp(reason_of(error)))
+        gather(None)
+    except _GivenUp as given_up:
+        tell_reason(str(given_up))
+    finally:
+        _OPTIONAL.pop()
 
 
 def checksum(tensors) -> Tensor:

@@ -27,6 +27,7 @@ from tqdm import tqdm
 
 from . import config, data, dist, forks, system  # pyright: ignore - forks.py is in compat/
 from .draw import show_points
+from .errors import reason_of
 from .files.disk import write_whole
 from .files.images import write_image
 
@@ -76,6 +77,7 @@ class Logger:
         self.started = False
         self.failed = False
         self._reported = -math.inf  # when a failed write was last reported
+        self._has_skipped_plot = False
         self.early_lines = []
         self.lock: Any = None  # an open file, see `lock`
         self.board: Any = None  # TensorBoard
@@ -127,6 +129,21 @@ class Logger:
                 self._reported = time.monotonic()
                 line = f"ERROR: cannot log in {self.folder}: {error}; training continues"
                 _print(line, sys.stderr)
+
+    @contextmanager
+    def drawing(self) -> Iterator[None]:
+        """A block of one rank that draws. An error in it ends no run, and is reported once."""
+        try:
+            with self.writing():
+                yield
+        except Exception as error:
+            self.skip_plot(reason_of(error))
+
+    def skip_plot(self, reason: str) -> None:
+        """Warn of the first plot that fails."""
+        if not self._has_skipped_plot:
+            self.text(f"WARNING: a plot is left out, and so is any other that fails: {reason}")
+        self._has_skipped_plot = True
 
     def take_folder(self) -> None:
         """Lock the workspace against other runs."""
@@ -278,6 +295,17 @@ class Logger:
                 parts = [f"{name} {tqdm.format_interval(s)}" for name, s in self._spent.items()]
                 self.text(f"time since this start: {', '.join(parts)}")
             self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
+
+    def has_only_zero_loss(self) -> bool:
+        """Whether metrics.jsonl has losses, and all of them are 0."""
+        has_zero = False
+        with suppress(OSError), open(self.folder / "metrics.jsonl", encoding="utf-8") as lines:
+            for line in lines:
+                with suppress(ValueError, KeyError):  # cut short, or a line of scores
+                    if json.loads(line)["loss/loss"] != 0:
+                        return False
+                    has_zero = True
+        return has_zero
 
     # ------------------------------------------------------------------------------ means
 

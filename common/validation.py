@@ -15,7 +15,7 @@ on them, and report at the end what the training has gained.
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed
-from torch import nn
+from torch import Tensor, nn
 
 from . import aside, dist
 from .best import find_files, match_best, match_settings
@@ -35,7 +35,7 @@ from .log import Logger, due
 from .progress import Measure, Progress, Result, aligned, label, names_digest
 from .refinement import Comparison, Refinement, means_of
 from .replay import Open, reference_set
-from .state import HELD_OUT, TrainState, begins_trained
+from .state import HELD_OUT, NoValidation, TrainState, begins_trained
 from .weights import fit_weights, read_tensors
 from .zoo.lora import A
 
@@ -43,6 +43,11 @@ from .zoo.lora import A
 from .log import warn_if_short  # noqa: F401
 
 BLENDS = 4  # to try: mostly the first or the second one is enough
+_NO_SCORE = (
+    "the validation has no score: no held-out sample has labels that the run can use, or the"
+    " network's output is not finite. See the warnings above, and check those samples with"
+    " tools/data.py check; val=null trains without validation"
+)
 
 
 @dataclass
@@ -82,6 +87,7 @@ class Validation:
         options = {key: value for key, value in val.items() if key not in free}
         self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
         self.progress.run = self.checkpoints.run.name
+        self._can_draw = True
         self._is_confirmed = True  # the stored scores are known to be of today's samples
 
     @property
@@ -150,24 +156,66 @@ class Validation:
     @contextmanager
     def _evaluating(self, path: Path | None = None) -> Iterator[None]:
         """The model in eval mode, with the weights of a file. Afterwards it has its own again."""
-        own = {}
-        if path:
-            own = {name: value.clone() for name, value in self.model.state_dict().items()}
-            fit_weights(self.model, read_tensors(path)[0], origin=str(path))
-        broadcast_buffers(self.model)  # the scores are those of the weights that are saved
+        own = self._weights() if path else {}
         training = [module for module in self.model.modules() if module.training]
-        self.model.eval()
-        yield
-        for module in training:
-            module.training = True
-        for name, value in self.model.state_dict().items() if own else ():
-            value.copy_(own[name])
+        try:
+            if path:
+                self._load(path)
+            dist.gather(None)  # see `dist.optional`
+            broadcast_buffers(self.model)  # the scores are those of the weights that are saved
+            self.model.eval()
+            yield
+        finally:
+            for module in training:
+                module.training = True
+            for name, value in self.model.state_dict().items() if own else ():
+                value.copy_(own[name])
+
+    def _weights(self) -> dict[str, Tensor]:
+        return {name: value.clone() for name, value in self.model.state_dict().items()}
+
+    def _load(self, path: Path) -> None:
+        """Give the model the weights in a file, which only the first rank's machine may have."""
+        weights = dist.from_first(read_tensors(path)[0] if dist.is_main() else {})
+        fit_weights(self.model, weights, origin=str(path))
+
+    @contextmanager
+    def _optional(self, tell_reason: Callable[[str], None]) -> Iterator[None]:
+        """`dist.optional`, also for a sharded model, whose forward pass is a collective."""
+
+        def meet(*_: object) -> None:
+            dist.gather(None)
+
+        with dist.optional(tell_reason), ExitStack() as hooks:
+            if any(map(dist.is_split, self.model.parameters())):
+                hooks.enter_context(self.model.register_forward_pre_hook(meet, prepend=True))
+            yield
+
+    def _warn_without(self, what: str) -> Callable[[str], None]:
+        return lambda reason: self.log.text(f"WARNING: the run ends without {what}: {reason}")
 
     def _score(self, path: Path | None = None) -> dict[str, Result]:
         """The results of the model's weights, or of those in a file."""
-        drawn = {"own": self.cfg.val.drawn}
         with self._evaluating(path):
-            return {name: self.score(data, drawn.get(name, 0)) for name, data in self.sets.items()}
+            results = {"own": self._score_and_draw()}
+            if "reference" in self.sets:
+                results["reference"] = self.score(self.sets["reference"], 0)
+            return results
+
+    def _score_and_draw(self) -> Result:
+        """The result of the own samples; without pictures, if it fails only with them."""
+        reasons: list[str] = []
+        drawn: list[Result] = []
+        if self.cfg.val.drawn and self._can_draw:
+            with self._optional(reasons.append):
+                drawn.append(self.score(self.sets["own"], self.cfg.val.drawn))
+        if drawn and not reasons:
+            return drawn[0]
+        result = self.score(self.sets["own"], 0)
+        if reasons:
+            self._can_draw = False
+            self.log.skip_plot(reasons[0])
+        return result
 
     def _confirm_scores(self, step: int) -> None:
         """Once after a resume, before new scores meet the stored ones: score the best weights
@@ -231,6 +279,8 @@ class Validation:
         results = self._score()
         is_best = self.progress.add(step, results)
         own = results["own"]
+        if step == 0 and not own.samples and not any(map(math.isfinite, own.means.values())):
+            raise dist.Failure(_NO_SCORE)
         self._show(step, own)
         if isinstance(step, int):
             charts = {f"val/{name}": value for name, value in own.means.items()}
@@ -271,12 +321,17 @@ class Validation:
         starts = dist.gather((self.checkpoints.folder / "start.pt").exists())
         if progress.forgets(last) and progress.allowed > 0 and starts[0]:
             self.log.text("trying weights between the first and the last ones")
-            self.blend(last)
+            with self._optional(self._warn_without("trying more of those weights")):
+                self.blend(last)
         self._log_best(last)
+        self.checkpoints.wait()
+        for line in self._table():
+            self.log.text(line)
         if self.refinement and progress.initial:
-            self._choose_refinement(self.refinement, step)
+            with self._optional(self._warn_without("scoring the refinement, which stays on")):
+                self._choose_refinement(self.refinement, step)
         if dist.is_main():
-            self.report(last)
+            self._conclude(last)
 
     def _choose_refinement(self, refinement: Refinement, step: int) -> None:
         """Score the first and the best weights as infer.py runs them, with and without refinement,
@@ -308,10 +363,9 @@ class Validation:
         reference than is allowed: on the way, a model mostly gains the new before it forgets the
         old (Wortsman et al. 2021, arXiv 2109.01903).
         """
-        start = self.checkpoints.folder / "start.pt"
-        last = {name: value.clone() for name, value in self.model.state_dict().items()}
-        fit_weights(self.model, read_tensors(start)[0], origin=str(start))
-        first = {name: value.clone() for name, value in self.model.state_dict().items()}
+        last = self._weights()
+        self._load(self.checkpoints.folder / "start.pt")
+        first = self._weights()
         share: float = 1.0
         lost = self.progress.lost(last_step)
         for _ in range(BLENDS):
@@ -329,11 +383,20 @@ class Validation:
             lost = self.progress.lost(share)
 
     def report(self, last: int) -> None:
-        if self.ended:
-            self.log.text(f"no better validation {self.progress.patience} times in a row: it ends")
+        for line in self._table():
+            self.log.text(line)
+        self._conclude(last)
+
+    def _table(self) -> list[str]:
+        ending = f"no better validation {self.progress.patience} times in a row: it ends"
+        lines = [ending] if self.ended else []
+        lines += aligned(self.progress.table())
+        return [*lines, self.note] if self.note else lines
+
+    def _conclude(self, last: int) -> None:
+        """What follows the table: the scores with refinement, the verdict, and the picture."""
         verdict = self.progress.verdict()
-        table = aligned(self.progress.table())
-        table += [self.note] if self.note else []
+        table = []
         if self.progress.compared:
             found = Comparison(**self.progress.compared)
             table += aligned(found.table(self.measures))
@@ -344,12 +407,13 @@ class Validation:
         for line in filter(None, [*table, verdict]):
             self.log.text(line)
         self.save(verdict)
-        text = "\n".join(["```", *table, "```", verdict])
+        text = "\n".join(["```", *self._table(), *table, "```", verdict])
         self.log.markdown(last, "val/result", text)
         shown = [min(self.progress.scores), self.progress.best or 0, last]
-        picture = self.compare(list(dict.fromkeys(shown)))
-        if picture is not None:
-            self.log.image(last, "val/before_best_last", picture)
+        with self.log.drawing():
+            picture = self.compare(list(dict.fromkeys(shown)))
+            if picture is not None:
+                self.log.image(last, "val/before_best_last", picture)
 
     def draw(
         self, step: float, own: dict[int, list[np.ndarray]], names: dict[int, str] | None = None
@@ -364,8 +428,9 @@ class Validation:
         captions = [*self.columns[: self.given]]
         captions += [f"{name}\n{label(step)}" for name in self.columns[self.given :]]
         share = self.given / len(captions) or 1.0  # `compare` cuts the sheet behind these columns
-        sheet = sample_sheet(rows, captions, self.height, self.error_limit, share)
-        self.log.image(*self.place(step), sheet)
+        with self.log.drawing():
+            sheet = sample_sheet(rows, captions, self.height, self.error_limit, share)
+            self.log.image(*self.place(step), sheet)
 
     def place(self, step: float) -> tuple[int, str]:
         """The step and the name of the samples' picture."""
@@ -390,6 +455,20 @@ class Validation:
         for sheet in sheets[1:]:
             parts += [np.full((height, GAP, 3), 255, np.uint8), sheet[:height, start:]]
         return np.concatenate(parts, 1)
+
+
+def check_outcome(state: TrainState, validation: Validation | NoValidation) -> None:
+    """Once a run has written its files: Failure on all ranks if it had no loss or no score."""
+    if state.guard.stopping:
+        return
+    if dist.gather(state.log.has_only_zero_loss())[0]:
+        fault = "the loss was 0 in every step, so nothing was learned"
+        causes = "no training sample has labels that the run can use, or all loss weights are 0"
+        raise dist.Failure(f"{fault}: {causes}. Check the data with tools/data.py check")
+    if isinstance(validation, Validation):
+        rows = [row["own"] for row in validation.progress.scores.values()]
+        if rows and not any(math.isfinite(value) for row in rows for value in row.values()):
+            raise dist.Failure(f"{_NO_SCORE}. The checkpoints are saved")
 
 
 def chosen(count: int, drawn: int) -> list[int]:

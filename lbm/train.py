@@ -31,7 +31,7 @@ from common.saved import Saved
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation, warn_if_shared
+from common.validation import Validation, check_outcome, warn_if_shared
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
@@ -137,7 +137,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            with log.timed("drawing"):
+            with log.timed("drawing"), log.drawing():
                 log.image(step, "train/tracks", draw_batch(micro_batches[-1], out))
         if state.guard.stopping:
             break
@@ -146,6 +146,7 @@ def main() -> None:
     validation.finish(step)
     log.finish()
     checkpoints.finish()
+    check_outcome(state, validation)
 
 
 def parse(words: list[str]) -> config.Config:

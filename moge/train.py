@@ -35,7 +35,7 @@ from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation
+from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
 
 from . import earlier, official, preserve
@@ -134,7 +134,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if shown and due(step, cfg.vis_every):
-            with log.timed("drawing"), log.writing():
+            with log.timed("drawing"), log.drawing():
                 folder = log.folder / "vis" / f"step_{step:08d}"
                 picture, points = draw_predictions(state.ema or model, shown, folder)
                 log.image(step, "train/comparison", picture)
@@ -146,6 +146,7 @@ def main() -> None:
     validation.finish(step)
     log.finish()
     checkpoints.finish()
+    check_outcome(state, validation)
 
 
 def parse(words: list[str]) -> config.Config:

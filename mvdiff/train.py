@@ -31,7 +31,7 @@ from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation
+from common.validation import Validation, check_outcome
 from common.weights import fit_weights, read_tensors
 from common.zoo import provenance
 from common.zoo.find import find_weights
@@ -164,6 +164,7 @@ def main() -> None:
     checkpoints.finish()
     if dist.is_main():
         _write_unet(log.folder, unet_config, state.ema or model, state.inference)
+    check_outcome(state, validation)
 
 
 def parse(words: list[str]) -> config.Config:
@@ -266,8 +267,10 @@ def _show(
 ) -> None:
     """`sample_others`, timed, if there is anything to sample."""
     if held_out or others or pictures:
-        with state.log.timed("validation" if scores else "drawing"):
+        log = state.log
+        with log.timed("validation" if scores else "drawing"), dist.optional(log.skip_plot):
             sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
+        state.model.train()
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen):

@@ -34,7 +34,7 @@ from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation
+from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
 
 from . import agreement, earlier, preserve, settings
@@ -138,7 +138,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            with log.timed("drawing"):
+            with log.timed("drawing"), log.drawing():
                 log.image(step, "train/image_truth_depth", draw_batch(micro_batches[-1], out))
                 log.points(step, "train/scene", *points_of(micro_batches[-1], out))
         if state.guard.stopping:
@@ -148,6 +148,7 @@ def main() -> None:
     validation.finish(step)
     log.finish()
     checkpoints.finish()
+    check_outcome(state, validation)
 
 
 def parse(words: list[str]) -> config.Config:

@@ -25,6 +25,7 @@ from common.sets import verdict
 from common.sets.opened import Opened, RunData, user_set_of
 
 from . import augment, further
+from .disparity_range import limit_of
 from .formats.user_pairs import UserPairs
 from .readers import Pair, PairNames, check_pairs, check_size, list_pairs, mean_fit, path_of
 from .readers import left_images, read_further, read_truth, read_views, spread
@@ -273,7 +274,10 @@ class StereoDataset(EpochDataset):
             fault = f"{few}, the largest is {truth.max():.4g}"
             if isinstance(pair, Pair):
                 fault += f"; `codec` may be wrong ({pair.codec})"
-            kind = _NoTruth if truth.max() < self.max_disparity else ValueError
+            if truth.max() >= self.max_disparity:
+                fault += "; if they are right, shrink the images and their disparities"
+            has_usable = ((truth > 0) & (truth < self.max_disparity)).mean() >= self.min_valid
+            kind = _NoTruth if has_usable or truth.max() < self.max_disparity else ValueError
             raise kind(f"{pair.disparity}: {fault}")
 
         rows, degrees = 0.0, 0.0
@@ -309,7 +313,7 @@ def open_data(cfg, pairs: int, entries: list[dict] | None = None) -> StereoDatas
     sets = open_sets(entries or cfg.data.datasets, **shared)
     known = StereoDataset.__dataclass_fields__
     crops = {key: value for key, value in cfg.data.items() if key in known}
-    crops["max_disparity"] = cfg.data.max_disparity or cfg.model.max_disp
+    crops["max_disparity"] = limit_of(cfg)
     return StereoDataset(sets, cfg.seed, pairs, labels=list(cfg.loss), **crops)
 
 

@@ -34,13 +34,14 @@ from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.unused import UnusedHeads
-from common.validation import Validation
+from common.validation import Validation, check_outcome
 
 from . import earlier
 from .baselines import sgbm
 from .command_line import SHARED, idle_options
 from .compiling import compile_regions
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
+from .disparity_range import limit_of, range_warning
 from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import predictor, validate, validation_note, with_further
 from .loss import check_losses, total_loss
@@ -82,6 +83,7 @@ def main() -> None:
 
     # Model
     model = build_model(cfg, log, run.saved)
+    _limit_disparities(sets, cfg, run)
     last_step = run.decide(cfg.steps, samples)
 
     # Optimizer
@@ -120,7 +122,7 @@ def main() -> None:
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
-            with log.timed("drawing"), log.writing():
+            with log.timed("drawing"), log.drawing():
                 draw_samples(state, sets.train, cfg, step)
             model.train()
         if state.guard.stopping:
@@ -130,6 +132,7 @@ def main() -> None:
     validation.finish(step)
     log.finish()
     checkpoints.finish()
+    check_outcome(state, validation)
 
 
 def parse(words: list[str]) -> config.Config:
@@ -155,13 +158,22 @@ def _open_run_data(cfg, run: Run) -> RunData:
     for source in [*dataset.sets, *held_out]:
         log.text(str(source))
         if cfg.data.check and run.is_new:
-            log.text(source.check(dataset.max_disparity))
+            log.text(source.check(math.inf))
     if any(height > width for width, height in cfg.data.image_sizes or []):
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(log)
     sets.prepare_classes(run.class_mode(), log)
     return sets
+
+
+def _limit_disparities(sets: RunData, cfg, run: Run) -> None:
+    """Train on the range that the validation scores, now that the weights have set it."""
+    if run.first_format < 7:  # those runs train up to the config's range, not the weights'
+        return
+    sets.train.max_disparity = limit_of(cfg)
+    if run.is_new and (warning := range_warning(sets.train.sets, sets.held_out or [], cfg)):
+        run.log.text(warning)
 
 
 def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:

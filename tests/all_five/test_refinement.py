@@ -82,3 +82,11 @@ def test_the_verdict_compares_what_the_user_gets(alone, refined, verdict):
     found = Comparison(10, 4, scores(2.0, 1.0), scores(alone, refined))
     found.choose([ERROR])
     assert verdict in found.verdict([ERROR])
+
+
+@pytest.mark.parametrize("name", ["stereo"])
+def test_a_comparison_that_fails_is_a_warning_after_the_table(name, words, tmp_path, monkeypatch):
+    monkeypatch.setattr(HARMFUL[name][0], None)
+    table, warning, _ = script(*words).partition("WARNING: the run ends without scoring the refine")
+    assert warning and "last, step 2" in table
+    assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True

@@ -186,3 +186,26 @@ def test_the_best_weights_carry_the_settings_that_they_were_scored_with(tmp_path
     again.at(20, 5.0)
     assert again.end()["best"] == 10 and stored(tmp_path).weight == 9
     assert stored(tmp_path).about["inference"] == {"iters": 16}
+
+
+def test_a_blend_that_fails_is_a_warning(tmp_path, capsys):
+    def reference(weight: float) -> float:
+        if 0 < weight < 9:
+            raise KeyError("broken")
+        return 1 + weight
+
+    run = Run(tmp_path, reference=reference)
+    run.validation.start(0, 100)
+    run.at(100, 9.0)
+    assert run.end()["best"] == 0 and stored(tmp_path).weight == 0
+    output = capsys.readouterr().out
+    assert output.count("WARNING: the run ends without") == 1 and "last, step 100" in output
+
+
+def test_samples_whose_pictures_fail_are_still_scored(tmp_path, capsys):
+    run = Run(tmp_path)
+    run.validation.score = lambda samples, drawn: 1 / 0 if drawn else run.score(samples, 0)
+    run.validation.start(0, 100)
+    run.at(100, 9.0)
+    assert run.end()["best"] == 100 and stored(tmp_path).weight == 9
+    assert capsys.readouterr().out.count("WARNING: a plot is left out") == 1

@@ -1,0 +1,112 @@
+"""Nothing optional fails a training, but it fails if it has learned or scored nothing."""
+
+import json
+
+import cv2
+import numpy as np
+import pytest
+import runs
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common.progress import Result
+from common.weights import read_weights
+
+# In make test with one trainer, which shares this code with the others
+TRAINERS = [name if name == "lbm" else pytest.param(name, marks=pytest.mark.slow) for name in NAMES]
+
+
+def fail(*_, **__):
+    raise KeyError("broken")
+
+
+def validated(name, tmp_path, tmp_path_factory, **options) -> list[str]:
+    system = SYSTEMS[name]
+    options = {"max_steps": 1, "workers": 0} | options
+    return system.words(tiny_data(tmp_path_factory, name), tmp_path, system.validate, options)
+
+
+@pytest.mark.parametrize("name", TRAINERS)
+def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("common.log.Logger.image", fail)
+    output = runs.script(*validated(name, tmp_path, tmp_path_factory, vis_every=1))
+    assert output.count("WARNING: a plot is left out") == 1 and "KeyError: 'broken'" in output
+    assert "last, step 1" in output and read_weights(tmp_path)[1]["step"] == 1
+
+
+@pytest.mark.parametrize("name", TRAINERS)
+def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(
+        "common.validation.Validation._score", lambda *_: {"own": Result({}, {"sample": {}})}
+    )
+    output = runs.script(*validated(name, tmp_path, tmp_path_factory), code=2)
+    assert "error: the validation has no score" in output
+    assert (tmp_path / "checkpoint/00000001.pt").exists()
+
+
+@pytest.mark.parametrize("name", TRAINERS)
+def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("common.log.Logger.means", lambda _: {"loss/loss": 0.0})
+    output = runs.script(*validated(name, tmp_path, tmp_path_factory), code=2)
+    assert "error: the loss was 0 in every step" in output
+
+
+def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
+    """One step from `small`, which searches up to 64 px, on pairs with bands of disparities."""
+    image = np.random.default_rng(0).integers(0, 255, (64, 96, 3), np.uint8)
+    for part, values in disparities.items():
+        truth = np.repeat(np.float32(values), 64 // len(values))[:, None].repeat(96, 1)
+        for kind in ("left", "right", "disparity"):
+            (tmp_path / part / kind).mkdir(parents=True, exist_ok=True)
+        cv2.imwrite(str(tmp_path / part / "left/0.png"), image)
+        cv2.imwrite(str(tmp_path / part / "right/0.png"), image)
+        np.save(tmp_path / part / "disparity/0.npy", truth)
+    command = "stereo/train.py --config stereo/configs/own.yaml init=small data.check=false"
+    command += " data.replay=0 val.keep=off workers=0 batch_size=1 max_steps=1 val.iters=1"
+    command += " data.image_sizes=[[96,64]] data.image_augmentation=[] train_iters=1"
+    places = f"data={tmp_path}", f"workspace={tmp_path}/run"
+    return runs.script(*command.split(), *places, *words, code=code)
+
+
+def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
+    output = stereo_from_small(tmp_path, {"train": [8, 90], "val": [8, 70, 70, 70]})
+    (warning,) = [line for line in output.splitlines() if "disparities go up to" in line]
+    assert "from 64 px on" in warning and "to 0.71 of their size" in warning
+    assert "50 % of those in 1 training pairs, 75 % of those in 1 validation pairs" in warning
+    stereo_from_small(tmp_path / "other", {"train": [8, 70], "val": [8]})
+    losses = [runs.metrics(it / "run")[1]["loss/loss"] for it in (tmp_path, tmp_path / "other")]
+    assert losses[0] == pytest.approx(losses[1])
+
+
+def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
+    output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
+    assert "100 % of those in 1 validation pairs" in output
+    assert "error: the validation has no score" in output and "step 1/" not in output
+
+
+RANKS = """
+import sys, torch
+from common import dist
+
+def main():
+    dist.start()
+    said = []
+    for failing in (0, 1, None):
+        for collective in (dist.gather, lambda _: dist.all_sum({"a": 1}), lambda _: None):
+            with dist.optional(said.append):
+                if dist.rank() == failing:
+                    raise KeyError(f"rank {failing}")
+                collective("value")
+    assert [line[-7:-1] for line in said] == 3 * ["rank 0"] + 3 * ["rank 1"], said
+    tensors = {"a": torch.arange(6.0).view(2, 3).T.bfloat16(), "b": torch.tensor(True)}
+    received = dist.from_first(tensors if dist.is_main() else {})
+    assert all(torch.equal(received[name], tensors[name]) for name in tensors)
+    assert dist.gather(dist.rank()) == [0, 1]
+
+dist.run(main)
+"""
+
+
+def test_all_ranks_leave_an_optional_block_together(tmp_path):
+    script = tmp_path / "ranks.py"
+    script.write_text(f"import sys; sys.path.insert(0, {json.dumps(str(runs.ROOT))})\n{RANKS}")
+    runs.run(script, ranks=2)
