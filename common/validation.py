@@ -15,7 +15,7 @@ on them, and report at the end what the training has gained.
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from .checkpoint import Checkpoints, snapshot, write_file
 from .draw import GAP, sample_sheet
 from .files.disk import write_whole
 from .files.images import read_image
+from .gpu import without_tf32
 from .log import Logger, due
 from .progress import Measure, Progress, Result, aligned, label, names_digest
 from .refinement import Comparison, Refinement, means_of
@@ -164,7 +165,9 @@ class Validation:
             dist.gather(None)  # see `dist.optional`
             broadcast_buffers(self.model)  # the scores are those of the weights that are saved
             self.model.eval()
-            yield
+            # As in eval.py. A run of an earlier version keeps the precision of its stored scores
+            with without_tf32() if self.checkpoints.run.first_format >= 7 else nullcontext():
+                yield
         finally:
             for module in training:
                 module.training = True

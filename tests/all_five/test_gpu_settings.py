@@ -7,6 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 from runs import run
+from test_common_validation import Run
 
 from common import dist, gpu
 from common.export import OnnxFile
@@ -54,6 +55,24 @@ def test_tf32_may_have_been_set_by_its_newer_name():
     with gpu.without_tf32():
         assert matmul.fp32_precision != "tf32"
     assert matmul.fp32_precision == "tf32"
+
+
+@pytest.mark.parametrize("first_format, validates_in_tf32", [(7, False), (6, True)])
+def test_only_the_steps_of_a_training_use_tf32(first_format, validates_in_tf32, tmp_path):
+    """So eval.py repeats a validation. Runs of earlier versions go on as they began."""
+    switches = lambda: (torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32)
+    seen = set()
+
+    def reference(weight: float) -> float:
+        seen.add(switches())
+        return 1.0
+
+    training = Run(tmp_path, reference=reference, allow_tf32=True)
+    training.checkpoints.run.first_format = first_format
+    training.validation.start(0, 10)
+    training.at(10, 1.0)
+    training.end()
+    assert seen == {(validates_in_tf32,) * 2} and switches() == (True, True)
 
 
 # ------------------------------------------------------------------------------ ONNX
