@@ -41,7 +41,8 @@ def measure(pictures: dict[str, np.ndarray], views: tuple[str, ...]) -> dict[str
     share = lambda a, b: (a & b).sum((-1, -2)) / (a | b).sum((-1, -2)).clip(1)
     to_front = normal_rotations("front", views)
     cosines = to_front[..., 2] @ to_front[..., 2].T  # between the views
-    mirrored = share(masks[:, None], masks[..., ::-1])
+    is_empty = ~masks.any((1, 2))  # a sheet that is seen edge-on
+    mirrored = share(masks[:, None], masks[..., ::-1]) + (is_empty[:, None] & is_empty)
     opposite = {tuple(pair): mirrored for pair in np.argwhere(np.triu(cosines < -0.9))}
     rim = np.mean([masks[:, 0], masks[:, -1], masks[..., 0], masks[..., -1]])
     size = max(masks.any(side).sum(1).max() for side in (1, 2)) / masks.shape[1]
@@ -62,8 +63,10 @@ def measure(pictures: dict[str, np.ndarray], views: tuple[str, ...]) -> dict[str
     figures["unit"] = (error(np.stack(readings)) < 0.1).mean(1)
     figures["cut"] = (values == 0).any(-1).mean()
     own = there & (error(normals) < 0.3)
-    others = [share(masks, one).mean() for one in (own, own[..., ::-1], own[:, ::-1])]
-    figures["outlines"] = np.array([*others, share(masks[:, None], own).max(1).mean() - 0.05])
+    others = [share(masks, one) for one in (own, own[..., ::-1], own[:, ::-1])]
+    others.append(share(masks[:, None], own).max(1) - 0.05)
+    is_shown = ~is_empty | own.any((1, 2))
+    figures["outlines"] = np.array(others) @ is_shown / max(1, is_shown.sum())
     # How x, y and z go with what is expected, in the axes of each view and in those of the front
     products = np.einsum("vhwi,vhwj->vij", expected_normals(masks), normals)
     in_view = products.sum(0)

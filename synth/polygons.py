@@ -8,8 +8,13 @@ from common.files.disk import tell_once
 ROUND = np.cos(np.deg2rad(40))  # of the largest angle by which a round surface bends at an edge
 
 
+def _tiny(x: np.ndarray) -> float:
+    """What to divide by in place of 0. A mesh may have any unit, so no length is too small."""
+    return float(np.finfo(np.result_type(x, np.float32)).tiny)
+
+
 def unit(x: np.ndarray) -> np.ndarray:
-    return x / np.linalg.norm(x, axis=-1, keepdims=True).clip(1e-12)
+    return x / np.linalg.norm(x, axis=-1, keepdims=True).clip(_tiny(x))
 
 
 def face_normals(corners: np.ndarray) -> np.ndarray:
@@ -28,7 +33,7 @@ def complete_normals(corners: np.ndarray, normals: np.ndarray) -> np.ndarray:
     sides = unit(np.roll(corners, -1, 1) - corners)
     angles = np.arccos((-sides * np.roll(sides, 1, 1)).sum(-1).clip(-1, 1)).ravel()
     points = corners.reshape(-1, 3)
-    grid = np.rint(points / np.ptp(points, 0).max().clip(1e-12) * 1e6)
+    grid = np.rint(points / np.ptp(points, 0).max().clip(_tiny(points)) * 1e6)
     place = np.unique(grid, axis=0, return_inverse=True)[1].ravel()
     share = csr_array((np.ones(len(place)), (np.arange(len(place)), place)))
     one, other = (share @ share.T).nonzero()  # all pairs of corners that meet
