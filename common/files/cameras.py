@@ -13,6 +13,7 @@ from .calibration import named_size, numbered, sections_in
 from .cells import matrix_of, read_numbers
 from .disk import blame, tell_once
 from .images import image_size
+from .lenses import check_lens
 
 COUNTS = (4, 8, 9, 12, 16)  # of numbers: fx fy cx cy, with distortion; K; P; K as 4 x 4
 COEFFICIENTS = ("k1", "k2", "p1", "p2", "k3", "k4", "k5", "k6")
@@ -53,13 +54,17 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
     matrix. Of several, the one of this name, or the one that fits this image: see `choose`.
     """
     text = storage.read_text(path)
-    cameras = cameras_in(sections_in(text)) if re.search("[a-df-z]", text, re.IGNORECASE) else []
+    sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
+    cameras = cameras_in(sections)
+    with blame(path):
+        check_lens(text, sections, cameras)
     if not cameras:
         cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
     with blame(path):
         if len(cameras) == 1:
             return camera_of(cameras[0], path)
         chosen = choose(cameras, image, name)
+        check_lens(text, sections, [chosen])
         camera = camera_of(chosen, path)
     if len({matrix_key(other) for other in cameras}) > 1:
         tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")
@@ -221,7 +226,7 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     if not any(distortion):
         distortion = fields.get("distortion", [0])
     if any(distortion):
-        if FISHEYE.search(section.name):
+        if FISHEYE.search(section.name):  # by its title alone
             remedy = "undistort the images first, and give the camera of the result"
             raise ValueError(f"the camera '{section.name}' has a fisheye lens: {remedy}")
         count = next((count for count in (4, 5, 8, 12) if count >= len(distortion)), 14)

@@ -18,6 +18,7 @@ from common.files.calibration import Section, ambiguous, by_name, is_left
 from common.files.calibration import named_size, numbered, sections_in
 from common.files.cameras import normalised, pinhole, scale_camera
 from common.files.cells import is_number, matrix_of, read_numbers
+from common.files.lenses import check_lens
 
 # Released versions had these here
 from common.files.calibration import ZED, key_of, sections_of  # noqa: F401
@@ -49,12 +50,14 @@ def read_camera(
     unusual. camera: the name of the left one, where a file has several for such images.
     """
     path = Path(path).expanduser()
-    text = storage.read_text(path)
+    text = whole_text = storage.read_text(path)
     with storage.blame(path, f"not a calibration; {FORMS}"):
         if text.lstrip()[:1] == "{":
             content = json.loads(text, object_hook=without_words)
             text = json.dumps(content.get(name, content), indent=0)
         sections = sections_in(text)
+        if not any(map(_has_projection, sections)):  # P is of rectified images, whatever the lens
+            check_lens(whole_text, sections, numbered(list(filter(has_camera, sections))))
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
         cameras = choose(sections, made_for or size, camera)
@@ -63,6 +66,9 @@ def read_camera(
         metres = baseline or next(filter(None, map(baseline_of, [cameras[0], *sections])), 0.0)
     if len(focal_lengths) > 1 and not is_left(cameras[0]):
         raise ValueError(f"{path}: {ambiguous(cameras)}")
+    if not metres and any(any(section.fields.get("p", [])[7:8]) for section in sections):
+        remedy = "turn both images by 90 degrees, and give the calibration of the result"
+        raise ValueError(f"{path}: P has a vertical baseline: {remedy}")
     if not metres:
         remedy = "write it behind K, in metres, or give --baseline"
         raise ValueError(f"{path}: K without a baseline: {remedy}")
@@ -128,6 +134,11 @@ def has_camera(section: Section) -> bool:
     return not keys.isdisjoint({"fx", "p", "cam0", "k"}) or any(keys >= {*pair} for pair in PAIRS)
 
 
+def _has_projection(section: Section) -> bool:
+    matrices = (section.fields.get(key, []) for key in ("p", *(left for left, _ in PAIRS)))
+    return any(len(numbers) == 12 and any(numbers) for numbers in matrices)
+
+
 # ------------------------------------------------------------------------------ cameras
 
 
@@ -187,6 +198,7 @@ def check_baseline(path: Path, baseline: float) -> str:
     if not 0.001 <= baseline <= 10:
         meant = baseline / 1000 if baseline > 10 else baseline * 1000
         remedy = f"give it in metres, --baseline {meant:g}"
+        remedy += f"; if it is in metres already, --baseline {baseline:g} confirms it"
         fault = f"the baseline would be {baseline:g} m, so it is probably in another unit"
         raise ValueError(f"{path}: {fault}: {remedy}")
     if baseline < 2:
@@ -199,6 +211,7 @@ def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
     x, y = normalised(K, size[::-1])[:2, 2]
     point = f"the principal point ({K[0, 2]:.0f}, {K[1, 2]:.0f})"
     option = "name the size that it was made for by --intrinsics_size WIDTH HEIGHT"
+    option += f"; for tiles or crops, --intrinsics_size {size[0]} {size[1]} confirms it"
     if not (0 < x < 1 and 0 < y < 1):
         raise ValueError(f"{path}: {point} lies outside the {size[0]}x{size[1]} images: {option}")
     if abs(x - y) < 0.1 * max(x, y) and not 0.35 < (x + y) / 2 < 0.65:
