@@ -32,6 +32,7 @@ REACH = 10  # metres that it measures
 RUN = 4  # neighbours that are drawn together, as frames of a film tell more than single images
 RUNS = 6
 HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
+_CONFIRM = " (if it is right, data.py convert --depth_scale confirms it)"
 
 
 def check_set(
@@ -114,14 +115,17 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
     focal = float(np.median([it["intrinsics"][0, 0] for it in instances]))
     line = f"median depth {middle:.3g}, {fit.field_of_view(focal):.0f} degrees wide"
     faults = []
-    if unit and not METRES[0] < middle * unit < METRES[1]:
-        faults.append(f"a median depth of {middle * unit:.3g} metres: depth_unit may be wrong")
+    confirmed = {name for it in instances for name in it.get("confirmed", ())}
+    is_unit_sure = "unit" in confirmed and unit in (None, 1)
+    if unit and not is_unit_sure and not METRES[0] < middle * unit < METRES[1]:
+        fault = f"a median depth of {middle * unit:.3g} metres: depth_unit may be wrong"
+        faults.append(fault + (_CONFIRM if unit == 1 else ""))
     metric = [depth for depth, it in zip(maps, instances, strict=True) if it.get("metric")]
-    if unit is None and metric:
+    if unit is None and metric and not is_unit_sure:
         metres = np.median([np.median(depth[depth > 0]) for depth in metric])
         if not METRES[0] < metres < METRES[1]:
             remedy = "it is marked as metric, so convert it to metres or set depth_unit"
-            faults.append(f"a median depth of {metres:.4g} metres: {remedy}")
+            faults.append(f"a median depth of {metres:.4g} metres: {remedy}{_CONFIRM}")
     if fit.field_of_view(focal) > fit.WIDEST:
         faults.append(f"a field of view above {fit.WIDEST} degrees: the focal length is too short")
     if len(maps) > 1 and {depth.max() for depth in maps} == {1}:
@@ -132,13 +136,16 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         faults.append(fit.RESIZED)
     elif fit.fades_into_holes(maps):
         faults.append(fit.FADED)
-    if max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
+    is_camera_sure = "intrinsics" in confirmed
+    if not is_camera_sure and max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
         faults.append("the principal point of the intrinsics is 0, never set: 0.5 is usual")
     given, proven = math.nan, False
     if not faults:
         frames = [view_of(instance) for instance in instances].__getitem__
         matches = fit.find_matches(frames, len(instances), fit.FAR)
         readings, better, _ = fit.find_faults(frames, len(instances), matches)
+        if is_camera_sure and len(matches) <= 2:  # these readings are guesses from the centre
+            readings = [it for it in readings if "middle" not in it.errors]
         faults += [reading.fault + HINTS.get(reading.fault, "") for reading in readings]
         given, points = fit.agreeing(frames, matches, posed=False)
         if readings and len(matches) > 2:

@@ -4,7 +4,8 @@
     ROOT/INSTANCE/image.jpg          RGB, 8 bits; not turned, whatever its EXIF data say
     ROOT/INSTANCE/depth.png          z depth, see `write_depth`; or any other that `depth` names
     ROOT/INSTANCE/meta.json          {"intrinsics": 3 x 3}, see nets/geometry.py; and "metric": true
-                                     where the depth is in metres
+                                     where the depth is in metres; "confirmed": ["unit",
+                                     "intrinsics"], or one of them, where these are unusual
     ROOT/INSTANCE/segmentation.png   for evaluation: ids, and the text chunk `labels`, {name: id}
     ROOT/INSTANCE/normal.png         unit normals; not read in training
 
@@ -17,12 +18,13 @@ from pathlib import Path
 import numpy as np
 
 from common.files import depth as maps, storage
-from common.files.disk import safe_join
+from common.files.disk import safe_join, tell_once
 from common.files.images import read_png16
 from common.files.png import write_depth, write_png16
 from common.images import read_image, write_image
 
 NORMAL_SIGNS = np.float32([1, -1, -1])  # normals are stored in the axes of OpenGL
+LONGEST_FOCAL = 50  # normalised; with a longer one, a camera sees about a degree or less
 
 
 def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
@@ -42,8 +44,8 @@ def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
 
 def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bool = False) -> dict:
     """An instance: "image" (h, w, 3) uint8 RGB, "depth" (h', w') float32, "intrinsics" (3, 3)
-    float32, "metric" where meta.json has it, and where asked for "segmentation" (h'', w'') with
-    "labels", {name: id}.
+    float32, "metric" and "confirmed" where meta.json has them, and where asked for "segmentation"
+    (h'', w'') with "labels", {name: id}.
 
     depth: name of the depth map, a PNG of `write_depth`, or see common/files/depth.py.
     """
@@ -58,7 +60,7 @@ def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bo
         "depth": read_depth(folder / name),
     }
     meta = read_meta(folder / "meta.json")
-    instance |= {key: meta[key] for key in ("intrinsics", "metric") if key in meta}
+    instance |= {key: meta[key] for key in ("intrinsics", "metric", "confirmed") if key in meta}
     if segmentation:
         ids, labels = read_segmentation(folder / "segmentation.png")
         instance |= {"segmentation": ids, "labels": labels}
@@ -84,7 +86,7 @@ def write_instance(
 ) -> None:
     """image: pixels, or the bytes of a JPEG file; meta: further keys of meta.json."""
     folder = Path(folder)
-    write_depth(folder / "depth.png", depth, png_level)
+    write_depth(folder / "depth.png", depth, png_level, whole_range=True)
     if isinstance(image, bytes):
         (folder / "image.jpg").write_bytes(image)
     else:
@@ -104,9 +106,14 @@ def read_meta(path: str | Path) -> dict:
     fx, fy, cx, cy = K[0, 0], K[1, 1], K[0, 2], K[1, 2]
     if min(fx, fy) <= 0 or not np.allclose(K, [[fx, 0, cx], [0, fy, cy], [0, 0, 1]], atol=1e-3):
         raise ValueError(f"{path}: intrinsics must read [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]")
-    if K.max() > 50:  # a camera would see less than a degree
+    if K.max() > LONGEST_FOCAL and "intrinsics" not in meta.get("confirmed", ()):
         remedy = "divide the first row by the image's width and the second by its height"
-        raise ValueError(f"{path}: intrinsics are not normalised, fx {fx:g}, cx {cx:g}: {remedy}")
+        remedy += '; if they are right, add "confirmed": ["intrinsics"] to meta.json'
+        if max(cx, cy) > 1:
+            fault = f"intrinsics are not normalised, fx {fx:g}, cx {cx:g}"
+            raise ValueError(f"{path}: {fault}: {remedy}")
+        doubt = "the field of view is about a degree or less; if the focal lengths are in pixels"
+        tell_once(f"WARNING: {Path(path).parent.parent}: {doubt}, {remedy}")
     return meta | {"intrinsics": K}
 
 

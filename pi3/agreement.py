@@ -13,6 +13,7 @@ import numpy as np
 from scipy.spatial.transform import Rotation
 
 from common.draw import at_height, contact_sheet
+from common.files.disk import tell_once
 from common.sets import consistency as fit
 from common.sets import verdict
 from common.sets.consistency import Frames, Match, Reading, View
@@ -20,7 +21,7 @@ from common.sets.verdict import Finding
 
 from . import epipolar
 from .draw import label
-from .formats.folder import AXES, DIRECTIONS, RGBDFolder, from_opencv, to_opencv
+from .formats.folder import AXES, DIRECTIONS, SKEW, RGBDFolder, from_opencv, to_opencv
 from .formats.public import WAI
 from .formats.user_class import UserClass
 from .readers import Reader, depth_flags
@@ -124,6 +125,9 @@ def frames_of(reader: Reader, item: int, side: int = fit.SIDE) -> Frames:
                 raise
             first = frames(first_posed())
             return first._replace(image=0 * first.image, depth=0 * first.depth)
+        if abs(frame.intrinsics[0, 1]) > SKEW * frame.intrinsics[0, 0]:
+            fault = f"the intrinsics have a skew of more than {SKEW:.0%}, which training ignores"
+            tell_once(f"WARNING: {reader.root}: {fault}: pi3/tools/data.py convert removes it")
         depth = reader.depth(frame.depth)
         view = fit.small(frame.image, depth, frame.intrinsics, frame.pose, side)
         return fit.filled(view, depth)

@@ -26,6 +26,7 @@ from common.files.packed import address_of
 from common.files.tables import read_names
 from common.images import read_image
 from common.sets import verdict
+from common.sets.proof import note_left_out
 from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 
@@ -521,10 +522,12 @@ def read_truth(pair: Pair, side: str = "left") -> np.ndarray:
         disparity = move_left(disparity, pair.x_offset)
         disparity[:, disparity.shape[1] - pair.x_offset :] = 0
         return disparity
-    for path in pair.hidden:
-        disparity[read_mask(path, disparity.shape)] = 0
+    masks = [~read_mask(path, disparity.shape) for path in pair.hidden]
     if pair.shown:
-        disparity[~read_mask(pair.shown, disparity.shape)] = 0
+        masks.append(read_mask(pair.shown, disparity.shape))
+    for valid in masks:
+        note_left_out("outside the data set's masks", disparity > 0, valid)
+        disparity[~valid] = 0
     return disparity
 
 

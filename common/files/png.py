@@ -9,6 +9,8 @@ from PIL.PngImagePlugin import PngInfo, putchunk
 
 from .disk import write_bytes
 
+TINIEST = 1e-20  # depth that a PNG can hold, in any unit
+
 
 def write_png16(
     path: str | Path, values: np.ndarray, text: dict[str, str] | None = None, level: int = 7
@@ -27,16 +29,23 @@ def write_png16(
     write_bytes(path, data[:33], chunks.getvalue(), data[33:])  # after the signature and IHDR
 
 
-def write_depth(path: str | Path, depth: np.ndarray, level: int = 7) -> None:
+def write_depth(
+    path: str | Path, depth: np.ndarray, level: int = 7, whole_range: bool = False
+) -> None:
     """Write a depth map (H, W) in 16 bits: 0 unknown, 65535 infinitely far, else 1 + 65533 t where
     the depth is near^(1 - t) * far^t, with `near` and `far` in text chunks. What is not positive
-    becomes unknown. The range is at most 1e5, the relative error below 1e-4.
+    becomes unknown. As in the official code, depth is clipped to at least 1e-5, and to 1e5 times
+    the least value; the relative error is below 1e-4.
+
+    whole_range: clip at 1e-20 and 1e35 times instead, so that one stray value near 0 does not
+    flatten all that is far away. The error grows with the range, to at most 7e-4.
     """
     depth = np.asarray(depth, np.float32)
     known = np.isfinite(depth) & (depth > 0)
     low, high = (depth[known].min(), depth[known].max()) if known.any() else (1.0, 1.0)
-    near = max(float(low), 1e-5)
-    far = np.float32(max(1.1 * near, min(float(high), 1e5 * near)))
+    least, widest = (TINIEST, 1e35) if whole_range else (1e-5, 1e5)
+    near = max(float(low), least)
+    far = np.float32(max(1.1 * near, min(float(high), widest * near)))
     near = np.float32(near)
     t = np.log(np.clip(np.where(known, depth, near), near, far) / near) / np.log(far / near)
     codes = 1 + np.round(np.clip(t, 0, 1) * np.float32(65533))

@@ -15,12 +15,13 @@ import numpy as np
 
 from ..files import storage
 from ..files.cameras import Camera, read_camera, scale_camera
-from ..files.depth import DEPTHS, fit_depth, list_depths, map_matrix, read_depth
+from ..files.depth import DEPTHS, fit_depth, is_known, list_depths, map_matrix, read_depth
 from ..files.disk import tell_once
 from ..files.frames import list_frames
 from ..files.images import read_alpha, read_image
 from ..files.pairing import pair_with
 from ..files.photographs import MAP_NAME, has_aspect, list_photographs
+from .proof import is_counting, note_left_out
 
 # Names of the folders, the usual one first
 COLOUR = ("color", "colour", "colors", "rgb", "rgbs", "images", "image", "imgs", "img", "frames")
@@ -90,9 +91,27 @@ def read_frame(
     alpha = read_alpha(image, oriented=False)
     if alpha is not None and alpha.any() and alpha.shape == photo.shape[:2]:
         tell_once(f"{image.parent}: images with alpha: depth is unknown where they are transparent")
-        stored = np.where(fit_depth(alpha, stored.shape) > 127, stored, stored.dtype.type(0))
+        opaque = fit_depth(alpha, stored.shape) > 127
+        note_left_out("where the images are transparent", is_known(stored), opaque)
+        stored = np.where(opaque, stored, stored.dtype.type(0))
     small = scale_camera(K, photo.shape[1::-1], stored.shape[::-1])
     return photo, undistort(stored, small, camera.distortion), K
+
+
+def without_skew(
+    photo: np.ndarray, depth: np.ndarray, K: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """A photograph, its depth map of any size and K (3, 3), for the same camera without skew, which
+    the networks do not model. Rows move sideways, unless none would move by half a pixel.
+    """
+    upright = K.copy()
+    upright[0, 1] = 0
+    rows = max(abs(K[1, 2]), abs(len(photo) - K[1, 2]))
+    if abs(K[0, 1]) * rows / K[1, 1] < 0.5:
+        return photo, depth, upright
+    small = [scale_camera(it, photo.shape[1::-1], depth.shape[::-1]) for it in (K, upright)]
+    lens = np.zeros(4)
+    return _remap(photo, K, lens, upright), _remap(depth, small[0], lens, small[1]), upright
 
 
 @lru_cache(maxsize=4096)
@@ -126,8 +145,22 @@ def read_view(
 
 def undistort(picture: np.ndarray, K: np.ndarray, distortion: np.ndarray) -> np.ndarray:
     """An image or depth map (H, W, ...) without distortion. K (3, 3): for its pixels."""
-    if not distortion.any():
-        return picture
+    return _remap(picture, K, distortion, K) if distortion.any() else picture
+
+
+def _remap(
+    picture: np.ndarray, K: np.ndarray, distortion: np.ndarray, new_K: np.ndarray
+) -> np.ndarray:
+    """What a pinhole camera `new_K` sees of an image or depth map."""
     size = picture.shape[1::-1]
-    lookup = cv2.initUndistortRectifyMap(K, distortion, np.eye(3), K, size, cv2.CV_32FC1)
-    return cv2.remap(picture, *lookup, cv2.INTER_NEAREST if picture.ndim == 2 else cv2.INTER_LINEAR)
+    x, y = cv2.initUndistortRectifyMap(K, distortion, np.eye(3), new_K, size, cv2.CV_32FC1)
+    if K[0, 1]:  # OpenCV ignores the skew of the first camera
+        x += np.float32(K[0, 1] / K[1, 1]) * (y - np.float32(K[1, 2]))
+    if picture.ndim > 2:
+        return cv2.remap(picture, x, y, cv2.INTER_LINEAR)
+    if is_counting():
+        places = np.stack([x, y], -1).round().astype(np.int32)
+        outline = np.concatenate([places[0], places[:, -1], places[-1, ::-1], places[::-1, 0]])
+        shown = cv2.fillPoly(np.zeros(picture.shape, np.uint8), [outline], (1,)) > 0
+        note_left_out("outside the undistorted images", is_known(picture), shown)
+    return cv2.remap(picture, x, y, cv2.INTER_NEAREST)

@@ -20,6 +20,7 @@ from ..files.disk import blame, safe_join
 from ..files.images import read_image, read_png16
 from ..files.index import Listing
 from ..files.npy import load_npy
+from .proof import note_left_out
 from .rgbd import Frame, Reader
 
 
@@ -136,7 +137,7 @@ class WAI(Scenes):
             raise ValueError(f"{file}: size {(width, height)}, but its camera has {size}")
         depth = read_exr(depth_file)
         for mask in mask_files:
-            depth[~read_mask(mask, depth.shape)] = 0
+            _apply_mask(depth, mask)
         sky = None
         for mask in sky_files:
             sky = read_mask(mask, depth.shape)
@@ -216,7 +217,7 @@ class VGGTOmega(Scenes):
         depth = read_exr(folder / "depths" / f"{Path(name).stem}.exr")
         if self.masks:
             mask = safe_join(folder, self.masks) / f"{Path(name).stem}.png"
-            depth[~read_mask(mask, depth.shape)] = 0
+            _apply_mask(depth, mask)
         return Frame(image, depth, scene.intrinsics[number], scene.poses[number], file=path)
 
 
@@ -297,6 +298,13 @@ def resize(
     """An image (H, W, 3) and its intrinsics, brought to a smaller (width, height)."""
     K = tables.scale_camera(K, image.shape[1::-1], size)
     return cv2.resize(image, size, interpolation=cv2.INTER_AREA), K
+
+
+def _apply_mask(depth: np.ndarray, path: Path) -> None:
+    """Make depth (H, W) unknown outside of a mask, in place."""
+    valid = read_mask(path, depth.shape)
+    note_left_out("outside the data set's masks, see --masks", depth > 0, valid)
+    depth[~valid] = 0
 
 
 def read_mask(path: Path, shape: tuple[int, int]) -> np.ndarray:

@@ -4,7 +4,7 @@ import io
 import pickle
 import pickletools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -36,9 +36,11 @@ class Converted:
         self.copies.check(item for video in videos for item in self._copies(video))
 
     @contextmanager
-    def staging(self, video: Path) -> Iterator[Path]:
-        """Replace the clips of a video by those that the block writes into the yielded folder."""
-        with self.outputs.converting(self._item(video)) as stage:
+    def staging(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Path]:
+        """Replace the clips of a video by those that the block writes into the yielded folder.
+        starts: their first frames, unless these are multiples of the stride.
+        """
+        with self.outputs.converting(self._item(video, starts)) as stage:
             yield stage / "kubric"
             self._remove_copies(video)
 
@@ -60,14 +62,14 @@ class Converted:
         for item in self._copies(video):
             self.copies.remove(item)
 
-    def _item(self, video: Path) -> Item:
+    def _item(self, video: Path, moved: Sequence[int] = ()) -> Item:
         """All clips that a video can give. Those that are there under its name count too, as they
         might have frames that are now held out.
         """
         length = 0
         with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
             length = len(read_npz(video / "tracks.npz")["frames"])
-        starts = range(0, length - self.frames + 1, self.stride)
+        starts = sorted({*range(0, length - self.frames + 1, self.stride), *moved})
         clips = [f"{video.name}_{start:04d}" for start in starts]
         names = [f"{number:03d}.png" for number in range(self.frames)]
         files = [file for clip in clips for file in _files_of(clip, names)]

@@ -16,6 +16,7 @@ import sys
 import zipfile
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import chain
 from pathlib import Path
@@ -33,16 +34,17 @@ from common import config, dist
 from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.disk import write_whole
-from common.files.faults import noting
+from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.images import read_image, write_image
 from common.sets import check_files, survey, verdict
+from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
 
 from .. import agreement
 from ..command_line import SHARED
-from ..dataset import KubricDataset, clips_of, open_data
+from ..dataset import FolderClips, KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
 from ..readers import read_flags, read_npz, with_places
@@ -134,7 +136,7 @@ def convert(
 ) -> tuple[list[str], list[str]]:
     """Write folders of frames with tracks, see `read_own`, as a Kubric root and a TAP-Vid file.
 
-    Writes out/kubric/NAME_START/, `frames` frames every `stride` that begin with a visible point,
+    Writes out/kubric/NAME_START/, `frames` frames every `stride`, or from the next visible point,
     and out/tapvid_davis.pkl with `known` as an extra entry; other videos there stay. With `val` the
     file holds the last videos, or the last third of a single one, and these give no clips. Once it
     has such a video, it has none that is trained on. Returns the names of the clips and the faults;
@@ -154,6 +156,7 @@ def convert(
     others = _clips.other_videos(path, folders, converted, overwrite)
     has_held_out = bool(val) or not all(others.values())
     clips, faults, failed, findings = [], [], {}, []
+    proof = Proof("clips")
 
     def videos() -> Iterator[tuple[str, dict]]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -172,20 +175,23 @@ def convert(
                 trained = len(video) * 2 // 3
             elif number >= len(folders) - val:
                 trained = 0
-            if 0 < trained < frames:
-                remedy = f"convert with --frames {trained} and train with data.frames={trained}"
-                fault = f"{folder}: no training clip of {frames} frames: {remedy}"
+            inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
+            shown = (visible & inside)[:trained].any(1)
+            starts = _starts(shown, frames, stride)
+            if trained and not starts:
+                fault = f"{folder}: no training clip of {frames} frames: {_why_none(shown, frames)}"
                 if folder.name in converted.earlier and not overwrite:
                     failed[folder] = converted.with_earlier(folder, fault)
                     continue
                 faults.append(fault)
-            starts = range(0, trained - frames + 1, stride)
-            with converted.staging(folder) as stage:
-                for start in tqdm(starts, folder.name, unit="clip", leave=False):
-                    if visible[start].any():
-                        clips.append(f"{folder.name}_{start:04d}")
-                        clip = (part[start : start + frames] for part in whole)
-                        write_sequence(stage / clips[-1], *clip)
+            try:
+                with converted.staging(folder, starts) as stage:
+                    names = _write_clips(folder, stage, whole, starts, frames, proof)
+            except ValueError as error:
+                failed[folder] = converted.with_earlier(folder, str(error))
+                continue
+            clips.extend(names)
+            _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
                 video, tracks, visible, known = (part[first:] for part in whole)
@@ -212,7 +218,69 @@ def convert(
     write_whole(path, content)
     if others and has_held_out:
         print(f"{path} has held-out videos only: those that are trained on are left out")
+    if clips:
+        proof.report()
     return clips, [*failed.values(), *faults, *verdict.after_converting(findings)]
+
+
+def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:
+    """The first frames of a video's clips: every `stride`-th, or the next one that has a visible
+    point, as training needs it. shown: (T,) bool, the frames that have one.
+    """
+    last = len(shown) - frames
+    usable = np.flatnonzero(shown[: max(0, last + 1)])
+    places = np.unique(np.searchsorted(usable, np.arange(0, last + 1, stride)))
+    return usable[places[places < len(usable)]].tolist()
+
+
+def _why_none(shown: np.ndarray, frames: int) -> str:
+    if not shown.any():
+        return "no point is visible inside the images: check `visible`, and that tracks are pixels"
+    first = int(shown.argmax())
+    remedy = f"convert with --frames {len(shown) - first}"
+    remedy += f" and train with data.frames={len(shown) - first}"
+    return f"the first point is visible in frame {first}: {remedy}" if first else remedy
+
+
+def _write_clips(
+    video: Path, out: Path, whole: tuple, starts: list[int], frames: int, proof: Proof
+) -> list[str]:
+    """Write clips of `whole`, as `read_own` returns it, and read some back. Returns their names."""
+    names = []
+    for start in tqdm(starts, video.name, unit="clip", leave=False):
+        names.append(f"{video.name}_{start:04d}")
+        clip = [part[start : start + frames] for part in whole]
+        write_sequence(out / names[-1], *clip)
+        read = partial(_compare_clip, out, names[-1], *clip)
+        proof.read_back(video, read, (), is_first=len(names) == 1)
+    return names
+
+
+def _compare_clip(
+    root: Path,
+    name: str,
+    video: np.ndarray,
+    tracks: np.ndarray,
+    visible: np.ndarray,
+    known: np.ndarray,
+) -> None:
+    clip = FolderClips(root).open(name)
+    compare("tracks", clip.coords.swapaxes(0, 1), tracks)
+    compare("flags", np.stack([~clip.hidden.T, clip.known.T]), np.stack([visible, known]))
+    compare("last frame", clip.frames(len(video) - 1, 1), video[-1:])
+
+
+def _count_labels(
+    proof: Proof, visible: np.ndarray, inside: np.ndarray, starts: list[int], frames: int
+) -> None:
+    """Count the visible points (T, N) of the frames that are meant for training."""
+    covered = np.zeros_like(visible)
+    for start in starts:
+        covered[start : start + frames] = True
+    with proof.counting():
+        note_left_out("outside the images", visible, inside)
+        note_left_out("in no clip, see --frames and --stride", visible & inside, covered)
+        proof.count(visible & inside & covered, weight=visible.size)
 
 
 def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:
@@ -367,6 +435,8 @@ def main() -> None:
     elif args.command == "convert":
         given = (args.frames, args.stride, args.val, args.overwrite)
         clips, bad = convert(args.source, args.out, *given)
+        if bad and not clips:
+            raise ValueError(in_one_line(bad))
         print(f"{len(clips)} clips in {args.out}/kubric, videos in {args.out}/tapvid_davis.pkl")
     elif args.command == "check":
         cfg = config.parse(rest, __doc__, DEFAULTS, shared=SHARED)

@@ -6,7 +6,7 @@ from pathlib import Path
 from common.files import storage
 from common.files.outputs import Item
 
-_FILES = ("image.jpg", "depth.png", "meta.json")
+FILES = ("image.jpg", "depth.png", "meta.json")
 
 
 def sequence_item(
@@ -25,4 +25,4 @@ def sequence_item(
 
 
 def _files_of(sequence: str, frames: list[str]) -> list[str]:
-    return [f"{sequence}/{frame}/{file}" for frame in frames for file in _FILES]
+    return [f"{sequence}/{frame}/{file}" for frame in frames for file in FILES]

@@ -109,13 +109,14 @@ def check_instance(instance: dict, name: str) -> None:
     if abs(math.log(depth.shape[1] * height / (depth.shape[0] * width))) > 0.05:
         raise ValueError(f"{name}: image and depth have different aspect ratios")
     aspect = width / height
+    is_confirmed = "intrinsics" in instance.get("confirmed", ())
     centres = {"first": ("height", K[0, 2] / aspect), "second": ("width", K[1, 2] * aspect)}
     for row, (side, centre) in centres.items():
-        if abs(math.log(aspect)) > 0.1 and abs(centre - 0.5) < 0.02:
+        if abs(math.log(aspect)) > 0.1 and abs(centre - 0.5) < 0.02 and not is_confirmed:
             fault = f"the {row} row of the intrinsics is divided by the image's {side}"
             raise ValueError(f"{name}: {fault}")
     pixel = K[1, 1] * height / (K[0, 0] * width)
-    if abs(math.log(pixel)) > math.log(2):
+    if abs(math.log(pixel)) > math.log(2) and not is_confirmed:
         raise ValueError(f"{name}: by the intrinsics a pixel is {pixel:.2g} times as wide as high")
 
 

@@ -23,15 +23,18 @@ from common.files.depth import (
 from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
+from common.files.png import TINIEST
 from common.files.storage import list_folders, read_json, tell_once
 from common.files.tables import Camera, normalised
 from common.sets.consistency import other_size, usual_unit
-from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame
+from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
+from common.sets.proof import Proof, note_left_out
 from common.sets.rgbd import is_metric
 
 from .. import agreement
 from ..draw import unproject
 from ..readers import write_instance
+from ._proof import confirmed, prove
 from ._sequences import sequence_item
 
 
@@ -52,6 +55,7 @@ def convert_folders(
     faults: list[str] = []
     unit = "in metres: depth_unit 1"
     found = {}
+    proof = Proof("frames")
     folders = [source, *in_order(source / name for name in list_folders(source))]
     for folder in folders:
         with noting(faults):
@@ -64,7 +68,8 @@ def convert_folders(
         new, failed, left_out = [], [], []
         with noting(failed):
             writing = outputs.converting(item, left_out)
-            new = convert_folder(folder, found[folder], out, left_out, writing=writing, **options)
+            given = {"writing": writing, "proof": proof, **options}
+            new = convert_folder(folder, found[folder], out, left_out, **given)
             names += new
             if not is_metric(folder):
                 unit = "is right up to scale: no depth_unit"
@@ -83,6 +88,7 @@ def convert_folders(
             "folders; convert COLMAP projects and phone captures with pi3/tools/data.py first"
         )
     print(f"depth {unit}")
+    proof.report()
     return names
 
 
@@ -134,52 +140,91 @@ def convert_folder(
     max_depth: float = math.inf,
     camera: str | None = None,
     writing: AbstractContextManager | None = None,
+    proof: Proof | None = None,
 ) -> list[str]:
     """Write a folder's frames, with the options of the command line. Returns their names.
     writing: entered before the first file is written, when a frame has passed all checks. It may
-    yield a folder to use instead of `out`.
+    yield a folder to use instead of `out`. proof: that of the whole conversion.
     """
     source = _source_of(folder)
     target = out / folder.resolve().name
     lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)
     depths = [depth for _, _, depth in frames]
     scale = units_of(folder, depths, lens, depth_scale, max_depth)
-    names, nearest, farthest = [], [], []
+    proof = proof or Proof("frames")
+
+    def read(name: str, image: Path, depth: Path) -> tuple[bytes, np.ndarray, np.ndarray, bool]:
+        """The JPEG, depth in metres, normalised intrinsics, and whether these name their size."""
+        lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
+        lens = lens._replace(size=camera_size or lens.size)
+        photo, stored, K = read_frame(image, depth, lens)
+        check_centre(folder, K, photo.shape, lens.size is not None)
+        pixels, stored, K = without_skew(photo, stored, K)
+        metres = _in_metres(stored, scale, border, max_depth)
+        K = normalised(K, pixels.shape)
+        if distance:
+            metres = to_z(metres, K)
+        is_as_stored = pixels is photo and not lens.distortion.any()
+        return jpeg_of(image if is_as_stored else None, pixels), metres, K, lens.size is not None
+
+    names, nearest, farthest = [], math.inf, 0.0
+    has_begun = False
     with ExitStack() as stack:
         for name, image, depth in tqdm(frames, folder.name, unit="frame"):
-            try:
-                lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
-                lens = lens._replace(size=camera_size or lens.size)
-                pixels, stored, K = read_frame(image, depth, lens)
-                check_centre(folder, K, pixels.shape, lens.size is not None)
-            except (OSError, ValueError) as error:
-                faults.append(str(error))
-                continue
-            metres = np.where(is_known(stored), stored / scale, np.nan).astype(np.float32)
-            inner = metres[border : len(metres) - border, border : metres.shape[1] - border]
-            metres = np.pad(inner, border, constant_values=np.nan)
-            metres[metres > max_depth] = np.nan
-            K = normalised(K, pixels.shape)
-            if distance:
-                metres = to_z(metres, K)
-            if writing and not names:
-                out = stack.enter_context(writing) or out
-            names.append(f"{target.name}/{name}")
-            jpeg = jpeg_of(None if lens.distortion.any() else image, pixels)
-            meta = {"source": source, "metric": is_metric(folder)}
-            write_instance(out / names[-1], jpeg, metres, K, **meta)
-            nearest.append(np.nanmin(metres, initial=np.inf))
-            farthest.append(np.nanmax(metres, initial=0))
+            with proof.counting():
+                try:
+                    jpeg, metres, K, has_size = read(name, image, depth)
+                except (OSError, ValueError) as error:
+                    faults.append(str(error))
+                    continue
+                if writing and not has_begun:
+                    out = stack.enter_context(writing) or out
+                has_begun = True
+                low, high = np.nanmin(metres, initial=np.inf), np.nanmax(metres, initial=0)
+                is_unusual = low < agreement.METRES[0] or high > agreement.METRES[1]
+                meta = {"source": source, "metric": is_metric(folder)}
+                meta |= confirmed(K, bool(depth_scale) and is_unusual, has_size)
+                write_instance(out / target.name / name, jpeg, metres, K, **meta)
+                with noting(faults):
+                    prove(proof, image, out / target.name / name, metres, K, not names)
+                    names.append(f"{target.name}/{name}")
+                    nearest, farthest = min(nearest, low), max(farthest, high)
+        if has_begun and not farthest:  # inside the block, so that earlier results stay
+            unknown = proof.reasons() or "0, negative values and NaN mean unknown"
+            raise ValueError(f"{folder}: no depth is left ({unknown})" if names else faults[0])
     if names:
-        print(f"{folder}: depth in {unit(scale)}: {min(nearest):.2f} to {max(farthest):.2f} m")
+        ends = [f"{end:.2f}" if end >= 0.01 else f"{end:.2g}" for end in (nearest, farthest)]
+        print(f"{folder}: depth in {unit(scale)}: {ends[0]} to {ends[1]} m")
     return names
 
 
+def _in_metres(stored: np.ndarray, scale: float, border: int, max_depth: float) -> np.ndarray:
+    """Depth (H, W) float32, NaN where it is unknown or left out."""
+    known = is_known(stored)
+    metres = (np.where(known, stored, 0) / scale).astype(np.float32)
+    inner = np.zeros_like(known)
+    inner[border : len(known) - border, border : known.shape[1] - border] = True
+    limits = {
+        f"in the --border of {border} pixels": inner,
+        f"beyond --max_depth {max_depth:g}": metres <= max_depth,
+        f"nearer than {TINIEST:g} m": metres >= TINIEST,
+    }
+    for reason, kept in limits.items():
+        note_left_out(reason, known, kept)
+        known = known & kept
+    return np.where(known, metres, np.float32(np.nan))
+
+
 def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: bool) -> None:
-    """ValueError where K must be for images of another size. has_size: the camera names its own."""
+    """ValueError where K seems to be for images of another size. has_size: the camera names its
+    own, which confirms any principal point.
+    """
+    if has_size:
+        return
     height, width = shape[:2]
     x, y = normalised(K, shape)[:2, 2]
-    factor = None if has_size else other_size(normalised(K, shape))
+    tile = f"if they are tiles or crops, --camera_size {width} {height} confirms the intrinsics"
+    factor = other_size(normalised(K, shape))
     other = (round((factor or 1) * width), round((factor or 1) * height))
     if factor and 0.6 < factor < 1.4:  # a crop on two sides moves the principal point as far
         guess = f"the images are cropped, or the intrinsics are for {other[0]} x {other[1]}"
@@ -187,12 +232,12 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
     elif factor:
         raise ValueError(
             f"{folder}: the intrinsics are for images of another size, {other[0]} x {other[1]} and"
-            f" not {width} x {height}: if so, --camera_size {other[0]} {other[1]}"
+            f" not {width} x {height}: if so, --camera_size {other[0]} {other[1]}; {tile}"
         )
     if not (0.2 < x < 0.8 and 0.2 < y < 0.8):
         place = f"({K[0, 2]:.0f}, {K[1, 2]:.0f}) in images of {width} x {height}"
-        reason = "the intrinsics are for images of another size"
-        raise ValueError(f"{folder}: the principal point is at {place}: {reason}")
+        resized = "if they were resized, give their original size with --camera_size"
+        raise ValueError(f"{folder}: the principal point is at {place}: {resized}; {tile}")
 
 
 def units_of(
@@ -212,7 +257,8 @@ def units_of(
     maps = [without_marks(values) for values in stored]
     whole = maps[0].dtype.kind in "ui"
     scale = given or said or (1000.0 if whole else 1.0)
-    check_scale(scale)
+    if whole or scale < 0:  # floats may be kilometres
+        check_scale(scale)
     units = [number for number in map(agreement.kinect_units, maps if whole else []) if number]
     if units and not given and abs(math.log(np.median(units) / scale)) > 0.2:
         usual = usual_unit(np.median(units), 0.2)
@@ -221,15 +267,35 @@ def units_of(
             f"units a metre, not {scale:g}: --depth_scale {usual}"
         )
     values = np.concatenate([codes[(codes > 0) & (codes <= max_depth * scale)] for codes in maps])
-    low, high = agreement.METRES
-    if given:  # an endoscope, a drone
-        low, high = low / 100, 4 * high if whole else math.inf
-    hint = agreement.other_units(values, scale) if values.size else ""
-    if values.size and not low < np.median(values) / scale < high:
-        raise ValueError(f"{folder}: {hint}")
-    if hint and not (given or said):
-        print(f"{folder}: {hint}")
+    if values.size and is_metric(folder):
+        _check_unit(folder, values, scale, bool(given), bool(said), max_depth)
     return scale
+
+
+def _check_unit(
+    folder: Path, stored: np.ndarray, scale: float, is_typed: bool, is_said: bool, max_depth: float
+) -> None:
+    """ValueError or a hint if known depths (n,) are unlikely to have this unit. is_typed: it is
+    that of --depth_scale; is_said: of the camera's file.
+    """
+    low, high = agreement.METRES
+    middle = np.median(stored) / scale
+    hint = agreement.other_units(stored, scale)
+    if not is_typed and not low < middle < high:
+        raise ValueError(f"{folder}: {hint}; {_confirming(scale)}")
+    if not is_typed and not is_said and hint:
+        print(f"{folder}: {hint}; {_confirming(scale)}")
+    if stored.dtype.kind in "ui" and middle > 4 * high and max_depth == math.inf:  # millimetres?
+        farthest = f"{math.ceil(2 * stored.max().item() / scale)}"
+        raise ValueError(f"{folder}: {hint}; if that is right, --max_depth {farthest} confirms it")
+    if scale != 1 and not low / 100 < middle < 4 * high:
+        print(f"WARNING: {folder}: {hint}")
+
+
+def _confirming(scale: float) -> str:
+    if scale in (1, 1000):
+        return "--depth_scale 1 confirms metres, and --depth_scale 1000 millimetres"
+    return f"--depth_scale {scale:g} confirms this unit"
 
 
 def to_z(distance: np.ndarray, K: np.ndarray) -> np.ndarray:

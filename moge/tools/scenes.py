@@ -15,12 +15,14 @@ from common.files.outputs import Item, Outputs
 from common.files.storage import read_json
 from common.files.tables import normalised
 from common.sets.co3d import CO3D
+from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
+from ._proof import confirmed, prove
 from ._sequences import sequence_item
 from .folders import convert_folder, jpeg_of
 
@@ -46,15 +48,20 @@ def convert_scenes(
     names = []
     unknown = False
     failed: list[str] = []
+    proof = Proof("frames")
     for item in range(len(reader)):
         new, left_out = [], []
         with noting(failed):
             with outputs.converting(_item(reader, item, out, stride), left_out) as folder:
                 for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
                     name = f"{reader.name(item)}/{number:06d}"
-                    with noting(left_out, name):
-                        unknown |= _write_frame(reader, item, number, folder / name)
+                    with noting(left_out, name), proof.counting():
+                        depth, K = _write_frame(reader, item, number, folder / name)
+                        prove(proof, reader.root, folder / name, depth, K, not new)
+                        unknown |= bool(np.isnan(depth).any())
                         new.append(name)
+                if left_out and not new:  # earlier results give way only to new ones
+                    raise ValueError(left_out[0])
             names += new
             problems += left_out
     problems += failed
@@ -62,6 +69,7 @@ def convert_scenes(
         print(reader.left_out)
     if not names:
         raise ValueError(failed[0] if failed else f"{reader.root}: no frame could be read")
+    proof.report()
     keys = f"path: {out}"
     if all(in_metres(reader, item) for item in range(len(reader))):
         keys += ", depth_unit: 1"
@@ -83,8 +91,10 @@ def _item(reader: Reader, item: int, out: Path, stride: int) -> Item:
     return sequence_item(out, reader.name(item), frames, reader.sequences[item], is_own)
 
 
-def _write_frame(reader: Reader, item: int, number: int, folder: Path) -> bool:
-    """Write a frame as an instance. Returns whether some of its depth is unknown."""
+def _write_frame(
+    reader: Reader, item: int, number: int, folder: Path
+) -> tuple[np.ndarray, np.ndarray]:
+    """Write a frame as an instance. Returns its depth and its normalised intrinsics."""
     frame = reader.read(item, number)
     stored = reader.depth(np.asarray(frame.depth))
     if not stored.any():
@@ -95,8 +105,8 @@ def _write_frame(reader: Reader, item: int, number: int, folder: Path) -> bool:
         depth[frame.sky] = np.inf
     K = normalised(frame.intrinsics, depth.shape)
     jpeg = jpeg_of(frame.file, frame.image)
-    write_instance(folder, jpeg, depth, K, metric=in_metres(reader, item))
-    return bool(np.isnan(depth).any())
+    write_instance(folder, jpeg, depth, K, metric=in_metres(reader, item), **confirmed(K))
+    return depth, K
 
 
 def in_metres(reader: Reader, item: int) -> bool:

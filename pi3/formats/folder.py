@@ -29,6 +29,7 @@ AXES = {
     "ros": FLIPPED @ TURNED,  # forward, left, up
 }
 DIRECTIONS = ("camera_to_world", "world_to_camera")
+SKEW = 0.01  # as a share of fx: training ignores it, which does no harm up to this much
 
 
 def to_opencv(pose: np.ndarray, direction: str, axes: str) -> np.ndarray:
@@ -56,6 +57,27 @@ def is_sequence(folder: Path) -> bool:
     if storage.is_dir(folder / "color"):
         return True
     return storage.is_dir(folder / "pose") and part_of(folder, COLOUR) is not None
+
+
+def read_files(
+    folder: Path,
+    image_name: str,
+    depth_name: str,
+    name: str,
+    depth_scale: float = 1000.0,
+    half_pixel: bool = False,
+    camera_name: str | None = None,
+) -> Frame:
+    """One of `RGBDFolder.frames_in`, with depth and pose as they are stored."""
+    photo = folder / image_name
+    camera = camera_of(folder, photo.stem, None, half_pixel, photo, camera_name)
+    if camera.depth_scale not in (None, depth_scale):
+        remedy = f"set depth_scale to {camera.depth_scale:g}"
+        raise ValueError(f"{folder}/camera.json has another unit of depth: {remedy}")
+    image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
+    if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
+        depth = fit_depth(depth, image.shape)
+    return Frame(image, depth, K, read_pose(folder / "pose" / f"{name}.txt"))
 
 
 class RGBDFolder(sampling.Reader):
@@ -131,17 +153,11 @@ class RGBDFolder(sampling.Reader):
     def frame(self, item: int, number: int) -> Frame:
         folder = self.sequences[item]
         image_name, depth_name, name = self.usable(item)[number]
-        photo = folder / image_name
-        camera = camera_of(folder, photo.stem, None, self.half_pixel, photo, self.camera)
-        if camera.depth_scale not in (None, self.depth_scale):
-            remedy = f"set depth_scale to {camera.depth_scale:g}"
-            raise ValueError(f"{folder}/camera.json has another unit of depth: {remedy}")
-        image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
-        if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
-            depth = fit_depth(depth, image.shape)
-        pose = to_opencv(read_pose(folder / "pose" / f"{name}.txt"), self.poses, self.axes)
+        form = self.depth_scale, self.half_pixel, self.camera
+        frame = read_files(folder, image_name, depth_name, name, *form)
+        pose = to_opencv(frame.pose, self.poses, self.axes)
         pose[:3, 3] /= self.pose_scale
-        return Frame(image, depth, K, pose)
+        return frame._replace(pose=pose)
 
     def is_stretched(self, item: int) -> bool:
         """Whether depth has another unit in each frame, by a few that can be read."""

@@ -26,6 +26,7 @@ from common.files.storage import read_json
 from common.files.tables import Camera, pinhole, read_camera, read_table
 from common.images import read_image
 from common.sets.folders import read_frame
+from common.sets.proof import note_left_out
 from common.sets.rgbd import Frame
 
 from ..formats.folder import RGBDFolder, to_opencv
@@ -61,9 +62,14 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
             depth = in_metres(read_depth(root / "depth" / f"{path.stem}.png"), depth_scale)
         sure = root / "confidence" / f"{path.stem}.png"
         if sure.exists():
-            depth = np.where(read_png16(sure)[0] > 0, depth, 0)
+            is_sure = read_png16(sure)[0] > 0
+            note_left_out("without confidence", depth > 0, is_sure)
+            depth = np.where(is_sure, depth, 0)
+        note_left_out("beyond 5 m, where the phone guesses", depth > 0, depth < 5)
         depth = fit_depth(np.where(depth < 5, depth, 0), photo.shape)
         inner = (slice(border, photo.shape[0] - border), slice(border, photo.shape[1] - border))
+        is_inner = np.pad(np.ones_like(depth[inner], bool), border)
+        note_left_out("in the images' black border", depth > 0, is_inner)
         K[:2, 2] -= border
         return Frame(photo[inner], depth[inner], K, pose)
 

@@ -18,6 +18,7 @@ from common.files.disk import safe_join
 from common.files.frames import has_dotted_counters, in_order, order_of
 from common.files.tables import Camera, pinhole
 from common.sets.folders import read_view
+from common.sets.proof import note_left_out
 from common.sets.rgbd import Frame
 
 from ..formats.colmap_text import Registered, lines_of, make_pose, read_cameras, read_images
@@ -155,6 +156,9 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         maps = [safe_join(project.depth_maps, name) for name in names] if project.depth_maps else []
         found = [path for path in maps if path.is_file()]
         points = depths_of(image, model.points)
+        if not found:
+            is_kept = np.array([number in model.points for number in image.points.tolist()], bool)
+            note_left_out("points with a large error or one view", image.points >= 0, is_kept)
         depth = read_dense(found[0]) if found else sparse_depth(points, K, photo.shape[:2])
         pose = np.linalg.inv(image.world_to_camera)
         pose[:3, 3] *= unit
@@ -193,6 +197,7 @@ def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> n
     x, y, _ = np.rint(K @ points.T / points[:, 2]).astype(int)
     reach = int(1.5 * max(1, max(shape) / SIDE))
     inside = (x >= reach) & (y >= reach) & (x < shape[1] - reach) & (y < shape[0] - reach)
+    note_left_out("points at or beyond the images' border", np.ones_like(inside), inside)
     depth = np.full(shape, np.inf, np.float32)
     np.minimum.at(depth, (y[inside], x[inside]), points[inside, 2])
     depth = cv2.erode(depth, np.ones((2 * reach + 1, 2 * reach + 1)))

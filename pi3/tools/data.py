@@ -29,8 +29,8 @@ from tqdm import tqdm
 from common import config, data, dist, system
 from common.draw import contact_sheet
 from common.files import index, storage
-from common.files.depth import fit_depth, unit
-from common.files.disk import is_full
+from common.files.depth import fit_depth, in_metres, unit
+from common.files.disk import is_full, tell_once
 from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
@@ -38,15 +38,18 @@ from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
 from common.sets import check_files, survey, verdict
+from common.sets.folders import without_skew
+from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
 from common.sets.user_set import is_class
 
 from ..agreement import UNSURE, examine_each
+from ..augment import plan_crop
 from ..dataset import Mixture, unpack
 from ..draw import overlap_picture
 from ..eval import add_folder_options, folder_options
-from ..formats.folder import RGBDFolder, is_sequence
+from ..formats.folder import SKEW, RGBDFolder, is_sequence, read_files
 from ..nets.geometry import transform
 from ..readers import KINDS, Reader, open_reader
 from . import captures, colmap
@@ -226,6 +229,7 @@ def convert(
     outputs.check(items.values())
     options = form | ({"images": images} if images else {})
     problems, errors, findings = [], [], []
+    proof = Proof("frames")
     for name, folder in found.items():
         place = Path("val", name) if name in held_out else Path(name)
         target = out / place
@@ -237,8 +241,11 @@ def convert(
                 if not has_unit:  # first, as an interruption keeps what is written
                     _note_no_unit(stage / place)
                 for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
-                    with noting(faults):
-                        covered.append(write_frame(stage / place, frame, read_frame(what), side))
+                    with noting(faults), proof.counting():
+                        given = _fitted(frame, read_frame(what), side)
+                        figures = write_frame(stage / place, frame, given, side)
+                        _prove(proof, folder, stage / place, frame, given, not covered)
+                        covered.append(figures)
                 if len(covered) < 2:
                     reason = f"; the others: {faults[0]}" if faults else ""
                     usable = f"{len(covered)} frames with a pose, an image and depth"
@@ -260,6 +267,7 @@ def convert(
         print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
     if len(errors) == len(found):
         raise errors[0]
+    proof.report()
     return [*map(str, errors), *problems, *verdict.after_converting(findings)]
 
 
@@ -310,30 +318,64 @@ def _describe(covered: list[tuple[float, float, float]], has_unit: bool, fit: fl
 
 
 def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float, float, float]:
-    """Write a frame's files, the image's longer side at most `side`, depth in millimetres, or
-    metres where it goes beyond 65 m. Returns its share of the pixels, the least and the largest.
+    """Write a frame's files, the image's longer side at most `side`. Depth is a PNG of millimetres
+    if that keeps it to 0.1 %, else floats in metres. Returns its share of the pixels, the least and
+    the largest.
     """
-    image, intrinsics = frame.image, frame.intrinsics
-    if not has_aspect(image, frame.depth.shape[::-1]):
-        sizes = "depth of {1}x{0} and an image of {3}x{2}".format(*frame.depth.shape, *image.shape)
-        remedy = "align the depth with the colour camera first"
-        raise ValueError(f"frame {name}: {sizes} differ in aspect ratio: {remedy}")
-    longer = max(image.shape)
-    if longer > side:
-        size = tuple(round(length * side / longer) for length in image.shape[1::-1])
-        image, intrinsics = resize(image, intrinsics, size)
+    image, depth, intrinsics, pose, *_ = _fitted(name, frame, side)
     write_image(target / "color" / f"{name}.jpg", image)
-    depth = fit_depth(frame.depth, image.shape)
     (target / "depth").mkdir(exist_ok=True)
-    if depth.max() < 65.5:
-        write_png16(target / "depth" / f"{name}.png", (depth * 1000).round().astype(np.uint16))
+    millimetres = (depth.clip(max=65.5) * 1000).round().astype(np.uint16)
+    if depth.max() < 65.5 and np.allclose(in_metres(millimetres), depth, PRECISION, 0):
+        write_png16(target / "depth" / f"{name}.png", millimetres)
     else:
         np.save(target / "depth" / f"{name}.npy", depth)
-    for part, matrix in (("pose", frame.pose), ("intrinsics", intrinsics)):
+    for part, matrix in (("pose", pose), ("intrinsics", intrinsics)):
         (target / part).mkdir(exist_ok=True)
         np.savetxt(target / part / f"{name}.txt", matrix)
     known = depth[depth > 0]
     return known.size / depth.size, known.min(initial=np.inf), known.max(initial=0)
+
+
+def _fitted(name: str, frame: Frame, side: int) -> Frame:
+    """A frame as it is written: at most `side` pixels long, with depth of the image's size."""
+    image, depth, intrinsics = frame.image, frame.depth, frame.intrinsics
+    if not has_aspect(image, frame.depth.shape[::-1]):
+        sizes = "depth of {1}x{0} and an image of {3}x{2}".format(*frame.depth.shape, *image.shape)
+        remedy = "align the depth with the colour camera first"
+        raise ValueError(f"frame {name}: {sizes} differ in aspect ratio: {remedy}")
+    if abs(intrinsics[0, 1]) > SKEW * intrinsics[0, 0]:
+        image, depth, intrinsics = without_skew(image, depth, intrinsics)
+    longer = max(image.shape)
+    if longer > side:
+        size = tuple(round(length * side / longer) for length in image.shape[1::-1])
+        image, intrinsics = resize(image, intrinsics, size)
+    if depth.shape != image.shape[:2]:
+        depth = fit_depth(depth, image.shape)
+    return Frame(image, depth, intrinsics, frame.pose)
+
+
+def _prove(
+    proof: Proof, capture: Path, target: Path, name: str, given: Frame, is_first: bool
+) -> None:
+    """Call after `write_frame`."""
+    suffix = ".png" if (target / "depth" / f"{name}.png").exists() else ".npy"
+    image, depth = f"color/{name}.jpg", f"depth/{name}{suffix}"
+    files = [image, depth, f"pose/{name}.txt", f"intrinsics/{name}.txt"]
+
+    def read() -> None:
+        found = read_files(target, image, depth, name)
+        compare("depth", in_metres(found.depth), given.depth)
+        compare("intrinsics", found.intrinsics, given.intrinsics)
+        compare("pose", found.pose[:3], given.pose[:3], precision=1e-12)  # also far from the origin
+        try:
+            plan_crop(found.depth.shape[::-1], found.intrinsics, SIZE)
+        except ValueError:  # a tile
+            remedy = "if that is right, train with data.whole_frame=true, as own.yaml does"
+            tell_once(f"WARNING: {capture}: the principal point is far off centre: {remedy}")
+
+    proof.read_back(f"{capture}, frame {name}", read, [target / it for it in files], is_first)
+    proof.count(given.depth > 0)
 
 
 def _check_all(readers: Iterable[Reader], args: argparse.Namespace) -> list[str]:

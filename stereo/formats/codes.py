@@ -7,9 +7,9 @@
     over:386.2  386.2 / value, for depth: focal length in pixels times baseline in the file's unit
 
 A factor and an offset may follow: fsd*0.5, div:2+0.5 (rounded down), over:386.2-31 (the right
-camera's principal point lies elsewhere). 0, NaN, infinity, 999 and 9999, and -1 among positive
-numbers, mean that there is no disparity. In readers.py, match is the one that fits the images,
-and fallingthings and middlebury are those that each file of these sets needs.
+camera's principal point lies elsewhere). 0, NaN, infinity, the numbers of MARKS, and -1 among
+positive numbers, mean that there is no disparity. In readers.py, match is the one that fits the
+images, and fallingthings and middlebury are those that each file of these sets needs.
 """
 
 import io
@@ -22,6 +22,7 @@ import numpy as np
 from common.files import depth, storage
 from common.files.disk import tell_once
 from common.files.images import read_png16
+from common.sets.proof import is_counting, note_left_out
 
 from .hdf5 import decode_hdf5
 
@@ -37,7 +38,7 @@ COLOURS = {
     "fsd:BGR": ((1, 255, 65025), 1000),
     "sintel": ((65536, 256, 1), 16384),
 }
-MARKS = (999, 9999)  # programs write these where there is no disparity
+MARKS = (999, 9999, -999, -9999, -32768)  # programs write these where there is no disparity
 CODEC = re.compile(r"(.*?)(?:\*([\d.]+))?([+-][\d.]+)?")  # code, factor, offset
 
 
@@ -98,10 +99,14 @@ def read_disparity(path: str | Path, codec: str) -> np.ndarray:
 def disparity_of(values: np.ndarray, codec: str) -> np.ndarray:
     """The same of an array as a file holds it."""
     disparity = decode(values, codec)
-    # From the width on, a match would lie outside of the other image
     known = is_known(np.abs(values) if codec == "pfm" else values)
-    known &= (disparity > 0) & (disparity < disparity.shape[1])
-    return np.where(known, disparity, 0).astype(np.float32, copy=False)
+    positive = known & (disparity > 0)
+    # From the width on, a match would lie outside of the other image
+    inside = positive & (disparity < disparity.shape[1])
+    if is_counting():
+        note_left_out("negative, which --x_offset keeps", known & (disparity != 0), positive)
+        note_left_out("as large as the images are wide, see --codec", positive, inside)
+    return np.where(inside, disparity, 0).astype(np.float32, copy=False)
 
 
 def is_known(values: np.ndarray) -> np.ndarray:
@@ -112,6 +117,8 @@ def is_known(values: np.ndarray) -> np.ndarray:
     if values.dtype.kind in "ub":  # a picture
         return values != 0
     known = np.isfinite(values) & (values != 0) & ~np.isin(values, MARKS)
+    if values.dtype.kind == "f":
+        known &= values > -1e9  # the lowest float, as GDAL writes it
     negative = values[known & (values < 0)]
     if negative.size and np.ptp(negative) == 0 and (values[known] > 0).any():
         known &= values > 0  # -1 or the like, always the same

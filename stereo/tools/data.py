@@ -8,8 +8,9 @@ python stereo/tools/data.py pack ROOT OUT          pack into a few large files, 
 python stereo/tools/data.py index ROOT             rebuild the index of pairs
 
 The result has left/rgb/NAME.png, right/rgb/NAME.png, left/disparity/NAME.png and, if known,
-right/disparity/NAME.png. docs/data-formats.md lists the formats that are read. For `check`, ROOT
-may also be a data set class, FILE.py:NAME.
+right/disparity/NAME.png; disparities that are mostly below half a pixel are NAME.npy.
+docs/data-formats.md lists the formats that are read. For `check`, ROOT may also be a data set
+class, FILE.py:NAME.
 """
 
 import argparse
@@ -39,13 +40,16 @@ from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 from common.sets import check_files, survey, verdict
 from common.sets.held_out import split
+from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
 
 from ..draw import draw_disparity, move_right
 from ..formats.codes import encode_pfm, read_disparity
-from ..formats.layouts import FORMATS, Pair
-from ..readers import check_size, differing, examine_pairs, list_pairs, mean_fit
+from ..formats.layouts import FORMATS, Pair, find_pairs
+from ..readers import below, check_size, differing, examine_pairs, list_pairs, mean_fit
 from ..readers import read_truth, read_views, spread
+
+_HALF_STEP = 0.0005  # pixels, by which a PNG may round a disparity: 0.1 % of half a pixel
 
 
 def check(
@@ -99,7 +103,9 @@ def check_new(out: Path) -> None:
 
 
 def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
-    """Write pairs in FSD's layout, `val` of them into OUT/val. Returns the faults."""
+    """Write pairs in FSD's layout, `val` of them into OUT/val. Returns the faults. ValueError if
+    nothing can be trained on.
+    """
     parts = {"": pairs}
     if val:
         # A name may be that of a folder or of a file in it: the path of the disparities tells
@@ -110,22 +116,63 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     item = pairs_item(Path(pairs[0].left).parent if len(pairs) else None)
     outputs.check([item])
     bad = []
+    proof = Proof("pairs")
     with outputs.converting(item, bad) as target:
         for folder, part in parts.items():
-            bad += _write_pairs(part, target / folder)
-    return bad
+            bad += _write_pairs(part, target / folder, proof)
+    findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
+    proven = verdict.after_converting([finding for finding in findings if not finding.error])
+    proof.report()
+    return bad + proven
 
 
-def _write_pairs(pairs: Sequence[Pair], out: Path) -> list[str]:
+def _write_pairs(pairs: Sequence[Pair], out: Path, proof: Proof) -> list[str]:
+    """Returns the faults. ValueError if no pair with a disparity is written."""
     bad, names = [], []
+    has_labels = False
     for number, pair in enumerate(tqdm(pairs, desc="convert", unit="pair")):
         with noting(bad):
-            sides = ("left", "right") if pair.right_disparity else ("left",)
-            truths = [read_truth(pair, side) for side in sides]
-            write_pair(out, f"{number:06d}", read_views(pair), truths)
+            has_labels |= _convert_pair(pair, out, f"{number:06d}", proof, not names)
             names.append(f"{number:06d} {pair.name}\n")
+    if bad and not names:
+        raise ValueError(bad[0])
+    if names and not has_labels:
+        unknown = proof.reasons() or "0, NaN and infinity mean unknown"
+        raise ValueError(f"{Path(pairs[0].disparity).parent}: no disparity is left ({unknown})")
     write_bytes(out / "names.txt", "".join(names).encode())
     return bad
+
+
+def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool) -> bool:
+    """Write a pair, and perhaps read it back. Returns whether it has a disparity."""
+    truths = {"right": read_truth(pair, "right")} if pair.right_disparity else {}
+    with proof.counting():
+        truths["left"] = left = read_truth(pair)
+        views = read_views(pair)
+        for truth in truths.values():
+            check_size(pair, truth, views[0])
+        is_coarse = 2 * np.count_nonzero(left >= 0.5) < np.count_nonzero(left)  # as a PNG
+        if is_coarse:
+            write_pair(out, name, views, [])
+            for side, truth in truths.items():
+                (out / side / "disparity").mkdir(exist_ok=True)
+                np.save(out / side / "disparity" / f"{name}.npy", truth)
+        else:
+            write_pair(out, name, views, [truths[side] for side in sorted(truths)])
+            note_left_out("below a thousandth of a pixel", left > 0, left >= _HALF_STEP)
+        files = [f"{side}/rgb/{name}.png" for side in ("left", "right")]
+        files += [f"{side}/disparity/{name}.{'npy' if is_coarse else 'png'}" for side in truths]
+
+        def read() -> None:
+            (written,), _ = find_pairs(files)
+            written = below(out, written)
+            compare("images", np.stack(read_views(written)), np.stack(views))
+            for side, truth in truths.items():
+                compare("disparities", read_truth(written, side), truth, _HALF_STEP)
+
+        proof.read_back(pair.disparity, read, [out / file for file in files], is_first)
+        proof.count(left > 0)
+    return bool(left.any())
 
 
 def recode(source: Path, target: Path, codec: str) -> None:

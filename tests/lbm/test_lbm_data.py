@@ -603,8 +603,8 @@ def test_convert_own_tracks(tmp_path):
         out = tmp_path / given.name
         words = ("convert", given, str(out), "--frames", "8", "--stride", "6")
         assert call(tools.main, *words) == 0  # with a warning: such tracks follow nothing
-        # 0006 starts unseen
-        assert sorted(path.name for path in (out / "kubric").iterdir()) == ["toy_0000", "toy_0012"]
+        clips = sorted(path.name for path in (out / "kubric").iterdir())
+        assert clips == ["toy_0000", "toy_0007", "toy_0012"]  # frame 6 has no visible point
         coords, hidden, _ = load_tracks(out / "kubric" / "toy_0012")
         seen = visible[12:20]
         assert np.array_equal(hidden, ~seen.T)

@@ -1,0 +1,206 @@
+"""A camera is read as what it is, or refused for the true reason; what is unusual can be confirmed
+in the way that the message names.
+"""
+
+import json
+import re
+
+import invariances
+import numpy as np
+import pytest
+from invariances import Change
+from runs import call
+
+from common.files import disk
+from common.files.cameras import read_camera
+from common.sets.folders import undistort
+from moge.readers import read_instance, write_instance
+from moge.tools import data as moge_tool
+from pi3 import agreement as pi3_agreement
+from pi3.formats.folder import RGBDFolder
+from pi3.tools import data as pi3_tool
+from stereo.formats import calibration
+
+SMALL = Change(size=(128, 96), focal=(110.0, 110.0))
+PINHOLE = {"fx": 200.0, "fy": 200.0, "cx": 320.0, "cy": 240.0}
+K = [200, 0, 320, 0, 200, 240, 0, 0, 1]
+
+
+@pytest.fixture(autouse=True)
+def messages_come_again():
+    disk.tell_once.cache_clear()
+
+
+def basalt(*kinds, **more):
+    cameras = [{"camera_type": kind, "intrinsics": PINHOLE | more} for kind in kinds]
+    for number, camera in enumerate(cameras):
+        camera["intrinsics"]["cx"] += number
+    return json.dumps({"value0": {"intrinsics": cameras}})
+
+
+def kalibr(number, camera, lens, coefficients, more=()):
+    intrinsics = [*more, 200 + number, 200, 320, 240]
+    fields = f"camera_model: {camera}\n  intrinsics: {intrinsics}\n  distortion_model: {lens}"
+    return f"cam{number}:\n  {fields}\n  distortion_coeffs: {coefficients}\n"
+
+
+ROS = f"distortion_model: equidistant\nD: [0, 0, 0, 0]\nK: {K}\n"
+FISHEYES = [
+    ("ds", basalt("ds", xi=-0.2, alpha=0.58)),
+    ("ds", basalt("ds", "ds", xi=-0.2, alpha=0.58)),
+    ("eucm", basalt("eucm", alpha=0.63, beta=1.04)),
+    ("kb4", basalt("kb4", k1=0.003, k2=0.0007, k3=-0.002, k4=0.0002)),
+    ("fov", kalibr(0, "pinhole", "fov", [0.93])),
+    ("equidistant", kalibr(0, "pinhole", "equidistant", [0, 0, 0, 0])),
+    ("omni", kalibr(0, "omni", "radtan", [0, 0, 0, 0], [1.7])),
+    ("ds", kalibr(0, "ds", "none", [], [-0.2, 0.6])),
+    ("equidistant", ROS),
+    ("is_fisheye", json.dumps(PINHOLE | {"is_fisheye": True, "k1": 0.03})),
+    ("OPENCV_FISHEYE", json.dumps({"camera_model": "OPENCV_FISHEYE", "frames": [PINHOLE] * 2})),
+    ("EQUIRECTANGULAR", json.dumps(PINHOLE | {"camera_model": "EQUIRECTANGULAR"})),
+    ("KannalaBrandt8", 'Camera.type: "KannalaBrandt8"\nCamera.fx: 200\nCamera.cx: 320\n'),
+    ("MEI", "model_type: MEI\nprojection_parameters:\n  gamma1: 900\n  u0: 320\n"),
+    ("fisheye", "model = fisheye\n200 200 320 240\n"),
+    ("unified, with xi", json.dumps(PINHOLE | {"xi": 1.7})),
+    ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6})),
+]
+PINHOLES = [
+    basalt("pinhole"),
+    json.dumps(PINHOLE | {"is_fisheye": False, "xi": 0, "alpha": 0, "fov": 116}),
+    json.dumps(PINHOLE | {"model": "DS-2CD2143", "topic": "/fisheye1/image_rect"}),
+    json.dumps(PINHOLE | {"type": "fisheye, undistorted"}),
+    json.dumps({"camera_matrix": K, "alpha": 0.5}),
+]
+
+
+@pytest.mark.parametrize(("model", "text"), FISHEYES)
+def test_other_lens_models_are_refused_by_name(model, text, tmp_path):
+    (tmp_path / "camera.txt").write_text(text)
+    message = f"camera.txt: .*model '{model}' is not supported.*undistort the images first"
+    with pytest.raises(ValueError, match=message):
+        read_camera(tmp_path / "camera.txt")
+    with pytest.raises(ValueError, match=message):
+        calibration.read_camera(tmp_path / "camera.txt", baseline=0.1)
+
+
+@pytest.mark.parametrize("text", PINHOLES)
+def test_pinhole_cameras_are_not_taken_for_them(text, tmp_path):
+    (tmp_path / "camera.txt").write_text(text)
+    assert read_camera(tmp_path / "camera.txt").K.ravel().tolist() == K
+
+
+def test_a_rig_with_a_fisheye_gives_its_other_cameras(tmp_path):
+    path = tmp_path / "rig.yaml"
+    path.write_text(kalibr(0, "pinhole", "fov", [0.9]) + kalibr(1, "pinhole", "radtan", [0.1] * 4))
+    assert read_camera(path, name="cam1").K[0, 0] == 201
+    with pytest.raises(ValueError, match="'fov' is not supported"):
+        read_camera(path, name="cam0")
+    path.write_text(basalt("kb4", "pinhole"))
+    assert read_camera(path, name="intrinsics 1").K[0, 2] == 321
+    path.write_text(f"{ROS}P: [150, 0, 320, -15, 0, 150, 240, 0, 0, 0, 1, 0]\n")
+    assert read_camera(path, name="rectified").K[0, 0] == 150
+    assert calibration.read_camera(path)["baseline"] == 0.1
+
+
+@pytest.mark.parametrize("metres", [45, 0.0008])
+def test_an_unusual_baseline_can_be_confirmed(metres, tmp_path):
+    (tmp_path / "K.txt").write_text(f"4000 0 320 0 4000 240 0 0 1\n{metres}\n")
+    with pytest.raises(ValueError, match=f"--baseline {metres} confirms it"):
+        calibration.read_camera(tmp_path / "K.txt")
+    assert calibration.read_camera(tmp_path / "K.txt", baseline=metres)["baseline"] == metres
+
+
+def test_a_vertical_baseline_is_named(tmp_path):
+    (tmp_path / "right.yaml").write_text("P: [150, 0, 320, 0, 0, 150, 240, -15, 0, 0, 1, 0]\n")
+    with pytest.raises(ValueError, match="vertical baseline: turn both images by 90 degrees"):
+        calibration.read_camera(tmp_path / "right.yaml")
+
+
+# ------------------------------------------------------------------------------ moge and pi3
+
+
+def converts_and_passes(tmp_path, capsys, *options):
+    """The first instance, once convert and check have nothing to say against it."""
+    out = tmp_path / "out"
+    assert call(moge_tool.main, "convert", tmp_path / "s", out, *options) == 0
+    capsys.readouterr()
+    assert call(moge_tool.main, "check", out, "--out", tmp_path / "check.png") == 0
+    assert "WARNING" not in capsys.readouterr().out
+    return read_instance(out / "s/000")
+
+
+@pytest.mark.parametrize(("unit", "scale"), [(300, 1), (2e5, 1), (1e-5, 1), (15, 1000), (1, 0.001)])
+def test_an_unusual_unit_can_be_confirmed(unit, scale, tmp_path, capsys):
+    change = SMALL._replace(unit=unit)
+    invariances.write_sequence(tmp_path / "s", change, 2)
+    try:
+        moge_tool.convert(tmp_path / "s", tmp_path / "first")
+        message = capsys.readouterr().out
+    except ValueError as error:
+        message = str(error)
+    assert unit == 1 or re.search(rf"--depth_scale {scale} (confirms metres|millimetres)", message)
+    found = converts_and_passes(tmp_path, capsys, "--depth_scale", scale)["depth"]
+    np.testing.assert_allclose(found, invariances.view(change, 0.0).depth / scale, rtol=1e-3)
+
+
+def test_whole_metres_can_be_confirmed(tmp_path, capsys):
+    invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
+    for path in (tmp_path / "s/depth").iterdir():
+        np.save(path, np.load(path).round().astype(np.uint16))
+    with pytest.raises(ValueError, match=r"--max_depth \d+ confirms it") as refusal:
+        moge_tool.convert(tmp_path / "s", tmp_path / "out", depth_scale=1)
+    options = re.search(r"--max_depth \d+", str(refusal.value))[0].split()
+    assert converts_and_passes(tmp_path, capsys, "--depth_scale", 1, *options)["depth"].min() > 1500
+
+
+def test_depth_without_a_unit_may_have_any_size(tmp_path, capsys):
+    invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
+    (tmp_path / "s/scene.json").write_text('{"metric": false}')
+    assert not converts_and_passes(tmp_path, capsys)["metric"]
+
+
+@pytest.mark.parametrize("centre", [(0.06, 0.13), (0.25, 0.25), (-0.2, 0.38), (0.67, 0.9)])
+def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
+    change = SMALL._replace(focal=(220.0, 220.0), centre=centre)
+    invariances.write_sequence(tmp_path / "s", change, 2)
+    with pytest.raises(ValueError, match="tiles or crops, --camera_size 128 96 confirms"):
+        moge_tool.convert(tmp_path / "s", tmp_path / "out")
+    found = converts_and_passes(tmp_path, capsys, "--camera_size", 128, 96)["intrinsics"]
+    np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)
+
+
+def test_a_narrow_view_is_read(tmp_path, capsys):
+    invariances.write_sequence(tmp_path / "s", SMALL._replace(focal=(12800.0, 12800.0)), 2)
+    assert moge_tool.convert(tmp_path / "s", tmp_path / "out")[1] == []
+    instance = read_instance(tmp_path / "out/s/000")
+    assert instance["intrinsics"][0, 0] == 100 and "WARNING" not in capsys.readouterr().out
+
+    write_instance(tmp_path / "own", instance["image"], instance["depth"], instance["intrinsics"])
+    assert read_instance(tmp_path / "own")["intrinsics"][0, 0] == 100
+    assert 'add "confirmed": ["intrinsics"] to meta.json' in capsys.readouterr().out
+
+
+def test_a_large_skew_is_removed(tmp_path, capsys):
+    source = invariances.write_sequence(tmp_path / "s", SMALL._replace(skew=11.0), 2)
+    pi3_agreement.frames_of(RGBDFolder(source), 0)(0)
+    assert "skew of more than 1%, which training ignores" in capsys.readouterr().out
+    moge_tool.convert(source, tmp_path / "moge")
+    pi3_tool.convert(source, tmp_path / "pi3", 800, 1, None, {})
+    instance = read_instance(tmp_path / "moge/s/000")
+    reader = RGBDFolder(tmp_path / "pi3")
+    frame = reader.read(0, 0)
+    assert frame.intrinsics[0, 1] == instance["intrinsics"][0, 1] == 0
+
+    true = invariances.view(SMALL, 0.0)
+    results = (instance["image"], instance["depth"]), (frame.image, reader.depth(frame.depth))
+    for image, depth in results:
+        known = depth > 0
+        assert known.mean() > 0.97
+        assert np.quantile(np.abs(depth / true.depth - 1)[known], 0.95) < 0.005
+        assert np.median(np.abs(image.astype(int) - true.image)[known]) < 8
+
+
+def test_undistortion_keeps_a_skew_as_it_is():
+    view = invariances.view(SMALL._replace(skew=11.0), 0.0)
+    same = undistort(np.array(view.depth), view.K, np.array([1e-9, 0, 0, 0]))
+    assert np.array_equal(same, view.depth)
