@@ -74,7 +74,8 @@ def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
     if progress.best is not None:
         source = load_file(files.paths[progress.best], verify=True)
         content = {"model": source["model"], "config": source.get("config", {})}
-        content |= {key: source[key] for key in ("inference", "trained_whole") if key in source}
+        optional = ("inference", "trained_whole", "provenance")
+        content |= {key: source[key] for key in optional if key in source}
         content |= {"step": progress.best} | ({"run": progress.run} if progress.run else {})
         checkpoints.write("best.pt", write_file, path, content)
         checkpoints.wait()

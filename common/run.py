@@ -37,6 +37,7 @@ from .record import FORMAT, OptionKinds, Record, command_of, training_options
 from .saved import Saved
 from .sets.user_set import set_run_mode, source_files
 from .state import TrainState
+from .zoo import provenance
 from .zoo.find import find_checkpoint
 
 
@@ -64,6 +65,7 @@ class Run:
         self._notes: list[str] = []  # lines about the steps to come, which follow the decision
         self._reasons: list[Change] = []  # not to continue from the newest checkpoint
         self._keeps_config = False  # of a finished run, which `cfg` does not describe
+        self._restored: str | None = None  # the name of what `restore` has loaded
         self._listing = self._read_listing()
         pickled.trust(folder)
         if self._listing and self.command.checkpoint == "latest":
@@ -280,7 +282,9 @@ class Run:
         if saved and not self.is_new:
             is_early = saved.about.get("format", 1) < 5
             self._now.stores_settings = self._then.stores_settings and not is_early
+            state.provenance = saved.about.get("provenance", {})
         if saved:
+            self._restored = self.command.checkpoint
             origin = f"step {saved.step}" if saved.resumes else self.command.checkpoint
             origins_of(state.model).sources = dict.fromkeys(saved.weights, origin)
         if not self._now.stores_settings:
@@ -324,6 +328,10 @@ class Run:
             self._tell_changed_code(code)
         if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
             self.log.text(f"workspace: {self.log.folder.resolve()}")
+        if self.is_new and dist.is_main():  # before its initial weights may be set aside
+            others = parts.others.values() if parts else ()
+            start = self._restored, self.kinds.locate
+            state.provenance = provenance.of_new_run(state.model, others, *start)
         dist.first(self._take_workspace)
         length = self._now.length or last_step
         for line in describe_parts(state.model, state.optimizer, parts or Parts(), length):

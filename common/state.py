@@ -165,12 +165,14 @@ class TrainState:
     teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
     run_region: Callable | None = None  # runs compiled losses, see a folder's compiling.py
     protected: Sequence[str] = ()  # see `Record.protected`
+    provenance: dict = field(default_factory=dict)  # of the initial weights, see zoo/provenance.py
 
     @property
     def about(self) -> dict:
         """What every file of the run's weights holds beside them."""
         whole = origins_of(self.model).trained_whole
         optional = {"inference": self.inference, "trained_whole": whole}
+        optional["provenance"] = self.provenance
         return {"config": self.config} | {key: value for key, value in optional.items() if value}
 
 

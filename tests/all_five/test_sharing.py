@@ -385,3 +385,37 @@ def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
     assert "No validation scores" in shared("stereo", unaveraged, tmp_path / "b").text
     shutil.rmtree(run)
     assert row(2) in shared("stereo", tmp_path / "last", tmp_path / "again").text
+
+
+def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_path):
+    first = train("pi3", "first", init="official", lora=2)
+    train("pi3", "first", init="official", lora=2, max_steps=2)  # resumed
+    convert("pi3", first, tmp_path / "factors.safetensors", "--lora_only")
+    second = train("pi3", "second", init=first)
+    continued = train("pi3", "continued", checkpoint=second, max_steps=2)
+    shutil.rmtree(first)
+    assert_from_pi3(second, tmp_path)
+    shutil.rmtree(second)
+    assert_from_pi3(continued, tmp_path)
+
+    folder = shutil.move(tmp_path / "out", tmp_path / "folder")
+    third = train("pi3", "third", checkpoint=folder)
+    shutil.rmtree(folder)
+    assert "No validation scores" in assert_from_pi3(third, tmp_path).text
+
+    by_hand = strip(official, tmp_path / "by_hand.pt")
+    assert_from_pi3(by_hand, tmp_path, "--lora", tmp_path / "factors.safetensors")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
+    card = shared(name, train(name, "scratch"), tmp_path / "first")
+    assert "- random weights" in card.text
+    assert name == "mvdiff" or card.data.license == "unknown"  # its autoencoder is included
+    (tmp_path / "first/README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
+    publish(tmp_path / "first", "owner/first")
+    scratch = {"from_scratch": "false"} if name == "mvdiff" else {}
+    run = train(name, "run", init="owner/first", **scratch)
+    shutil.rmtree(tmp_path / "cache")
+    data = shared(name, run, tmp_path / "second").data
+    assert (data.license, data.base_model) == ("cc-by-nc-4.0", "owner/first")
