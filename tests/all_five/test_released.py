@@ -30,7 +30,7 @@ import outputs
 import surface
 
 VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621", "6f41629", "5285555", "93241f1")
-VERSIONS += ("08b5cf4", "d59a467")
+VERSIONS += ("08b5cf4", "d59a467", "a23c528")
 # Widths that 8b84466 had no option for; make.py wrote them into its code
 WIDTHS = {
     "lbm": ["model.embed_dim=8"],
@@ -87,8 +87,9 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     for step, loss in json.loads((home / "losses.json").read_text()).items():
         assert rows[int(step)]["loss/loss"] == pytest.approx(loss, rel=ROUNDING[step]), step
     assert (run / "checkpoint" / "00000004.pt").exists()  # null meant once an epoch, of two steps
-    if version in VERSIONS[8:] and system == "moge":  # make.py has rounded its best weights
-        run = run / "earlier_1"  # so they score otherwise now, and the old scores are set aside
+    # make.py has rounded moge's best weights: if that changes their score, old ones are set aside
+    if version in VERSIONS[8:] and system == "moge" and (run / "earlier_1").exists():
+        run = run / "earlier_1"
     assert before == {step: row for step, row in scores(run).items() if step in before}
 
 
