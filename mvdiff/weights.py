@@ -334,7 +334,7 @@ def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:
         types = types[:levels] if key == "down_block_types" else types[-levels:]
         unet_config[key] = [re.sub(r"(CrossAttn\w+Block)2D", r"\1MV2D", name) for name in types]
     channels = frozen.vae.latent_channels
-    return unet_config | {
+    unet_config |= {
         "_class_name": "UNetMV2DConditionModel",  # the names by which Wonder3D's code joins views
         "mid_block_type": "UNetMidBlockMV2DCrossAttn",
         "in_channels": 2 * channels,
@@ -342,6 +342,8 @@ def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:
         "class_embed_type": "projection",
         "sample_size": cfg.data.resolution // frozen.vae.stride,
     }
+    is_of_plain = not unet_config["down_block_types"]  # which stores our arguments only
+    return complete_config(unet_config) if is_of_plain else unet_config
 
 
 def build_unet(
@@ -456,6 +458,26 @@ def _add_format(file: Path) -> None:
     metadata = read_metadata(file)
     if "format" not in metadata:
         save_safetensors(load_safetensors(file), file, metadata | {"format": "pt"})
+
+
+def complete_config(unet_config: dict) -> dict:
+    """A config that names every argument, as the official UNet has other defaults than ours."""
+    parameters = inspect.signature(UNet).parameters
+    arguments = {name: parameter.default for name, parameter in parameters.items()}
+    arguments |= unet_arguments(unet_config)
+    del arguments["checkpointing"]
+    levels = len(arguments["block_out_channels"])
+    attention = arguments.pop("attention") or [True] * (levels - 1) + [False]
+    down = ["CrossAttnDownBlockMV2D" if attends else "DownBlock2D" for attends in attention]
+    names = {
+        "_class_name": "UNetMV2DConditionModel",
+        "down_block_types": down,
+        "mid_block_type": "UNetMidBlockMV2DCrossAttn",
+        "up_block_types": [name.replace("Down", "Up") for name in reversed(down)],
+        "class_embed_type": "projection",
+    }
+    others = {key: value for key, value in unet_config.items() if key not in parameters}
+    return others | arguments | names
 
 
 def _complete_vae(vae_config: dict) -> dict:

@@ -233,7 +233,7 @@ def _scores(file: Path) -> dict[str, Any]:
     try:
         progress = json.loads(file.parent.with_name("progress.json").read_text(encoding="utf-8"))
         step = about["step"] if "step" in about else int(file.stem.removesuffix("_ema"))
-        share = about.get("share")
+        share = about.get("share") or (step if isinstance(step, float) else None)
         now, before = progress["scores"][str(share or step)], progress["scores"].get("0", {})
         counts = progress["count"]
     except (OSError, ValueError, KeyError):

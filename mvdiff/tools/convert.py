@@ -6,7 +6,6 @@ python mvdiff/tools/convert.py -i workspace/mvdiff -o mine.safetensors --lora_on
 python mvdiff/tools/convert.py -i released --lora mine.safetensors -o merged
 """
 
-import inspect
 import json
 import sys
 from contextlib import suppress
@@ -29,8 +28,8 @@ from common.zoo import card, convert
 
 from ..model import UNet
 from ..nets.camera import VIEWS
-from ..weights import folder_of, folders_of, load_frozen, read_trained, unet_arguments
-from ..weights import part_folder, pipeline_item, start_pipeline, unet_file, write_part
+from ..weights import complete_config, folder_of, folders_of, load_frozen, part_folder, read_trained
+from ..weights import pipeline_item, start_pipeline, unet_arguments, unet_file, write_part
 
 # Released versions had these here
 from ..weights import read_config, read_unet, write_json  # noqa: F401
@@ -75,7 +74,7 @@ def main() -> None:
     args.provenance = convert.provenance_of(args, folder_of)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
-    unet_config = _complete_config(unet_config)
+    unet_config = complete_config(unet_config)
     if is_file:
         unet_config["prediction_type"] = frozen.diffusion.prediction_type
         about = {"config": unet_config, "inference": inference}
@@ -90,26 +89,6 @@ def main() -> None:
     needs = _official_needs(unet, inference, unet.sample_size * frozen.vae.stride)
     note = f"WARNING: the official pipeline reads no stored settings: use {', '.join(needs)}"
     convert.finish(args, _SYSTEM, _LOADING, [note] if needs else [])
-
-
-def _complete_config(unet_config: dict[str, Any]) -> dict[str, Any]:
-    """A config that names every argument, as the official UNet has other defaults than ours."""
-    parameters = inspect.signature(UNet).parameters
-    arguments = {name: parameter.default for name, parameter in parameters.items()}
-    arguments |= unet_arguments(unet_config)
-    del arguments["checkpointing"]
-    levels = len(arguments["block_out_channels"])
-    attention = arguments.pop("attention") or [True] * (levels - 1) + [False]
-    down = ["CrossAttnDownBlockMV2D" if attends else "DownBlock2D" for attends in attention]
-    names = {
-        "_class_name": "UNetMV2DConditionModel",
-        "down_block_types": down,
-        "mid_block_type": "UNetMidBlockMV2DCrossAttn",
-        "up_block_types": [name.replace("Down", "Up") for name in reversed(down)],
-        "class_embed_type": "projection",
-    }
-    others = {key: value for key, value in unet_config.items() if key not in parameters}
-    return others | arguments | names
 
 
 def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[str]:

@@ -243,6 +243,8 @@ def test_pi3_has_the_arguments_of_the_official_class(tensors, config, expected, 
 
 def assert_official_pipeline(folder: Path) -> None:
     assert read_json(folder / "model_index.json")["unet"] == UNET_CLASS
+    unet = read_json(folder / "unet/config.json")
+    assert len(unet["down_block_types"]) == len(unet["block_out_channels"])
     vae = read_json(folder / "vae/config.json")
     assert vae["down_block_types"] == ["DownEncoderBlock2D"] * len(vae["block_out_channels"])
     assert vae["up_block_types"] == ["UpDecoderBlock2D"] * len(vae["block_out_channels"])
@@ -257,7 +259,9 @@ def test_a_run_of_mvdiff_writes_an_official_pipeline(train, tmp_path):
     assert "the included autoencoder" in card.text
 
 
-def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(tmp_path, tmp_path_factory):
+def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(
+    train, tmp_path, tmp_path_factory
+):
     old = tmp_path / "old"
     data = tiny_data(tmp_path_factory, "mvdiff")
     script("mvdiff/plain.py", data, old, "--tiny", "--steps", 1, "--batch_size", 1)
@@ -268,6 +272,9 @@ def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(tmp_path, tmp_
     out = tmp_path / "out"
     convert("mvdiff", old, out)
     assert_official_pipeline(out)
+    unchanged = {"model.block_out_channels": "[]", "model.layers_per_block": "null"}
+    run = train("mvdiff", "run", init=old, from_scratch="false", **unchanged)
+    assert_official_pipeline(run / "pipeline")
 
     shutil.rmtree(out / ".written")
     index = read_json(out / "model_index.json") | {"unet": ["mvdiffusion", UNET_CLASS[1]]}

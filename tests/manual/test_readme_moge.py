@@ -101,6 +101,7 @@ def test_every_command_runs(place):
         "--init official": f"--init {place}/workspace_moge_tiny",
         " photos": f" {place}/photos",
         "--out geometry": f"--out {place}/geometry",
+        "-o my_model/": f"-o {place}/my_model/",
         "-o look": f"-o {place}/look",
         "--pictures look": f"--pictures {place}/pictures",
     }
@@ -109,7 +110,6 @@ def test_every_command_runs(place):
         "scores.json",
         "results.json",
         "benchmarks.json",
-        "published.pt",
         "panorama.jpg",
     ):
         paths[name] = place / name
@@ -141,7 +141,7 @@ def test_every_command_runs(place):
 
     # the published form, by the snippet
     snippet = README.read_text().split("```python\n")[1].split("```")[0]
-    snippet = snippet.replace('"official"', repr(str(place / "published.pt")))
+    snippet = snippet.replace('"official"', repr(str(place / "my_model")))
     values = {}
     exec(snippet.replace("photo.jpg", str(place / "photo.jpg")), values)
     assert values["out"]["points"].shape == (64, 80, 3)
