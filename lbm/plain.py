@@ -73,6 +73,7 @@ PUBLISHED: Recipe = {
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
     "augment": True,  # zoom, crop, flip, colours
+    "whole_frame": False,  # stretch frames to `size`, as inference does; set when fine-tuning
     "train_visibility": None,  # None: yes; with init, rare hidden points get more weight
     "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs
@@ -139,6 +140,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
+    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -147,12 +149,16 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         log.add(loss, skipped)
+        had_loss = (loss != 0) | had_loss
 
         is_last = step == recipe["steps"]
         if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if is_last and not had_loss:
+            log.close()
+            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict(),
@@ -267,6 +273,8 @@ class Samples(Dataset):
                      point is HIDDEN; optionally "known" (P, T), False where it is not annotated
     """
 
+    whole_frame = False  # see the recipe
+
     def __init__(
         self, root: Path, size: tuple[int, int], frames: int, points: int, augment: bool = False
     ):
@@ -345,7 +353,8 @@ class Samples(Dataset):
         height, width = self.size
         old_size = np.array([video.shape[2], video.shape[1]])  # (x, y), as the tracks
         zoom = rng.uniform(1, 1.3) if self.augment else 1
-        scale = zoom * max(width / old_size[0], height / old_size[1])
+        factors = (width, height) / old_size
+        scale = zoom * (factors if self.whole_frame else factors.max())
         new_size = (scale * old_size).round().astype(int)
         margin = new_size - (width, height)
         x, y = rng.integers(margin + 1) if self.augment else margin // 2
@@ -403,9 +412,11 @@ def list_images(folder: Path) -> list[Path]:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        if image.mode.startswith(("I", "F")):
+        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        pixels = np.array(image.convert("RGB"))
+        if image.mode.startswith(("I", "F")) or (has_16_bits and pixels.max() < 64):
             raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
-        return np.array(image.convert("RGB"))
+        return pixels
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -418,6 +429,7 @@ def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
+    samples.whole_frame = recipe.get("whole_frame", False)
     batch = []
     for item in rng.integers(len(samples), size=recipe["batch_size"]):
         try:
@@ -504,7 +516,7 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
         return model, recipe
     path = find_file(recipe["init"])
     weights, config = read_weights(path)
-    recipe = recipe | {"resnet18": None}
+    recipe = recipe | {"resnet18": None, "whole_frame": True}
     if config:  # one of our files, which may say how the weights are to be run
         recipe = recipe | {"inference": read_file(path).get("inference", {})}
         arguments = known_arguments(LBM, config)

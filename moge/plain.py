@@ -77,6 +77,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/dinov2-large",  # weights of the encoder
     "area": (250_000, 1_000_000),  # pixels per image, sampled for each batch
     "aspect": (0.5, 2.0),  # width / height, likewise
+    "whole_frame": False,  # take that from the images, and show all of them; set when fine-tuning
     "augment": True,  # zoom, flip, colours
     "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise
     "low_resolution_steps": 50_000,  # until then, the fewest tokens
@@ -172,6 +173,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
+    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -183,12 +185,16 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, step - 1, log.history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
         log.add(loss, skipped)
+        had_loss = (loss != 0) | had_loss
 
         is_last = step == recipe["steps"]
         if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if is_last and not had_loss:
+            log.close()
+            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
@@ -375,6 +381,8 @@ class Samples(Dataset):
     INSTANCE/meta.json    {"intrinsics": 3 x 3}, in widths and heights of the image
     """
 
+    whole_frame = False  # see the recipe
+
     def __init__(self, root: Path, size: tuple[int, int] = (480, 640), augment: bool = False):
         names = read_index(root / ".train.txt")
         self.source = root / ".train.txt"
@@ -398,6 +406,11 @@ class Samples(Dataset):
     def __getitem__(self, index: int) -> dict[str, np.ndarray]:
         return self.load(index, np.random.default_rng(), self.size)
 
+    def aspect(self, index: int) -> float:
+        """Width / height of an image."""
+        with Image.open(self.folders[index] / "image.jpg") as image:
+            return image.width / image.height
+
     def load(
         self, index: int, rng: np.random.Generator, size: tuple[int, int]
     ) -> dict[str, np.ndarray]:
@@ -410,6 +423,8 @@ class Samples(Dataset):
         K = read_intrinsics(folder / "meta.json")
         old_size = np.array([image.shape[1], image.shape[0]])  # (x, y), as in K
         depth = cv2.resize(depth, old_size.tolist(), interpolation=cv2.INTER_NEAREST_EXACT)
+        if self.whole_frame and np.abs(K[:2, 2] - 0.5).max() > 0.02:
+            image, depth, K = _turned_to_middle(image, depth, K)
 
         # Crop around the principal point: the network assumes that it is the image's centre
         new_size = size[::-1]
@@ -433,6 +448,25 @@ class Samples(Dataset):
             depth = cv2.flip(depth, 1)
             K[0, 2] = 1 - K[0, 2]
         return {"image": image, "depth": depth, "intrinsics": K.astype(np.float32)}
+
+
+def _turned_to_middle(
+    image: np.ndarray, depth: np.ndarray, K: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """What the camera sees when it turns to the middle of an image, which so becomes the principal
+    point. Beside the image, its border repeats and the depth is unknown.
+    """
+    height, width = depth.shape
+    x, y, _ = np.linalg.solve(K, [0.5, 0.5, 1])
+    R, _ = cv2.Rodrigues(np.array([y, -x, 0]) * math.atan(math.hypot(x, y)) / math.hypot(x, y))
+    centred = np.array([[K[0, 0], 0, 0.5], [0, K[1, 1], 0.5], [0, 0, 1]])
+    to_pixels = np.array([[width, 0, -0.5], [0, height, -0.5], [0, 0, 1]])
+    H = to_pixels @ centred @ R @ np.linalg.inv(to_pixels @ K)
+    v, u = np.ogrid[:height, :width]
+    depth = np.float32(depth * (H[2, 0] * u + H[2, 1] * v + H[2, 2]))  # along the new axis
+    warp = partial(cv2.warpPerspective, M=H, dsize=(width, height))
+    image = warp(image, borderMode=cv2.BORDER_REPLICATE)
+    return image, warp(depth, flags=cv2.INTER_NEAREST, borderValue=math.nan), centred
 
 
 def read_index(path: Path) -> list[Path]:
@@ -459,19 +493,22 @@ def read_depth(path: Path) -> np.ndarray:
 def read_intrinsics(path: Path) -> np.ndarray:
     """(3, 3) in widths and heights of the image."""
     meta = json.loads(path.read_text(encoding="utf-8-sig"))
-    K = np.abs(np.array(meta.get("intrinsics", []), float))  # fy is negative where y is up
+    K = np.array(meta.get("intrinsics", []), float)
     if K.shape != (3, 3) or not (0 < K[0, 2] < 1 and 0 < K[1, 2] < 1):
         remedy = "write [[fx, 0, cx], [0, fy, cy], [0, 0, 1]] in widths and heights of the image"
-        raise ValueError(f"{path.name} has no normalised intrinsics: {remedy}")
-    return K
+        tiles = "only train.py reads a principal point outside the image"
+        raise ValueError(f"{path.name} has no normalised intrinsics: {remedy}; {tiles}")
+    return np.abs(K)  # fy is negative where y is up
 
 
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        if image.mode.startswith(("I", "F")):
+        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        pixels = np.array(image.convert("RGB"))
+        if image.mode.startswith(("I", "F")) or (has_16_bits and pixels.max() < 64):
             raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
-        return np.array(image.convert("RGB"))
+        return pixels
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -484,13 +521,19 @@ def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
 def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     """A rank's batch number `index`. Nothing else decides what it holds, so resuming is exact."""
     rng = np.random.default_rng([recipe["seed"], index, 1 + rank])
-    shared = np.random.default_rng([recipe["seed"], index])  # one size on all ranks: none waits
+    shared = np.random.default_rng([recipe["seed"], index])  # one area on all ranks: none waits
     area = shared.uniform(*recipe["area"])
     aspect = shared.uniform(*recipe["aspect"])
-    size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
+    samples.whole_frame = recipe.get("whole_frame", False)
+    items = rng.integers(len(samples), size=recipe["batch_size"])
     batch = []
-    for item in rng.integers(len(samples), size=recipe["batch_size"]):
+    for item in items:
         try:
+            if samples.whole_frame:  # the first image stands in for those of another shape
+                aspect = samples.aspect(items[0])
+                if not math.isclose(samples.aspect(item), aspect, rel_tol=0.05):
+                    item = items[0]
+            size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
             batch.append(samples.load(item, rng, size))
         except (OSError, ValueError) as error:
             raise ValueError(f"{samples.folders[item]}: {error}") from error
@@ -545,7 +588,7 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
         network, arguments = kind_and_arguments(config or recipe["model"])
         if "refiner" in arguments.keys() - known_arguments(network, arguments).keys():
             raise ValueError(f"{recipe['init']} is MoGe-3, which is not supported: use MoGe-2")
-        recipe = recipe | {"model": known_arguments(network, arguments)}
+        recipe = recipe | {"model": known_arguments(network, arguments), "whole_frame": True}
         model = build_model(recipe)
         load_weights(model, weights, recipe["init"])
         recipe = recipe | {"num_tokens": model.num_tokens_range}

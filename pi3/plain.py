@@ -24,6 +24,7 @@ numbered checkpoints, LoRA, FSDP and torch.compile.
 """
 
 import argparse
+import copy
 import math
 import os
 import re
@@ -55,7 +56,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from .loss import total_loss
 from .model import Pi3, freeze
-from .nets.geometry import unproject
+from .nets.geometry import inference_size, unproject
 from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
 from .nets.published import from_vggt
 
@@ -70,6 +71,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/VGGT-1B",  # weights of the encoder and the decoder
     "freeze_encoder": True,
     "size": (224, 224),  # height and width of a view, pixels
+    "whole_frame": False,  # as many pixels, in the shape of the images; set when fine-tuning
     "views": (2, 24),  # per sample, sampled for each batch
     # By layout, own or TartanAir: frames per view of the window that a sample's views come from,
     # and the share of samples that take them from the whole sequence instead
@@ -125,6 +127,7 @@ LOSS = {
 }
 IMAGES = (".png", ".jpg", ".jpeg", ".webp")
 MAX_SKIPS = 20  # steps in a row that are not finite, after which the run stops
+_FAR = 1000  # a first camera beyond this becomes the origin: float32 rounds UTM to half a metre
 
 
 # ------------------------------------------------------------------------ training loop
@@ -158,6 +161,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
+    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -166,6 +170,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         set_lr(optimizer, step - 1, recipe)
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         log.add(loss, skipped)
+        had_loss = (loss != 0) | had_loss
 
         is_last = step == recipe["steps"]
         if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
@@ -173,6 +178,9 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if is_last and not had_loss:
+            log.close()
+            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict(),
@@ -309,6 +317,8 @@ class Samples(Dataset):
     or a finite pose are left out.
     """
 
+    whole: tuple[int, int] | None = None  # width and height of the frames that are not cropped
+
     def __init__(
         self,
         root: Path,
@@ -363,6 +373,18 @@ class Samples(Dataset):
             warnings.warn(f"{self.folders[at]} is left out: no two usable frames", stacklevel=1)
         raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
+    def shape(self, index: int) -> tuple[int, int]:
+        """Width and height of a sequence's first image."""
+        with Image.open(next(filter(self.accepts, self.files[self.usable(index)]))) as image:
+            return image.size
+
+    def shaped_like(self, index: int) -> "Samples":
+        """These samples, in the size that inference gives the frames of a sequence."""
+        shaped = copy.copy(self)
+        shaped.whole = self.shape(index)
+        shaped.size = inference_size(shaped.whole, math.prod(self.size))[::-1]
+        return shaped
+
     def choose(self, files: list[Path], rng: np.random.Generator, views: int) -> list[Path]:
         """Random usable frames from a stretch of a sequence, so that they overlap."""
         per_view, whole_share = self.windows[files[0].parent.name]
@@ -387,7 +409,10 @@ class Samples(Dataset):
             if self.augment:
                 frame["images"] = jitter_colors(frame["images"], rng)
             frames.append(frame)
-        return default_collate(frames)
+        poses = np.stack([frame.pop("poses") for frame in frames])
+        if np.abs(poses[0, :3, 3]).max() > _FAR:
+            poses[:, :3, 3] -= poses[0, :3, 3].copy()
+        return default_collate(frames) | {"poses": torch.from_numpy(poses).float()}
 
     def read(self, folder: Path, file: Path, zoom: float = 1) -> dict[str, np.ndarray]:
         """The middle of a frame: "images" (H, W, 3) uint8, "depth" (H, W) in metres, 0 where
@@ -404,7 +429,8 @@ class Samples(Dataset):
 
         # Resize both to cover `size`, and cut that out. The depth may be smaller than the image
         height, width = self.size
-        scale = zoom * max(width / old_size[0], height / old_size[1])
+        factors = (width, height) / old_size
+        scale = zoom * (factors if tuple(old_size) == self.whole else factors.max())
         new_size = (scale * old_size).round().astype(int)
         x, y = (new_size - (width, height)) // 2
         crop = np.s_[y : y + height, x : x + width]
@@ -417,7 +443,7 @@ class Samples(Dataset):
             "images": image,
             "depth": depth,
             "intrinsics": K.astype(np.float32),
-            "poses": pose.astype(np.float32),
+            "poses": pose if np.abs(pose).max() > _FAR else pose.astype(np.float32),
         }
 
 
@@ -487,7 +513,7 @@ def read_depth(path: Path) -> np.ndarray:
         raise ValueError(f"{path.name} is no depth map: write one channel of 16 bits or of floats")
     depth = stored.astype(np.float32)
     if stored.dtype.kind == "f":  # Blender writes 1e10 for nothing; 65504 is the largest float16
-        return np.where((depth > 0) & (depth < 65504), depth, 0)
+        return np.where((depth > 0) & (depth < 1e9) & (depth != 65504), depth, 0)
     return np.where((stored > 0) & (stored < np.iinfo(stored.dtype).max), depth / 1000, 0)
 
 
@@ -508,9 +534,11 @@ def list_images(folder: Path) -> list[Path]:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        if image.mode.startswith(("I", "F")):
+        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        pixels = np.array(image.convert("RGB"))
+        if image.mode.startswith(("I", "F")) or (has_16_bits and pixels.max() < 64):
             raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
-        return np.array(image.convert("RGB"))
+        return pixels
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -526,9 +554,15 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     shared = np.random.default_rng([recipe["seed"], index])  # one size on all ranks: none waits
     fewest, most = recipe["views"]
     views = int(shared.integers(fewest, min(most, recipe["batch_size"]) + 1))
+    items = rng.integers(len(samples), size=recipe["batch_size"] // views)
     batch = []
-    for item in rng.integers(len(samples), size=recipe["batch_size"] // views):
+    for item in items:
         try:
+            if recipe.get("whole_frame"):  # the first sequence stands in for those of another size
+                if not batch:
+                    samples = samples.shaped_like(item)
+                elif samples.shape(item) != samples.whole:
+                    item = items[0]
             batch.append(samples.load(item, rng, views))
         except (OSError, ValueError) as error:
             raise ValueError(f"{samples.folders[samples.usable(item)]}: {error}") from error
@@ -593,6 +627,7 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
         return model, recipe
 
     # A whole Pi3. Its confidence head is dropped: stage 3 trains that last, on the finished network
+    recipe = recipe | {"whole_frame": True}
     if config:
         recipe = recipe | {"model": known_arguments(Pi3, config) | {"train_conf": False}}
         stored = read_file(path).get("inference", {})  # how infer.py is to run them

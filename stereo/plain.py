@@ -146,6 +146,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
+    had_loss = False
+    in_range = _RangeCheck(recipe["model"].get("max_disp", 416))
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -155,12 +157,18 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         loss, skipped = train_step(net, batches, optimizer, scaler, recipe, log.history)
         update_ema(ema, trained, step - 1, recipe["ema_decay"])
         log.add(loss, skipped)
+        in_range.add(batches)
+        had_loss = (loss != 0) | had_loss
 
         is_last = step == recipe["steps"]
         if step == start + 1 or step % recipe["log_every"] == 0 or is_last:
+            in_range.warn(is_last)
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
+        if is_last and not had_loss:
+            log.close()
+            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
@@ -284,6 +292,7 @@ class Samples(Dataset):
 
     left/rgb/X.jpg, right/rgb/X.jpg    or .png, .webp
     left/disparity/X.png               RGB: (65025 R + 255 G + B) / 1000 pixels, 0 where unknown
+    left/disparity/X.npy               instead: float32 pixels, for disparities below a pixel
     """
 
     def __init__(
@@ -359,6 +368,8 @@ def _is_hidden(path: Path) -> bool:
 
 def read_disparity(path: Path) -> np.ndarray:
     """(H, W) float32 in pixels, 0 where unknown."""
+    if not path.is_file() and path.with_suffix(".npy").is_file():
+        return np.load(path.with_suffix(".npy"))
     with Image.open(path) as image:
         if image.mode not in ("RGB", "RGBA"):
             raise ValueError(f"{path.name} is not RGB-coded: run stereo/tools/data.py convert")
@@ -369,9 +380,11 @@ def read_disparity(path: Path) -> np.ndarray:
 def read_image(path: Path) -> np.ndarray:
     """(H, W, 3) uint8 RGB."""
     with Image.open(path) as image:
-        if image.mode.startswith(("I", "F")):
+        has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
+        pixels = np.array(image.convert("RGB"))
+        if image.mode.startswith(("I", "F")) or (has_16_bits and pixels.max() < 64):
             raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
-        return np.array(image.convert("RGB"))
+        return pixels
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:
@@ -620,6 +633,30 @@ class _LossLog:
     def close(self) -> None:
         if self.writer:
             self.writer.close()
+
+
+class _RangeCheck:
+    """Counts the labels that the loss ignores, as the cost volume does not reach them."""
+
+    def __init__(self, max_disp: float):
+        self.max_disp = max_disp
+        self.known: Tensor | int = 0
+        self.beyond: Tensor | int = 0
+        self.has_warned = False
+
+    def add(self, batches: list[Batch]) -> None:
+        for batch in batches:
+            self.known += (batch["disparity"] > 0).sum()
+            self.beyond += (batch["disparity"] >= self.max_disp).sum()
+
+    def warn(self, is_last: bool) -> None:
+        """Once: when their share reaches 1 %, or else at the end. It waits for the GPU."""
+        share = int(self.beyond) / max(1, int(self.known))
+        if not self.has_warned and share > (0 if is_last else 0.01):
+            self.has_warned = True
+            fault = f"{100 * share:.3g} % of the labels so far are {self.max_disp:g} px or more"
+            remedy = "downscale the images and their disparities"
+            _print(f"WARNING: {fault}, beyond the network's max_disp, and are ignored: {remedy}")
 
 
 def write_scalars(

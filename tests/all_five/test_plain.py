@@ -20,6 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import cv2
 import huggingface_hub
 import numpy as np
 import pytest
@@ -941,6 +942,64 @@ def test_disparities_of_another_code_are_refused(own, tmp_path):
     for file in root.glob("train/left/disparity/*"):
         Image.fromarray(np.ones((64, 96), np.uint16)).save(file)
     assert "data.py convert" in refusal("stereo", root, tmp_path / "out", "--tiny", "--steps", 1)
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_a_run_without_a_loss_fails(name, tmp_path_factory, tmp_path):
+    root = generated(tmp_path_factory, name)
+    compute_loss = PLAIN[name].compute_loss
+    error = f"plain.py: error: every loss was 0: check the labels in {root}"
+    with mock.patch.object(PLAIN[name], "compute_loss", lambda *given: 0 * compute_loss(*given)):
+        train(name, root, tmp_path, "--tiny", "--steps", 1, code=error)
+    assert not checkpoint_path(tmp_path).exists()
+
+
+@pytest.mark.parametrize("name", ["lbm", "moge", "pi3"])
+def test_only_a_fine_tuning_takes_whole_frames(name, tmp_path):
+    plain = PLAIN[name]
+    model, recipe = plain.initial_model(narrow(name))
+    assert not recipe["whole_frame"] and not plain.PUBLISHED["whole_frame"]
+    torch.save({"model": model.state_dict(), "config": recipe["model"]}, tmp_path / "model.pt")
+    assert plain.initial_model(recipe | {"init": str(tmp_path)})[1]["whole_frame"]
+
+
+def test_stereo_counts_the_labels_beyond_its_range(own, tmp_path):
+    root = own("stereo")
+    code = np.zeros((64, 96, 3), np.uint8)
+    code[..., 1] = 40  # 10.2 px
+    code[:, 48:, 0] = 2  # 130 px more
+    for file in (root / "train/left/disparity").iterdir():
+        Image.fromarray(code).save(file)
+    with mock.patch.dict(PLAIN["stereo"].TINY, augment=False):
+        output = train("stereo", root, tmp_path / "out", "--tiny", "--steps", 2).output
+    assert output.count("WARNING") == 1 and "downscale the images" in output
+    assert "WARNING: 50 % of the labels so far are 32 px or more" in output
+
+
+@pytest.mark.parametrize("bits", [10, 12, 14, 16])
+def test_colours_of_more_than_8_bits_are_read_or_refused(bits, tmp_path):
+    levels = np.arange(256, dtype=np.uint16).reshape(16, 16, 1).repeat(3, 2)
+    cv2.imwrite(str(tmp_path / "a.png"), levels << (bits - 8))
+    if bits == 16:
+        assert np.array_equal(PLAIN["lbm"].read_image(tmp_path / "a.png"), levels)
+    else:
+        with pytest.raises(ValueError, match="png has more than 8 bits: train"):
+            PLAIN["lbm"].read_image(tmp_path / "a.png")
+
+
+def test_pi3_reads_far_origins_and_large_depth(tmp_path):
+    write_sequence(tmp_path / "a", ["0", "1"])
+    for number in range(2):
+        pose = np.eye(4)
+        pose[:3, 3] = 587326.86, 5970228.5 + 0.01 * number, 120
+        np.savetxt(tmp_path / f"a/pose/{number}.txt", pose)
+        (tmp_path / f"a/depth/{number}.png").unlink()
+        np.save(tmp_path / f"a/depth/{number}.npy", np.tile([8e4, 65504, 1e10, 2], (48, 16)))
+    sample = PLAIN["pi3"].Samples(tmp_path, (48, 64), 2)[0]
+    assert sample["poses"].dtype == torch.float32
+    places = sample["poses"][:, :3, 3].abs()
+    np.testing.assert_allclose(places, [[0, 0, 0], [0, 0.01, 0]], atol=1e-6)
+    assert sample["depth"][0, 0, :4].tolist() == [8e4, 0, 0, 2]
 
 
 def test_points_of_samples(tmp_path_factory):
