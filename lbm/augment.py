@@ -214,10 +214,26 @@ def cover(
     scale = (np.array(size) / old).max()
     if scale == 1:
         return frames, tracks
-    height, width = np.maximum(np.rint(old * scale).astype(int), size).tolist()
-    way = cv2.INTER_AREA if scale < 1 else cv2.INTER_LINEAR
+    return stretch(frames, tracks, np.maximum(np.rint(old * scale).astype(int), size).tolist())
+
+
+def stretch(
+    frames: np.ndarray, tracks: np.ndarray, size: tuple[int, int]
+) -> tuple[np.ndarray, np.ndarray]:
+    """Resize frames (T, H0, W0, 3) and tracks (T, P, 2) to (H, W), whatever their aspect ratio."""
+    height, width = size
+    old = frames.shape[1:3]
+    way = cv2.INTER_AREA if height < old[0] or width < old[1] else cv2.INTER_LINEAR
     frames = np.stack([cv2.resize(frame, (width, height), interpolation=way) for frame in frames])
     return frames, tracks * np.float32([width / old[1], height / old[0]])
+
+
+def is_out_of_reach(frame_size: tuple[int, int], size: tuple[int, int]) -> bool:
+    """Whether a frame (H0, W0) that covers a crop (H, W) has ends that no zoom of `draw_view`
+    brings into it: the smallest, 0.75, makes up for a factor of 4/3 between the aspect ratios.
+    """
+    factors = np.divide(frame_size, size)
+    return bool(factors.max() / factors.min() > 1.34)
 
 
 def centre_crop(

@@ -25,7 +25,8 @@ from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
 
 from . import agreement
-from .augment import centre_crop, cover, crop_frames, draw_view, move_tracks, photometric
+from .augment import centre_crop, cover, crop_frames, draw_view, is_out_of_reach, move_tracks
+from .augment import photometric, stretch
 from .clips import ClassClips, Clip
 from .readers import list_sequences, load_frames, load_tracks
 
@@ -56,6 +57,8 @@ class KubricDataset(EpochDataset):
 
     _class_clips: ClassClips | None = None  # where `root` names a class
     max_stride = 1
+    whole_frame = True
+    late_points = False
 
     def __init__(
         self,
@@ -72,6 +75,8 @@ class KubricDataset(EpochDataset):
         exclude: str | Path | None = None,
         channels: int = 3,
         max_stride: int = 1,
+        whole_frame: bool = True,
+        late_points: bool = False,
     ):
         if is_class(root):
             self._class_clips = ClassClips(root, channels)
@@ -93,6 +98,8 @@ class KubricDataset(EpochDataset):
         self.min_points = min_points
         self.resize = resize
         self.max_stride = max_stride
+        self.whole_frame = whole_frame
+        self.late_points = late_points
         self.report = self.check() if check else ""
 
     @property
@@ -150,7 +157,9 @@ class KubricDataset(EpochDataset):
         tracks = clip.coords[:, times].transpose(1, 0, 2)  # (T, P, 2)
         visible, known = ~clip.hidden[:, times].T, clip.known[:, times].T  # (T, P)
 
-        if self.resize or (np.array(frames.shape[1:3]) < self.size).any():
+        if self.resize and self.whole_frame and is_out_of_reach(frames.shape[1:3], self.size):
+            frames, tracks = stretch(frames, tracks, self.size)
+        elif self.resize or (np.array(frames.shape[1:3]) < self.size).any():
             frames, tracks = cover(frames, tracks, self.size)
         if self.augment:
             frames = np.array(frames)  # writable, and in memory
@@ -170,10 +179,10 @@ class KubricDataset(EpochDataset):
             frames, tracks = centre_crop(frames, tracks, self.size)
 
         visible = visible & self.inside(tracks)
-        chosen = np.flatnonzero(visible[0])
-        chosen = (rng.permutation(chosen) if self.augment else chosen)[: self.points]
+        chosen = self._choose_points(visible, rng)
         tracks, visible = tracks[:, chosen], visible[:, chosen]
-        queries = sample_queries(tracks, visible, rng)
+        # A point that the first frame does not show is queried where it appears
+        queries = sample_queries(tracks, visible & (visible[0] | (visible.cumsum(0) == 1)), rng)
         free = (0, self.points - len(chosen))  # filled with 0 behind the points
         return {
             "video": np.ascontiguousarray(frames),
@@ -185,12 +194,26 @@ class KubricDataset(EpochDataset):
             **clip.select(times, chosen, padding=free[1]),
         }
 
+    def _choose_points(self, visible: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+        """The points of a sample, by visible (T, P). With `late_points`, those that appear in the
+        last two frames, and so have hardly any track, only fill free places.
+        """
+        early = visible[0] | (self.late_points & visible[:-2].any(0))
+        chosen = np.flatnonzero(early)
+        if self.augment:
+            chosen = rng.permutation(chosen)
+        if self.late_points:
+            chosen = np.append(chosen, np.flatnonzero(visible.any(0) & ~early))
+        return chosen[: self.points]
+
     def starts(self, folder: str | Path, hidden: np.ndarray) -> np.ndarray:
         """The frames that a clip may begin with. hidden: (P, T) bool. ValueError for none."""
         total = hidden.shape[1]
         if total < self.frames:
             raise ValueError(f"{folder}: {total} frames, data.frames needs {self.frames}")
         shown = (~hidden).sum(0)[: total - self.frames + 1]
+        if self.late_points and not shown.any() and not hidden.all():
+            return np.array([total - self.frames])
         if not shown.any():
             raise ValueError(f"{folder}: no point is visible in the first frame")
         return np.flatnonzero(shown)

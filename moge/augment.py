@@ -70,6 +70,16 @@ def draw_view(
     return new_K.astype(np.float32), R.astype(np.float32)
 
 
+def aspect_of(K: np.ndarray) -> float:
+    """Width / height of what a camera sees: of its image, if the pixels are square."""
+    return float(K[1, 1] / K[0, 0])
+
+
+def is_same_aspect(first: float, second: float) -> bool:
+    """Whether two aspect ratios differ by at most 5 %."""
+    return max(first, second) <= 1.05 * min(first, second)
+
+
 def fit_view(
     K: np.ndarray, R: np.ndarray, aspect: float, width: float, height: float
 ) -> np.ndarray:

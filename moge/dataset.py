@@ -12,7 +12,7 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +23,7 @@ from common.epochs import EpochDataset, as_tensors
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
+from common.precedence import yield_to
 from common.sets import verdict, visits
 from common.sets.further import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
@@ -30,7 +31,7 @@ from common.sets.survey import kept_rows
 from common.sets.user_set import UserSet, is_class
 
 from .agreement import check_set
-from .augment import AUGMENTATIONS, INTERPOLATIONS, training_sample
+from .augment import AUGMENTATIONS, INTERPOLATIONS, aspect_of, is_same_aspect, training_sample
 from .instances import Instances, open_instances
 from .readers import read_index, read_instance, read_meta, unit_of
 
@@ -46,12 +47,14 @@ OWN += ["exclude"]
 SHARED = ["aspect_ratio_range", "center_augmentation", "fov_range_absolute", "fov_range_relative"]
 SHARED += ["roll", "image_augmentation"]
 TRIES = 5  # for a view that shows depth
+_PROBES = 16  # instances of a data set whose aspect ratio `match_aspect` reads
 
 
 class Source:
     """One data set: its instances, and how they are augmented."""
 
     _opened: Instances | None = None  # a user's class, which is opened once
+    whole_frame = False
 
     def __init__(self, entry: dict, section: dict):
         for key in entry:
@@ -82,6 +85,7 @@ class Source:
             raise ValueError(f"data.interpolation is '{options['interpolation']}': use {known}")
         alone = {key: entry.get(key) for key in ("depth_unit", "finite_depth_mask")}
         self.options = options | alone
+        self.whole_frame = section.get("whole_frame", False) and "center_augmentation" not in entry
         names = self.instances.names(entry.get("index", ".index.txt"))
         if entry.get("exclude"):
             names = [names[row] for row in kept_rows(names, entry["exclude"])]
@@ -95,6 +99,16 @@ class Source:
     @property
     def user_set(self) -> UserSet | None:
         return self.instances.user_set
+
+    @cached_property
+    def aspects(self) -> list[float]:
+        """The aspect ratios of instances from all over the set."""
+        count = min(_PROBES, len(self.names))
+        aspects = []
+        for name in self.names[np.arange(count) * len(self.names) // count]:
+            with suppress(OSError, ValueError):  # the training replaces and counts it
+                aspects.append(aspect_of(self.instances.meta(name.decode())["intrinsics"]))
+        return aspects
 
     def where(self, item: int) -> str:
         """What messages and the log call an instance."""
@@ -180,18 +194,25 @@ class MoGeDataset(EpochDataset):
 
     def size_of(self, positions: range, step: int) -> tuple[int, int]:
         """(width, height) for a step: one of `image_sizes`, or a random area and aspect ratio;
-        drawn only once with `data.samples`, or no view would come again.
+        drawn only once with `data.samples`, or no view would come again. With `match_aspect`, that
+        area in the aspect ratio of some instance.
         """
         sizes = self.section["image_sizes"]
         if self.samples and not sizes:
             positions, step = range(self.samples), 0
         rng = data.rng(self.seed, step, 2)
         if sizes:
-            return tuple(sizes[int(rng.integers(len(sizes)))])
-        ranges = np.array([self.source_of(p).aspect_ratio_range for p in positions])
-        area = rng.uniform(*self.section["area_range"])
-        aspect = rng.uniform(ranges.min(), ranges.max())
-        return int((area * aspect) ** 0.5), int((area / aspect) ** 0.5)
+            width, height = sizes[int(rng.integers(len(sizes)))]
+        else:
+            ranges = np.array([self.source_of(p).aspect_ratio_range for p in positions])
+            area = rng.uniform(*self.section["area_range"])
+            width, height = _size_with(area, rng.uniform(ranges.min(), ranges.max()))
+        if self.section.get("match_aspect"):
+            source = self.source_of(positions.start)
+            aspect = rng.choice(source.aspects or [width / height])
+            if not is_same_aspect(aspect, width / height):
+                width, height = _size_with(width * height, aspect)
+        return width, height
 
     def plan(self, cfg, first_step: int, last_step: int) -> Iterator[list[tuple[int, int, int]]]:
         """Keys (position, width, height) of this rank's micro-batches; all ranks use one size."""
@@ -239,6 +260,9 @@ class MoGeDataset(EpochDataset):
         instance = source.instances.read(name)
         unit = unit_of(instance, source.options["depth_unit"])
         options = source.options | {"normals": self.normals, "depth_unit": unit}
+        is_cut = not is_same_aspect(aspect_of(instance["intrinsics"]), size[0] / size[1])
+        if source.whole_frame and is_cut:
+            options["center_augmentation"] = 1.0
         sample = training_sample(instance, *size, rng, **options)
         if not sample.pop("shows_depth"):
             return None
@@ -247,6 +271,10 @@ class MoGeDataset(EpochDataset):
         if "path" in instance:
             sample["path"] = instance["path"]
         return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
+
+
+def _size_with(area: float, aspect: float) -> tuple[int, int]:
+    return int((area * aspect) ** 0.5), int((area / aspect) ** 0.5)
 
 
 def section_of(path: str | Path, **options) -> dict:
@@ -266,6 +294,9 @@ def section_of(path: str | Path, **options) -> dict:
 
 def open_data(cfg) -> MoGeDataset:
     """The training images, with normals where a loss asks for them."""
+    sizes = "data.image_sizes", "data.aspect_ratio_range", "data.datasets.*.aspect_ratio_range"
+    yield_to(cfg, "data.match_aspect", *sizes)
+    yield_to(cfg, "data.whole_frame", "data.center_augmentation")
     functions = [entry.get("function") for row in cfg.loss.values() for entry in row.values()]
     return MoGeDataset(cfg.data, cfg.seed, normals="normal_map_loss" in functions)
 

@@ -57,7 +57,8 @@ def plan_crop(
     half_height = min(cy, source[1] - cy)
     if half_width <= source[0] / 5 or half_height <= source[1] / 5:
         size = f"{source[0]}x{source[1]}"
-        raise ValueError(f"the principal point ({cx}, {cy}) is too close to the border of {size}")
+        fault = f"the principal point ({cx}, {cy}) is too close to the border of {size}"
+        raise ValueError(f"{fault}: if that is right, set data.whole_frame=true")
 
     width = math.floor(2 * half_width * zoom)
     height = math.floor(2 * half_height * zoom)
@@ -76,6 +77,30 @@ def plan_crop(
     K[:2, 2] -= corner
     box = (int(left), int(top), int(left + width), int(top + height))
     return Crop(box, resized, tuple(corner.tolist()), tuple(size), K)
+
+
+def shown_share(source: Size, intrinsics: np.ndarray, size: Size) -> float:
+    """The share of an image of size `source` that `plan_crop` keeps at most, but for rounding."""
+    centre = intrinsics[:2, 2] + 0.5  # from the image's corner
+    window = 2 * np.minimum(centre, source - centre).clip(0)
+    return float(min(window / size) ** 2 * math.prod(size) / math.prod(source))
+
+
+def plan_crop_at(
+    place: np.ndarray, source: Size, intrinsics: np.ndarray, size: Size, zoom: float, enlarge: int
+) -> Crop:
+    """`plan_crop` of the largest window with the aspect ratio of `size`, wherever the principal
+    point is. place: (x, y) of the window, from 0, at the left or top of the image, to 1.
+    """
+    half = np.round(min(np.divide(source, size)) * np.array(size)).astype(int) // 2
+    left, top = np.round(place * (source - 2 * half)).astype(int).tolist()
+    centred = np.array(intrinsics, np.float64)
+    centred[:2, 2] = half
+    crop = plan_crop(tuple(2 * half), centred, size, zoom, enlarge)
+    K = crop.intrinsics
+    K[:2, 2] += K[0, 0] / intrinsics[0, 0] * (intrinsics[:2, 2] - half - (left, top))
+    x0, y0, x1, y1 = crop.box
+    return crop._replace(box=(x0 + left, y0 + top, x1 + left, y1 + top), intrinsics=K)
 
 
 def crop_image(image: np.ndarray, crop: Crop, exact: bool = True) -> np.ndarray:

@@ -12,7 +12,8 @@ if __name__ == "__main__":  # its commands have moved to tools/data.py
         runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
     raise SystemExit
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -28,15 +29,17 @@ from common.files import storage
 from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
+from common.precedence import yield_to
 from common.sets import further, user_code
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
 
-from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop
+from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop, plan_crop_at
+from .augment import shown_share
 from .formats import sampling
 from .formats.user_class import BATCH_KEYS, LabelledFrame, LostPose, check_same_keys
 from .model import PATCH
-from .nets.geometry import unproject
+from .nets.geometry import inference_size, unproject
 from .nets.segformer import SegFormer
 from .readers import Reader, find_reader, lengths_of, open_reader
 from .weights import missing_weights
@@ -47,8 +50,12 @@ from common.sets.user_set import is_class  # noqa: F401
 from .formats.user_class import UserClass  # noqa: F401
 
 REFERENCE = 32  # samples of the reference set
+VALIDATION_SIZE = 518, 336  # where the sizes of the training vary
 STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more than any has
 _TRIES = 10  # samples in a row with a view without depth, after which that is an error
+_PROBES = 16  # sequences whose image size `match_aspect` reads
+_REDRAWS = 4  # of a sequence, to find one with the aspect ratio of the step
+_WHOLE = 0.97  # a view that can show this share of its frame stays centred on the principal point
 
 
 class _NoDepth(ValueError):
@@ -78,6 +85,8 @@ class Mixture(EpochDataset):
     views: int = 4  # of a sample of `[i]`
     size: Size = (224, 224)  # their width and height, multiples of 14
     names: list[str] | None = None  # of the data sets, for the log; None: those of their folders
+    whole_frame: bool = False  # see configs/default.yaml
+    shapes: Sequence[Size] = ()  # of some frames: `read` gives each step the aspect ratio of one
 
     def __post_init__(self) -> None:
         if isinstance(self.readers, str | Path):
@@ -119,7 +128,13 @@ class Mixture(EpochDataset):
         reader = self.readers[data.rng(self.seed, position).choice(len(shares), p=shares)]
         rng = data.rng(self.seed, position, attempt)
         item = int(rng.integers(len(reader)))
-        sample = self.sample(reader, item, views, (width, height), rng)
+        size = width, height
+        if self.shapes:
+            step = data.rng(self.seed, position // STEP_STRIDE, -4)  # a stream that no sample has
+            size = inference_size(self.shapes[step.integers(len(self.shapes))], width * height)
+        if self.whole_frame and len(set(self.shapes)) > 1:
+            item = _sequence_for(size, width * height, reader, item, rng)
+        sample = self.sample(reader, item, views, size, rng)
         frames = " ".join(map(str, sorted(set(sample["frames"]))))
         sample["path"] = f"{address_of(reader.sequences[item])} (frames {frames})"
         names = self.names or [other.root.name for other in self.readers]
@@ -162,7 +177,12 @@ class Mixture(EpochDataset):
         if self.augment:
             zoom = draw_zoom(rng, self.aug_focal or 1.0)
             enlarge = int(rng.integers(max(1, self.aug_crop)))
-        crop = plan_crop(frame.depth.shape[::-1], frame.intrinsics, size, zoom, enlarge)
+        geometry = frame.depth.shape[::-1], frame.intrinsics, size
+        if self.whole_frame and shown_share(*geometry) < _WHOLE:
+            place = _place_of(rng) if self.augment else np.full(2, 0.5)
+            crop = plan_crop_at(place, *geometry, zoom, enlarge)
+        else:
+            crop = plan_crop(*geometry, zoom, enlarge)
         image = crop_image(frame.image, crop, exact=not self.augment)
         if self.augment:
             image = photometric(image, rng)
@@ -176,6 +196,43 @@ class Mixture(EpochDataset):
             view |= {name: crop_map(values, crop) for name, values in frame.maps.items()}
             view |= frame.others
         return view
+
+
+def _place_of(rng: Generator) -> np.ndarray:
+    """For `plan_crop_at`: at either end in a sixth of the samples. It depends only on the seed of
+    the generator, so the views of a sample share it, and overlap as their frames do.
+    """
+    uniform = rng.bit_generator.seed_seq.generate_state(2) / 2**32
+    return (1.5 * uniform - 0.25).clip(0, 1)
+
+
+def _shape_of(reader: Reader, item: int) -> Size | None:
+    """Width and height of a sequence's first frame; None if it cannot be read."""
+    with suppress(OSError, ValueError):  # the training replaces and counts it
+        for number in reader.with_poses(item, reader.numbers(item)):
+            return reader.read(item, number).depth.shape[::-1]
+    return None
+
+
+def _shapes_of(readers: list[Reader], weights: list[float]) -> list[Size]:
+    """`_shape_of` sequences from all over the data sets, about as often as they are sampled."""
+    shapes = []
+    for reader, weight in zip(readers, weights, strict=True):
+        count = max(1, round(_PROBES * weight / sum(weights)))
+        items = [number * len(reader) // count for number in range(count)]
+        found = {item: _shape_of(reader, item) for item in set(items)}
+        shapes += [found[item] for item in items if found[item]]
+    return shapes
+
+
+def _sequence_for(size: Size, pixels: int, reader: Reader, item: int, rng: Generator) -> int:
+    """This sequence if inference would give it `size`, else probably one for which it would."""
+    for _ in range(_REDRAWS):
+        shape = _shape_of(reader, item)
+        if shape is None or inference_size(shape, pixels) == size:
+            break
+        item = int(rng.integers(len(reader)))
+    return item
 
 
 def _posed_views(
@@ -276,7 +333,9 @@ def unpack(batch: dict) -> dict[str, Tensor]:
 
 
 def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
-    """Samples to train on, and of each validation set. ValueError names all that is missing."""
+    """Samples to train on, and of each validation set. ValueError names all that is missing.
+    With `data.match_aspect` it fills in `val.resolution`.
+    """
     wanted = [name for name in cfg.data.weights if cfg.data.weights[name] or cfg.val.samples[name]]
     unset = [f"data.{name}.root" for name in wanted if not cfg.data[name].root]
     problems = missing_weights(cfg)
@@ -303,7 +362,22 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
         raise ValueError("; ".join(problems))
     options = (cfg.data.augment, cfg.data.aug_focal, cfg.data.aug_crop)
     names = [name for name in wanted if cfg.data.weights[name]]
-    return Mixture(readers, weights, cfg.seed, *options, names=names), held_out
+    dataset = Mixture(readers, weights, cfg.seed, *options, names=names)
+    for samples in (dataset, *held_out.values()):
+        samples.whole_frame = cfg.data.get("whole_frame", False)
+    yield_to(cfg, "data.match_aspect", "data.resolution", "data.aspect_ratio_range")
+    if cfg.data.get("match_aspect"):
+        dataset.shapes = _shapes_of(readers, weights)
+        _match_validation(cfg, [samples.readers[0] for samples in held_out.values()])
+    return dataset, held_out
+
+
+def _match_validation(cfg, readers: list[Reader]) -> None:
+    """Unless `val.resolution` is set, give it the most common aspect ratio of these data sets."""
+    shapes = [] if cfg.val.resolution else _shapes_of(readers, [1.0] * len(readers))
+    if shapes:
+        width, height = cfg.data.resolution or VALIDATION_SIZE
+        cfg.val.resolution = list(inference_size(max(shapes, key=shapes.count), width * height))
 
 
 def describe_short_sequences(dataset: Mixture, cfg, log: Logger) -> None:
@@ -351,7 +425,7 @@ def training_data(dataset: Mixture, cfg) -> RunData:
 
     def open_other(folder: Path, generated: bool) -> Mixture:
         reader = find_reader(folder) if generated else open_reader("folder", folder)
-        return replace(dataset, readers=[reader], weights=[1.0], names=None)
+        return replace(dataset, readers=[reader], weights=[1.0], names=None, whole_frame=False)
 
     scenes = "pi3", f"--scenes 32 --val_scenes 0 {_scene_options(cfg)}", open_other
     sets = RunData(cfg)

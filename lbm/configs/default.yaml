@@ -9,6 +9,8 @@ data:
   points: 256                        # tracks in a clip
   min_points: 16                     # minimum number of points visible in a crop's first frame, if the clip has that many
   resize: null                       # true: resize frames to just cover the crop; false: cut it out of the original frames; null: true, or as the run began
+  whole_frame: false                 # with `resize`, stretch portrait and wide frames to the crop, as inference does; false: lose their ends
+  late_points: false                 # also train points that the first frame does not show, queried where they appear
   augment: true                      # colours, occluders, a moving crop; false: the middle of the image
   aug_scale: 1.0                     # scales the augmentations' lengths in pixels; 1: for frames of 512x512
   check: true                        # before training, test in some clips that the tracks follow the image content

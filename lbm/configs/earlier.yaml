@@ -1,8 +1,8 @@
 # Only for runs and commands of earlier versions: see common/sections.py.
 changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
-  7: []
+  7: [data.whole_frame, data.late_points]
 base_until_0_10:
-  data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5}
+  data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5, whole_frame: false, late_points: false}
   val: {memory_size: 8}
   lr: 3.0e-4
   amp: off

@@ -7,6 +7,8 @@ data:
   root: data/own/kubric
   frames: 24                           # of a clip, as in `convert --frames`
   points: 64
+  whole_frame: true
+  late_points: true
 val:
   root: data/own/tapvid_davis.pkl      # the videos that `convert --val` has held out; without --val those that are trained on
 epochs: 100

@@ -14,8 +14,12 @@ data:
   aspect_ratio_range: [0.5, 2.0]     # * width / height of a step's images, sampled uniformly
   area_range: [250000, 1000000]      # and their pixels
   image_sizes: null                  # instead of both: a list of [width, height]
+  match_aspect: false                # keep only the number of pixels of these sizes, and take the aspect ratio from the data.
+                                     # image_sizes or aspect_ratio_range on the command line or in a later file turns it off
   clamp_max_depth: 1000.0            # depth is cut off at this times its 1 % quantile
   center_augmentation: 0.5           # * 0 to 1: how far the centre of a view may be from that of the image
+  whole_frame: false                 # make that 1 for an image of another aspect ratio than the view, to reach its ends.
+                                     # center_augmentation on the command line or in a later file turns it off
   fov_range_absolute: [1.0, 179.0]   # * horizontal field of view of a view, in degrees
   fov_range_relative: [0.01, 1.0]    # * and as a share of the image's
   roll: 0.0                          # * standard deviation of a view's turn around its axis, in degrees, as if the camera was held askew

@@ -8,6 +8,8 @@ data:
   datasets:                          # sfm: the losses for measured depth, lidar: for sparse depth; unknown pixels say nothing about the mask
     - {name: own, path: data/own, index: .train.txt, label_type: sfm, finite_depth_mask: only_known}
   fov_range_relative: [0.3, 1.0]
+  match_aspect: true                 # portrait and wide images keep their shape
+  whole_frame: true
 val:
   datasets:
     - {name: own, path: null, split: .val.txt}   # null: that of the training

@@ -94,6 +94,9 @@ data:
   pixel_count_range: [100000, 255000]
   aspect_ratio_range: [0.5, 2.0]     # width / height
   num_resolution: -1                 # number of sizes to sample from, new ones in each epoch; -1: all multiples of 14
+  match_aspect: false                # keep only the number of pixels of these sizes, and take the aspect ratio from the data, as infer.py
+                                     # does. A resolution or aspect_ratio_range on the command line or in a later file turns it off
+  whole_frame: false                 # where a view cannot show all of a frame, cut it anywhere; false: around the principal point
   augment: true                      # crops, colours, JPEG artefacts, blur
   aug_focal: 0.9                     # each view keeps 0.9 to 1 of the field of view; 0: all of it
   aug_crop: 16                       # each view is resized to up to 16 pixels more than needed; 0: off
@@ -116,7 +119,7 @@ val:
     re10k: 0
     folder: 0
   image_num: 8                       # views of a sample
-  resolution: []                     # width and height; []: those of data.resolution, or 518 x 336
+  resolution: []                     # width and height; []: those of data.resolution, or 518 x 336, adapted by data.match_aspect
   drawn: 4                           # samples of the first set that are plotted at every validation
   first: null                        # score before the first step too, and tell at the end what was gained;
                                      # null: where the run starts from weights (init)

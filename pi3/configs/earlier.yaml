@@ -1,8 +1,8 @@
 # Only for runs and commands of earlier versions: see common/sections.py.
 changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
-  7: []
+  7: [data.match_aspect, data.whole_frame]
 base_until_0_10:
-  data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5}
+  data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5, match_aspect: false, whole_frame: false}
   val: {image_num: 4, samples: {folder: 12}}
   model: {train_conf: false}
   freeze_encoder: true

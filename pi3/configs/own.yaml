@@ -8,6 +8,8 @@ name: pi3_own                        # the run goes to outputs/pi3_own, unless -
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}
   resolution: null                   # 100,000 to 255,000 pixels, as in stage highres
+  match_aspect: true                 # portrait and wide images keep their shape
+  whole_frame: true
 val:
   samples: {scannet: 0, co3d: 0, folder: 20}   # of data.folder.test_root; null: the folder `val` in root, or root itself
 model: {train_conf: true}            # keep the published confidence, which infer.py uses; it trains where the sky is known: see `preserve`

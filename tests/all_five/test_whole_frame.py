@@ -1,0 +1,271 @@
+"""Fine-tuning samples show all of a frame, in the shape that inference gives it."""
+
+from importlib import import_module
+from itertools import chain
+from pathlib import Path
+
+import invariances
+import numpy as np
+import pytest
+import torch
+from invariances import CHANGES
+from runs import ROOT
+
+from common.files.cameras import normalised
+from lbm import plain as lbm_plain
+from moge import plain as moge_plain
+from moge.nets.geometry import depth_to_points
+from moge.readers import write_instance
+from pi3 import plain as pi3_plain
+from pi3.dataset import plan
+from pi3.nets.geometry import inference_size
+
+PORTRAIT, LANDSCAPE, WIDE = (90, 160), (120, 90), (200, 60)  # width and height
+SHAPES = pytest.mark.parametrize("shape", [PORTRAIT, LANDSCAPE, WIDE])
+
+# Each pixel or point has the number of its cell in a grid of 10 x 10, from 1
+CLASSES = """
+import numpy as np
+
+def frame(width, height, centre=0.5):
+    y, x = np.mgrid[:height, :width]
+    focal = max(width, height)
+    K = [[focal, 0, centre * width - 0.5], [0, focal, height / 2 - 0.5], [0, 0, 1]]
+    return {
+        "image": np.zeros((height, width, 3), np.uint8),
+        "depth": np.ones((height, width), np.float32),
+        "intrinsics": np.array(K),
+        "cell": 1 + 10 * (10 * y // height) + 10 * x // width,
+    }
+
+def moge(*shape):
+    return frame(*shape)
+
+def pi3(*shape):
+    return [frame(*shape) | {"pose": np.eye(4)} for _ in range(4)]
+
+def lbm(width, height, appear=0):
+    y, x = np.mgrid[0.5:10, 0.5:10].reshape(2, -1) / 10
+    return {
+        "video": np.zeros((6, height, width, 3), np.uint8),
+        "tracks": np.tile(np.c_[x * width, y * height], (6, 1, 1)),
+        "visible": np.arange(6)[:, None] >= np.resize(appear, 100),
+        "cell": 1 + np.arange(100),
+    }
+"""
+SMALL = {
+    "lbm": "model.input_size=[48,64] data.aug_scale=0.1 data.frames=6 data.points=100",
+    "moge": "batch_size=2 accumulation=1 data.image_augmentation=[]",
+    "pi3": "batch_size=4 data.image_num_range=[2,2]",
+}
+
+
+def opened(system: str, folder: Path, items: list[tuple], options: str, config="own.yaml"):
+    """The config and the training set for a class with these items: arguments of CLASSES."""
+    (folder / "mine.py").write_text(f"{CLASSES}\nSet = [{system}(*item) for item in {items}]\n")
+    words = f"--config {ROOT / system / 'configs' / config} --data {folder}/mine.py:Set"
+    words += f" workspace={folder}/run {SMALL[system]} {options}"
+    cfg = import_module(f"{system}.train").parse(words.split())
+    dataset = import_module(f"{system}.dataset").open_data(cfg)
+    return cfg, dataset[0] if system == "pi3" else dataset
+
+
+def batches(system: str, cfg, dataset, steps: int) -> list[list[dict]]:
+    keys = plan(cfg, 0, steps) if system == "pi3" else dataset.plan(cfg, 0, steps)
+    return [[dataset.read(key) for key in batch] for batch in keys]
+
+
+def samples_of(system: str, cfg, dataset, steps: int) -> list[dict]:
+    return list(chain(*batches(system, cfg, dataset, steps)))
+
+
+def size_of(sample: dict) -> tuple[int, int]:
+    return sample["depth"].shape[:-3:-1]
+
+
+def cells_of(samples) -> set[int]:
+    return {cell for sample in samples for cell in np.unique(sample["cell"]).tolist()} - {0}
+
+
+# ------------------------------------------------------------------------------ moge and pi3
+
+
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+@pytest.mark.parametrize("init", ["small", "base"])
+@pytest.mark.parametrize("shape", [PORTRAIT, WIDE])
+def test_samples_have_the_shape_of_the_frame(system, init, shape, tmp_path):
+    cfg, dataset = opened(system, tmp_path, [shape], f"init={init}")
+    samples = samples_of(system, cfg, dataset, 5)
+    pixels = {"small": 112 * 84, "base": 224 * 168}[init]
+    (size,) = set(map(size_of, samples))
+    if system == "pi3":
+        assert size == inference_size(shape, pixels) == tuple(cfg.val.resolution)
+    else:
+        assert size[0] / size[1] == pytest.approx(shape[0] / shape[1], rel=0.02)
+        assert size[0] * size[1] == pytest.approx(pixels, rel=0.03)
+    assert len(cells_of(samples)) == 100
+
+
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+def test_the_published_networks_get_it_too(system, tmp_path, monkeypatch):
+    monkeypatch.setattr("pi3.dataset.missing_weights", lambda cfg: [])
+    cfg, dataset = opened(system, tmp_path, [WIDE], "init=official")
+    width, height = size_of(batches(system, cfg, dataset, 1)[0][0])
+    assert width / height == pytest.approx(10 / 3, rel=0.1) and width * height > 90_000
+
+
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+def test_samples_of_4_to_3_are_as_without_the_options(system, tmp_path):
+    off = "data.match_aspect=false data.whole_frame=false"
+    found = []
+    for options in ("init=small", f"init=small {off}"):
+        found.append(batches(system, *opened(system, tmp_path, [LANDSCAPE], options), 3))
+    np.testing.assert_equal(*found)
+
+
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_path):
+    key, value = ("resolution", "[56,42]") if system == "pi3" else ("image_sizes", "[[56,42]]")
+    (tmp_path / "size.yaml").write_text(f"data: {{{key}: {value}}}")
+    option = f"--config {tmp_path}/size.yaml" if in_file else f"data.{key}={value}"
+    cfg, dataset = opened(system, tmp_path, [WIDE], f"init=small {option}")
+    samples = samples_of(system, cfg, dataset, 40)
+    assert set(map(size_of, samples)) == {(56, 42)} and not cfg.data.match_aspect
+    assert cells_of(samples) >= set(range(41, 61))  # the two middle rows
+
+
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+def test_mixed_shapes(system, tmp_path):
+    """A batch has one size, every shape has steps of its own, and a second opening agrees."""
+    cfg, dataset = opened(system, tmp_path, [PORTRAIT, WIDE], "init=small")
+    found = batches(system, cfg, dataset, 16)
+    assert all(size_of(first) == size_of(second) for first, second in found)
+    for item, is_portrait in ("Set[0]", True), ("Set[1]", False):
+        own = [sample for sample in chain(*found) if item in sample["path"]]
+        whole = [sample for sample in own if np.less(*size_of(sample)) == is_portrait]
+        assert len(cells_of(whole)) == 100
+        assert system == "moge" or len(whole) > 0.8 * len(own)
+    again = batches(system, *opened(system, tmp_path, [PORTRAIT, WIDE], "init=small"), 2)
+    np.testing.assert_equal(again, found[:2])
+
+
+def test_pi3_shows_both_sides_of_a_principal_point_off_centre(tmp_path):
+    cfg, dataset = opened("pi3", tmp_path, [(*LANDSCAPE, 0.3)], "init=small")
+    assert len(cells_of(samples_of("pi3", cfg, dataset, 3))) == 100
+
+
+@pytest.mark.parametrize("name", ["portrait", "wide", "off_centre"])
+def test_pi3_views_that_are_cut_anywhere_keep_their_camera(name, tmp_path):
+    invariances.write_sequence(tmp_path / "data/a", CHANGES[name], 2)
+    options = f"init=base --data {tmp_path}/data data.resolution=[112,112]"
+    cfg, dataset = opened("pi3", tmp_path, [], options)
+    for sample in samples_of("pi3", cfg, dataset, 2):
+        view = [sample[key][0] for key in ("images", "depth", "intrinsics", "poses")]
+        points = invariances.world_points(invariances.View(*view))
+        assert np.median(invariances.off_surface(points)) < 0.005
+
+
+# ------------------------------------------------------------------------------ lbm
+
+
+def points_of(dataset, count: int) -> dict[int, set[int]]:
+    """For each point of so many samples, the frames of its queries."""
+    found = {}
+    for sample in map(dataset.read, range(count)):
+        valid = sample["valid"]
+        for cell, query in zip(sample["cell"][valid], sample["queries"][valid], strict=True):
+            assert sample["visible"][int(query[0]), sample["cell"] == cell].all()
+            found.setdefault(int(cell), set()).add(int(query[0]))
+    return found
+
+
+@SHAPES
+@pytest.mark.parametrize("init", ["official", "base"])
+def test_lbm_trains_every_point(shape, init, tmp_path):
+    _, dataset = opened("lbm", tmp_path, [shape], f"init={init}")
+    assert len(points_of(dataset, 20)) == 100
+
+
+def test_the_published_recipe_of_lbm_keeps_its_crop_and_its_points(tmp_path):
+    _, dataset = opened("lbm", tmp_path, [(*PORTRAIT, [0, 2])], "", "default.yaml")
+    found = points_of(dataset, 20)
+    assert found and all(20 < cell <= 80 and cell % 2 for cell in found)
+
+
+@pytest.mark.parametrize(
+    ("appear", "places"), [([0, 2], 100), ([0, 2], 20), ([2], 100), ([0, 5], 100)]
+)
+def test_lbm_queries_late_points_where_they_appear(appear, places, tmp_path, monkeypatch):
+    monkeypatch.setattr("lbm.dataset.photometric", lambda *_: None)  # occluders would delay them
+    _, dataset = opened("lbm", tmp_path, [(*LANDSCAPE, appear)], f"data.points={places}")
+    found = points_of(dataset, 40)
+    for cell in (44, 46, 54, 56):  # in the middle, which every crop shows
+        assert found[cell] == {appear[-1]}
+
+
+# ------------------------------------------------------------------------------ plain.py
+
+
+@SHAPES
+def test_plain_lbm_stretches_the_frame(shape, tmp_path):
+    (tmp_path / "a/frames").mkdir(parents=True)
+    (tmp_path / "a/a.npy").touch()
+    samples = lbm_plain.Samples(tmp_path, (48, 64), 1, 1)
+    samples.whole_frame = True
+    video = np.zeros((1, *shape[::-1], 3), np.uint8)
+    video, corners = samples.crop(video, np.array([[(0, 0), shape]]), np.random.default_rng(0))
+    assert video.shape == (1, 48, 64, 3) and corners.tolist() == [[[0, 0], [64, 48]]]
+
+
+def test_plain_moge_gives_each_image_its_shape(tmp_path):
+    for name in ("portrait", "wide"):
+        view = invariances.view(CHANGES[name], 0.5)
+        (tmp_path / name).mkdir()
+        K = normalised(view.K, view.depth.shape)
+        write_instance(tmp_path / name, view.image, view.depth, K)
+    (tmp_path / ".index.txt").write_text("portrait\nwide\n")
+    samples = moge_plain.Samples(tmp_path)
+    recipe = moge_plain.TINY | {"whole_frame": True, "batch_size": 3}
+    focals = {}
+    for index in range(12):
+        batch = moge_plain.get_batch(samples, recipe, 0, index)
+        focals[tuple(batch["depth"].shape[1:])] = batch["intrinsics"][:, [0, 1], [0, 1]]
+    for name, size in ("portrait", (129, 73)), ("wide", (53, 177)):
+        whole = np.divide(CHANGES[name].focal, CHANGES[name].size)
+        np.testing.assert_allclose(focals[size], 3 * [whole], rtol=0.01)
+
+
+def test_plain_moge_turns_to_the_middle_of_an_image_off_centre(tmp_path):
+    """A plane stays as far from the camera, and the side far from the principal point shows."""
+    K = np.array([[1.0, 0, 0.3], [0, 4 / 3, 0.6], [0, 0, 1]], np.float32)
+    rays = depth_to_points(torch.ones(90, 120), torch.tensor(K)).numpy()
+    image = np.zeros((90, 120, 3), np.uint8)
+    image[:, -6:] = 255
+    (tmp_path / "a").mkdir()
+    write_instance(tmp_path / "a", image, 1 / (rays @ [0.5, 0.3, 1]), K)
+    (tmp_path / ".index.txt").write_text("a")
+    recipe = moge_plain.TINY | {"whole_frame": True, "batch_size": 1}
+    batch = moge_plain.get_batch(moge_plain.Samples(tmp_path), recipe, 0, 0)
+    known = batch["depth"][0].isfinite()
+    points = depth_to_points(batch["depth"][0], batch["intrinsics"][0])[known].numpy()
+    plane = np.linalg.lstsq(points, np.ones(len(points)), rcond=None)[0]
+    assert np.linalg.norm(plane) == pytest.approx(np.linalg.norm([0.5, 0.3, 1]), rel=0.002)
+    assert np.abs(points @ plane - 1).max() < 0.01 and known.float().mean() > 0.8
+    assert batch["intrinsics"][0, :2, 2].tolist() == [0.5, 0.5]
+    assert batch["image"][0][known].max() > 250
+
+
+def test_plain_pi3_gives_each_sequence_its_shape(tmp_path):
+    for name in ("portrait", "wide"):
+        invariances.write_sequence(tmp_path / name, CHANGES[name], 2)
+    samples = pi3_plain.Samples(tmp_path, (84, 112))
+    recipe = pi3_plain.TINY | {"whole_frame": True, "views": (2, 2), "batch_size": 6}
+    focals = {}
+    for index in range(12):
+        batch = pi3_plain.get_batch(samples, recipe, 0, index)
+        focals[tuple(batch["depth"].shape[:1:-1])] = batch["intrinsics"][:, 0, [0, 1], [0, 1]]
+    for name in ("portrait", "wide"):
+        size = inference_size(CHANGES[name].size, 84 * 112)
+        whole = np.divide(CHANGES[name].focal, CHANGES[name].size) * size
+        np.testing.assert_allclose(focals[size], 3 * [whole], rtol=1e-5)
