@@ -70,14 +70,22 @@ base:                                # with `--init base`, which needs no GPU ei
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12}}
       mask: {function: mask_bce_loss, weight: 0.1}
       metric_scale: {function: metric_scale_loss, weight: 0.1}   # if a scale head is added, see docs/changing.md
+      normal_map: {function: normal_map_loss, weight: 0.1, optional: true}   # the same for a normal head
     synthetic: *base_losses
-    lidar:
-      <<: *base_losses
+    good_real: *base_losses
+    lidar: &base_sparse_losses
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12, sparsity_aware: true}}
+      mask: {function: mask_bce_loss, weight: 0.1}
+      metric_scale: {function: metric_scale_loss, weight: 0.1}
+    rough_real: *base_sparse_losses
   optimizer:
     type: AdamW
     params:
-      - {params: {include: ["*"]}, lr: 2.0e-4}
+      - params:                      # all but the encoder's pretrained tensors; LoRA's factors end in A.weight and B.weight
+          include: ["*"]
+          exclude: ["*backbone.*[!AB].weight", "*backbone.*.bias", "*backbone.*.gamma", "*backbone.*_token*", "*backbone.*pos_embed"]
+        lr: 2.0e-4
+      - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}   # if it is unfrozen, here or in an earlier run
   steps: 200
   low_resolution_training_steps: 200
   accumulation: 4
