@@ -56,7 +56,8 @@ from .loss import total_loss, with_balanced_visibility
 from .model import LBM, resize_time_embedding
 from .nets.backbone import from_torchvision
 from .nets.deform_attn import describe_kernel
-from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
+from .nets.pretrained import FILES, find_file, known_arguments, load_weights, read_file
+from .nets.pretrained import read_weights
 
 Recipe = dict[str, Any]
 Batch = dict[str, Tensor]
@@ -514,7 +515,7 @@ def initial_model(recipe: Recipe) -> tuple[LBM, Recipe]:
         others = ["frame_pos_embedding", "proj*", "fusion.*", "*.num_batches_tracked"]
         load_weights(model.backbone, from_torchvision(weights), recipe["resnet18"], optional=others)
         return model, recipe
-    path = find_file(recipe["init"])
+    path = find_file(recipe["init"], (*FILES, "lbm.pt"))
     weights, config = read_weights(path)
     recipe = recipe | {"resnet18": None, "whole_frame": True}
     if config:  # one of our files, which may say how the weights are to be run

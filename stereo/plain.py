@@ -52,7 +52,8 @@ from torch.utils.tensorboard import SummaryWriter
 from .loss import foundation_stereo_loss
 from .model import FoundationStereo
 from .nets.depth_anything import VARIANTS
-from .nets.pretrained import find_file, known_arguments, load_weights, read_file, read_weights
+from .nets.pretrained import FILES, find_file, known_arguments, load_weights, read_file
+from .nets.pretrained import read_weights
 
 Recipe = dict[str, Any]
 Batch = dict[str, Tensor]
@@ -450,7 +451,7 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
     """The network of a new run, and the recipe with the sizes that its weights bring along."""
     weights = {}
     if recipe["init"]:
-        path = find_file(recipe["init"])
+        path = find_file(recipe["init"], (*FILES, "model_best_bp2.pth", "model.pth"))
         weights, config = read_weights(path)
         if any(name.startswith("update_block.") for name in weights):  # a whole FoundationStereo
             if config:  # one of our files, which may say how the weights are to be run
