@@ -6,7 +6,7 @@ torchrun --nproc_per_node 4 pi3/eval.py --checkpoint RUN --benchmark sintel --da
 
 pose        10 random views of a sequence: per cent of their pairs whose relative rotation (RRA) or
             direction of translation (RTA) is right within 5, 15 and 30 degrees; area under that
-            curve for the larger error (AUC)
+            curve for the larger error (AUC). Pairs without a baseline count by rotation alone
 trajectory  every --stride-th frame in one pass: ATE and RPE after the best similarity
 points      of the same: accuracy, completeness, normal consistency after similarity and ICP
 depth       of the same: errors after one alignment
@@ -39,6 +39,8 @@ from common import config, data, dist, watch
 from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.gpu import DEVICES
 from common.draw import contact_sheet, sheet_item
+from common.files.depth import in_metres
+from common.files.disk import tell_once
 from common.files.faults import noting
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
@@ -50,21 +52,22 @@ from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
 from . import agreement, baselines, metrics, protocol, settings
-from .augment import nearest, scale_intrinsics
+from .augment import scale_intrinsics
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats.folder import AXES, DIRECTIONS
 from .formats.public import CO3D
 from .formats.user_class import LostPose
 from .model import Pi3, Pi3X, as_arrays
-from .nets.given import Given, known_views
-from .nets.geometry import inference_size, transform
+from .nets.given import Given, known_views, resize_depth
+from .nets.geometry import inference_size, transform, window
 from .readers import KINDS, Reader, depth_flags, open_reader
 from .refine import MOST_VIEWS, refine
 from .weights import file_of, load_model, round_weights
 from .x.loss import total_loss
 
-# Released versions had this here
+# Released versions had these here
+from .augment import nearest  # noqa: F401
 from .refine import is_wanted  # noqa: F401
 from common.files import storage  # noqa: F401
 
@@ -110,26 +113,72 @@ def predict_scene(
     return as_arrays(predict(model, batch.float() / 255, dtype, given))
 
 
-def truth_of(batch: dict[str, Tensor]) -> dict[str, np.ndarray]:
+def truth_of(batch: dict[str, Tensor], published: bool = True) -> dict[str, np.ndarray]:
     """The one scene of a batch: "images" (N, H, W, 3) uint8, "depth" and "mask" (N, H, W), "poses"
-    (N, 4, 4) and "points" (N, H, W, 3) in the world.
+    (N, 4, 4) and "points" (N, H, W, 3) in the world. published: ignore the skew of the intrinsics.
     """
+    points = batch["local_points"]
+    if not published:
+        K = batch["intrinsics"][:, :, None, None]
+        points = points.clone()
+        points[..., 0] -= K[..., 0, 1] / K[..., 0, 0] * points[..., 1]
     scene = {
         "images": (255 * batch["images"]).byte().movedim(2, -1),
         "depth": batch["local_points"][..., 2],
         "mask": batch["mask"],
         "poses": batch["poses"],
-        "points": transform(batch["poses"], batch["local_points"]),
+        "points": transform(batch["poses"], points),
     }
     return as_arrays(scene)
 
 
-def pose_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
-    """Errors in degrees of all pairs of one scene, lists named as PAIRS, and its "point_error"."""
+def pose_scores(
+    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], published: bool = False
+) -> dict:
+    """Errors in degrees of all pairs of one scene, lists named as PAIRS, and its "point_error".
+    If some pairs have no baseline, the list "has_baseline" tells `summary` which. published: it
+    does not, so that those count as wrong.
+    """
     to_camera = (np.linalg.inv(x.astype(float)) for x in (out["camera_poses"], truth["poses"]))
     pairs = zip(PAIRS, metrics.relative_pose_errors(*to_camera), strict=True)
     error = metrics.point_error(out["points"][truth["mask"]], truth["points"][truth["mask"]])
-    return {name: errors.tolist() for name, errors in pairs} | {"point_error": error}
+    scores = {name: errors.tolist() for name, errors in pairs} | {"point_error": error}
+    if not published and not (moved := _has_baseline(truth)).all():
+        scores["has_baseline"] = moved.tolist()
+    return scores
+
+
+def _has_baseline(truth: dict[str, np.ndarray]) -> np.ndarray:
+    """`metrics.has_baseline` of a scene of `truth_of`."""
+    rays = (truth["points"] - truth["poses"][:, None, None, :3, 3])[truth["mask"]]
+    distance = float(np.median(np.linalg.norm(rays, axis=1))) if len(rays) else 0.0
+    return metrics.has_baseline(truth["poses"], distance)
+
+
+def _pose_summary(rows: list[dict], method: str) -> dict[str, float]:
+    """Scores of all pairs together. Directions count only for the pairs that have one."""
+    rotation, translation = (np.concatenate([row[method + name] for row in rows]) for name in PAIRS)
+    flags = [row.get("has_baseline", [True] * len(row[method + "rotation"])) for row in rows]
+    moved = np.concatenate(flags)
+    scores = metrics.pose_accuracy(rotation, np.where(moved, translation, 0.0))
+    scores["rot_deg"] = float(np.median(rotation))
+    directions = [name for name in scores if name.startswith("rta")]
+    if moved.any():
+        accuracy = metrics.pose_accuracy(rotation[moved], translation[moved])
+        scores |= {name: accuracy[name] for name in directions}
+        scores["trans_deg"] = float(np.median(translation[moved]))
+    else:
+        scores = {name: value for name, value in scores.items() if name not in directions}
+    result = {method + name: value for name, value in scores.items()}
+    return result if moved.all() else result | {"without_baseline": 100 * float((~moved).mean())}
+
+
+def _about_baselines(means: dict[str, float]) -> str:
+    """A line for a `summary` in which some pairs have no baseline, or else ""."""
+    if "without_baseline" not in means:
+        return ""
+    pairs = f"{means['without_baseline']:.3g} % of the pairs of views have no baseline"
+    return f"{pairs}: AUC scores their rotation alone, and the direction of motion is left out"
 
 
 def summary(rows: list[dict]) -> dict[str, float]:
@@ -137,13 +186,9 @@ def summary(rows: list[dict]) -> dict[str, float]:
     result = {}
     for method in ("", "sift_"):
         if f"{method}rotation" in rows[0]:
-            errors = [np.concatenate([row[method + name] for row in rows]) for name in PAIRS]
-            for name, value in metrics.pose_accuracy(*errors).items():
-                result[method + name] = value
-            result[f"{method}rot_deg"] = float(np.median(errors[0]))
-            result[f"{method}trans_deg"] = float(np.median(errors[1]))
+            result |= _pose_summary(rows, method)
     names = {name for row in rows for name in row if name.removeprefix("sift_") not in PAIRS}
-    for name in sorted(names):
+    for name in sorted(names - {"has_baseline"}):
         known = [row for row in rows if np.isfinite(row.get(name, np.nan))]
         by_pixels = name.removeprefix("scale_") in metrics.DEPTH
         weights = [row["valid_pixels"] if by_pixels else 1 for row in known]
@@ -160,10 +205,12 @@ def validate(
     cfg,
     drawn: int = 0,
     sources: Sequence[object] = (),
+    published: bool = True,
 ) -> Result:
     """Scores of the validation samples of a training, which the ranks share: means over all, and
     {"NAME/score": ...} of each data set if there are several; pictures of the first set's first
     `drawn` samples. ready: see `dataset.prepare`. sources: see `dataset.held_out_read`.
+    published: see `pose_scores`; runs that began before 0.12 keep that measure.
     """
     size = settings.validation_size(cfg)
     device = next(state.model.parameters()).device
@@ -185,10 +232,10 @@ def validate(
             losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
             if position >= count:
                 continue
-            out, truth = as_arrays(out), truth_of(batch)
+            out, truth = as_arrays(out), truth_of(batch, published)
             depth = out["local_points"][..., 2]
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
-            rows[name, position] = row | sample_scores(out, truth)
+            rows[name, position] = row | sample_scores(out, truth, published)
             if position < drawn and samples is next(iter(sets.values())):
                 maps = both_depths(truth["depth"][:2], depth[:2])
                 columns = (truth["images"][:2], maps[:2], maps[2:])
@@ -198,6 +245,8 @@ def validate(
         state.log.warn(f"{len(bad)} bad validation samples replaced, the first: {bad[0]}")
     rows = dict(sorted(item for part in dist.gather(rows) for item in part.items()))
     means = summary(list(rows.values()))
+    if "without_baseline" in means and "reference" not in sets and dist.is_main():
+        tell_once(_about_baselines(means))
     if len(sets) > 1:
         for name in sets:
             own = [row for (source, _), row in rows.items() if source == name]
@@ -206,11 +255,14 @@ def validate(
     return Result(means, samples, pictures, names)
 
 
-def sample_scores(out: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -> dict:
-    """What a run's validation scores of one scene."""
-    scores = pose_scores(out, truth)
+def sample_scores(
+    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], published: bool = False
+) -> dict:
+    """What a run's validation scores of one scene. published: see `pose_scores`."""
+    scores = pose_scores(out, truth, published)
     if truth["mask"].any():
-        scores |= metrics.depth_errors(out["local_points"][..., 2], truth["depth"], "median")
+        depths = out["local_points"][..., 2], truth["depth"]
+        scores |= metrics.depth_errors(*depths, "median", exact=not published)
     return scores
 
 
@@ -237,13 +289,14 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
     if isinstance(reader, CO3D):  # no other set has masks
         reader.mask_prob = table["mask_prob"]
     samples = data.Guarded(Mixture([reader], [1.0], augment=False).read)
+    published = table.get("published", True)
     rows = []
     positions = range(dist.rank(), table["samples"], dist.world_size())
     for position in tqdm(positions, "table", disable=not dist.is_main(), delay=1):
         watch.at(position, "table")
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
-        rows.append(sample_scores(as_arrays(out), truth_of(batch)))
+        rows.append(sample_scores(as_arrays(out), truth_of(batch, published), published))
     means = summary([row for part in dist.gather(rows) for row in part])
     measures = [it for it in table_measures(any(depth_flags(reader))) if it.name in means]
     if dist.is_main():
@@ -272,37 +325,53 @@ def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list
 
 
 def read_views(
-    reader: Reader, item: int, frames: list[int], width: int, pixel_limit: int = 255_000
+    reader: Reader,
+    item: int,
+    frames: list[int],
+    width: int,
+    pixel_limit: int = 255_000,
+    published: bool = False,
 ) -> dict:
-    """Frames of a sequence as whole images of about this width (0: of at most `pixel_limit`
-    pixels): see `truth_of`; also "intrinsics", and "maps", depth in metres in the files' size.
+    """Frames of a sequence as infer.py shows them to the network, at about this width (0: with at
+    most `pixel_limit` pixels): see `truth_of`. Also "intrinsics"; "maps", depth in metres at the
+    files' resolution; and "labels", how many pixels of the files have depth.
+
+    Frames of another shape than the first are cropped. published: they are squeezed, and
+    skew is ignored.
     """
     views, maps = [], []
+    labels = 0
     for number in frames:
         frame = reader.read(item, number)
+        labels += np.count_nonzero(in_metres(np.asarray(frame.depth), reader.depth_scale))
         depth = reader.depth(np.asarray(frame.depth))
-        maps.append(depth)
-        source = depth.shape[::-1]
         if not views:  # the first frame sets the size of all
+            first, source = depth.shape, depth.shape[::-1]
             size = protocol.size_at(source, width) if width else inference_size(source, pixel_limit)
-        intrinsics = scale_intrinsics(frame.intrinsics, *np.divide(size, source))
-        columns, rows = map(nearest, source, size)
+        seen = window(depth.shape, depth.shape if published else first, size)
+        left, top, right, bottom = seen
+        maps.append(depth[round(top) : round(bottom), round(left) : round(right)])
+        moved = frame.intrinsics - np.array([[0, 0, left], [0, 0, top], [0, 0, 0]])
+        intrinsics = scale_intrinsics(moved, size[0] / (right - left), size[1] / (bottom - top))
+        image = Image.fromarray(frame.image).resize(size, Image.Resampling.LANCZOS, seen)
         view = {
-            "images": np.array(Image.fromarray(frame.image).resize(size, Image.Resampling.LANCZOS)),
-            "depth": depth[rows[:, None], columns],
+            "images": np.array(image),
+            "depth": resize_depth(depth, depth.shape, seen, size),
             "intrinsics": intrinsics.astype(np.float32),
             "poses": frame.pose,
         }
         views.append(view)
     scene = {name: np.stack([view[name] for view in views]) for name in views[0]}
     scene["poses"] = to_float32(scene["poses"])
-    return with_points(scene, maps)
+    return with_points(scene, maps, published) | {"labels": labels}
 
 
-def with_points(scene: dict[str, np.ndarray], maps: list[np.ndarray]) -> dict:
+def with_points(
+    scene: dict[str, np.ndarray], maps: list[np.ndarray], published: bool = True
+) -> dict:
     """Views that have been read and resized, with what `truth_of` adds, and their "maps"."""
     batch = unpack(data.stack([scene | {"has_normals": False}]))
-    return truth_of(batch) | scene | {"maps": maps}
+    return truth_of(batch, published) | scene | {"maps": maps}
 
 
 def find_scene(
@@ -322,6 +391,8 @@ def find_scene(
         known = [value if name in args.conditions else None for name, value in parts.items()]
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
     out = predict_scene(model, truth["images"], dtype, given)
+    if not getattr(args, "benchmark", None) and not np.isfinite(out["camera_poses"]).all():
+        raise ValueError("the network's output is not finite: check the weights, or try --amp off")
     truth["refined"] = settings.refines(settings.of_model(model), args, len(frames))
     if truth["refined"]:
         out = refine((reader.read(item, number).image for number in frames), out)
@@ -338,7 +409,7 @@ def score_sequence(
     if "pose" in args.metrics or args.permutation:
         out, truth = find_scene(model, reader, item, drawn, args, dtype)
         scores["refined"] |= truth["refined"]
-        scores |= pose_scores(out, truth)
+        scores |= pose_scores(out, truth, bool(getattr(args, "benchmark", None)))
         if args.permutation:  # the largest change, relative to the output's largest value
             orders = truth["images"], truth["images"][::-1].copy()
             one, other = (predict_scene(model, images, dtype) for images in orders)
@@ -358,23 +429,41 @@ def score_sequence(
         parts = [part for part in parts if part == "trajectory"]
     if parts or args.pictures:
         out, truth = find_scene(model, reader, item, frames, args, dtype)
-        in_metres = "metric" in out and reader.in_metres(item)
+        is_metric = "metric" in out and reader.in_metres(item)
         scores["refined"] |= truth["refined"]
         scores["frames"] = len(frames)
         for part in parts:
             try:
-                scores |= scores_of(part, out, truth, args, in_metres)
+                scores |= scores_of(part, out, truth, args, is_metric)
             except ValueError as error:
                 tqdm.write(f"{reader.name(item)}: no score for {part}: {error}")
+        if "trajectory" in parts and "rpe_rot_deg" in scores and "ate" not in scores:
+            tqdm.write(
+                f"{reader.name(item)}: the camera only turns: ate and rpe_trans are left out"
+            )
+        if "valid_pixels" in scores and scores["valid_pixels"] < truth.get("labels", 0):
+            lost = f"{100 * (1 - scores['valid_pixels'] / truth['labels']):.3g} % of the depth"
+            tqdm.write(f"{reader.name(item)}: {lost} is left out: {_why_left_out(reader, args)}")
         if args.pictures:
             draw_sequence(args.pictures / reader.name(item).replace("/", "_"), out, truth)
     return scores
 
 
+def _why_left_out(reader: Reader, args: Namespace) -> str:
+    cropped = "cropped off frames of another shape than the first, as in infer.py"
+    limits = [limit for limit in (args.max_depth, reader.z_far) if limit]
+    return f"beyond {min(limits):g} m, or {cropped}" if limits else cropped
+
+
 def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[str, float]:
-    """The scores of one of METRICS. truth: see `read_views`."""
+    """The scores of one of METRICS. truth: see `read_views`. A benchmark's options, and the same
+    on the command line, select the published alignments, which depend on the scene's unit.
+    """
+    published = bool(getattr(args, "benchmark", None))
     if part == "trajectory":
         poses = out["camera_poses"], truth["poses"]
+        if not published and not _has_baseline(truth).any():
+            return {"rpe_rot_deg": metrics.step_errors(*poses)["rpe_rot_deg"]}
         scores = metrics.trajectory_errors(*poses)
         if in_metres:
             scores["metric_ate"] = metrics.trajectory_errors(*poses, with_scale=False)["ate"]
@@ -384,7 +473,10 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
         count = min(len(points), args.max_points or len(points))
         chosen = np.linspace(0, len(points) - 1, count).astype(int)
         pairs = points[chosen], true_points[chosen]
-        scores = metrics.evaluate_reconstruction(*pairs, args.max_distance)
+        if args.max_distance is None:
+            scores = metrics.reconstruction_in_any_unit(*pairs)
+        else:
+            scores = metrics.evaluate_reconstruction(*pairs, args.max_distance)
         return scores | {"point_error": metrics.point_error(points, true_points)}
     maps = truth["maps"]
     views = zip(out["local_points"][..., 2], maps, strict=True)
@@ -392,9 +484,10 @@ def scores_of(part: str, out: dict, truth: dict, args, in_metres: bool) -> dict[
     pairs = [np.concatenate([view.ravel() for view in part]) for part in (depth, maps)]
     limits = args.max_depth, args.clip
     most = getattr(args, "align_pixels", metrics.FITTED)
-    scores = metrics.depth_errors(*pairs, args.align, *limits, args.align_lr, most)
+    exact = args.align_lr is None
+    scores = metrics.depth_errors(*pairs, args.align, *limits, args.align_lr, most, exact)
     if getattr(args, "scale_only", False):
-        errors = metrics.depth_errors(*pairs, "l1_scale", *limits)
+        errors = metrics.depth_errors(*pairs, "l1_scale", *limits, exact=exact)
         scores |= {f"scale_{name}": errors[name] for name in metrics.DEPTH}
     if in_metres:
         errors = metrics.depth_errors(*pairs, "metric")
@@ -446,6 +539,7 @@ def choose_frames(
     """
     rng = np.random.RandomState(protocol.SEED)
     chosen = {}
+    short = cut = 0
     for item in range(len(reader)):
         if len(chosen) == limit:
             break
@@ -455,8 +549,15 @@ def choose_frames(
         if len(frames) >= args.min_frames:
             drawn = rng.permutation(frames)[: args.views].tolist()
             chosen[item] = drawn, frames[:: args.stride][: args.max_frames]
+            cut += len(frames[:: args.stride]) - len(chosen[item][1])
+        elif frames:
+            short += 1
     if not chosen:
         raise ValueError(f"{args.data}: no sequence of {args.min_frames} usable frames")
+    if short and dist.is_main():
+        print(f"{short} sequences of fewer than {args.min_frames} frames are left out")
+    if cut and set(getattr(args, "metrics", METRICS)) != {"pose"} and dist.is_main():
+        print(f"{cut} frames after the first {args.max_frames} are left out (--max_frames)")
     return chosen
 
 
@@ -514,10 +615,16 @@ def main() -> None:
                 drawn, frames = (list(reader.with_poses(item, some)) for some in chosen[item])
                 if min(len(drawn), len(frames)) < 2:
                     raise
-                tqdm.write(f"{reader.name(item)}: frames whose pose is not finite are left out")
+                lost = len({*chosen[item][0], *chosen[item][1]} - {*drawn, *frames})
+                tqdm.write(
+                    f"{reader.name(item)}: {lost} frames whose pose is not finite are left out"
+                )
                 return score_sequence(model, reader, item, drawn, frames, options, dtype)
 
     rows, problems = score_all(items, score)
+    if rows and not any(_lines(summary(list(rows.values())))):
+        remedy = "the lines above say why; --metrics pose needs only two posed frames"
+        raise ValueError(f"{args.data}: no score of --metrics {' '.join(args.metrics)}: {remedy}")
     compared = None
     if benchmark and rows:
         needed = [FIRST_SCORE[part] for part in args.metrics]
@@ -540,6 +647,16 @@ def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]
     return rows, [line for part in dist.gather(problems) for line in part]
 
 
+def _lines(result: dict[str, float]) -> list[str]:
+    """The table of a `summary`."""
+    lines = []
+    for title, names in PRINTED.items():
+        known = [name for name in names if math.isfinite(result.get(name, math.nan))]
+        if known:
+            lines.append(f"{title:12}" + "  ".join(f"{name} {result[name]:.4g}" for name in known))
+    return lines
+
+
 def report(
     rows: dict[str, dict],
     problems: list[str],
@@ -559,10 +676,8 @@ def report(
     if dist.is_main() and rows:
         result = total(list(rows.values()))
         print(f"{len(rows)} {kind}s")
-        for title, names in PRINTED.items():
-            known = [f"{name} {result[name]:.4g}" for name in names if name in result]
-            if known:
-                print(f"{title:12}{'  '.join(known)}")
+        for line in filter(None, [*_lines(result), _about_baselines(result)]):
+            print(line)
         if any(refined.values()):
             print("refined by OpenCV; --no-refine: the network alone")
         if out:
@@ -628,10 +743,16 @@ def parse_arguments() -> Namespace:
     add("--views", type=at_least_two, default=10, help="poses: views sampled from each sequence")
     add("--stride", type=count, default=1, help="points and depth: use every STRIDE-th frame")
     add("--max_frames", type=count, default=200, help="points and depth: use at most MAX_FRAMES")
-    add("--max_distance", type=float, default=0.1, help="points: of ICP matches; DTU: 100")
+    words = (
+        "points: of ICP matches, in the data's unit; default: a tenth of the true points' spread"
+    )
+    add("--max_distance", type=float, help=words)
     add("--max_points", type=config.number(int, 3), help="points: use at most so many")
     add("--align", default="l1_scale_shift", choices=ALIGNMENTS, help="depth: fit to ground truth")
-    add("--align_lr", type=float, default=1e-4, help="depth: step of l1_scale_shift; NYU-v2: 1e-3")
+    words = (
+        "depth: fit by Adam with this step, as officially (1e-4; NYU-v2: 1e-3); default: exactly"
+    )
+    add("--align_lr", type=float, help=words)
     words = "depth: fit scale and shift on at most so many pixels; 0: on all"
     add("--align_pixels", type=config.number(int, 0), default=metrics.FITTED, help=words)
     add("--scale_only", action="store_true", help="depth: also score it after l1_scale")

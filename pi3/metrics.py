@@ -1,6 +1,8 @@
 """Measures of relative poses, trajectories, reconstructed points and depth.
 
 The protocols are those of arXiv 2507.13347, section 4. Float64, but for the alignment of depth.
+They assume moving cameras and scenes of a room's size in metres. For other data there are
+`has_baseline`, `reconstruction_in_any_unit` and the argument `exact` of `depth_errors`.
 """
 
 import math
@@ -8,11 +10,14 @@ import math
 import numpy as np
 import torch
 from torch import Tensor
+from scipy.optimize import minimize_scalar
 from scipy.spatial import cKDTree
 
 THRESHOLDS = (5, 15, 30)  # degrees
 DEPTH = ("abs_rel", "sq_rel", "rmse", "log_rmse", "delta1", "delta2", "delta3")
 FITTED = 1_000_000  # pixels that scale and shift are fitted on, at most
+_PARALLAX = 1e-3  # baseline over distance: half a pixel at a focal length of 500
+_ROUNDING = 4e-6  # of a position in float32 or in a text file, relative to its coordinates
 
 
 def relative_pose_errors(pred: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -39,6 +44,16 @@ def motion_errors(pred: np.ndarray, truth: np.ndarray) -> tuple[np.ndarray, np.n
     cosine = (unit(pred[:, :3, 3]) * unit(truth[:, :3, 3])).sum(1)
     translation = np.arccos(np.sqrt(1 - np.clip(1 - cosine**2, 1e-15, 1)))
     return np.degrees(rotation), np.degrees(translation)
+
+
+def has_baseline(poses: np.ndarray, distance: float = 0.0) -> np.ndarray:
+    """Which of the pairs (n,) of `motions` have a direction of translation. poses: camera-to-world
+    (N, 4, 4). distance: from the cameras to the scene; 0 if it is unknown.
+    """
+    places = poses[:, :3, 3].astype(np.float64)
+    first, second = np.triu_indices(len(places), 1)
+    least = max(_PARALLAX * distance, _ROUNDING * np.abs(places).max())
+    return np.linalg.norm(places[second] - places[first], axis=1) > least
 
 
 def pose_accuracy(
@@ -97,16 +112,19 @@ def trajectory_errors(
     """
     truth = truth.astype(np.float64)
     pred = align_poses(pred, *umeyama(pred[:, :3, 3], truth[:, :3, 3], with_scale))
+    ate = rms(np.linalg.norm(pred[:, :3, 3] - truth[:, :3, 3], axis=1))
+    return {"ate": ate} | step_errors(pred, truth)
+
+
+def step_errors(pred: np.ndarray, truth: np.ndarray) -> dict[str, float]:
+    """rpe_trans and rpe_rot_deg of `trajectory_errors`, without any alignment."""
+    pred, truth = pred.astype(np.float64), truth.astype(np.float64)
     steps = np.linalg.inv(pred[:-1]) @ pred[1:]
     true_steps = np.linalg.inv(truth[:-1]) @ truth[1:]
     errors = np.linalg.inv(true_steps) @ steps
     cosine = (np.trace(errors[:, :3, :3], axis1=1, axis2=2) - 1) / 2
     angle = np.degrees(np.arccos(np.clip(cosine, -1, 1)))
-    return {
-        "ate": rms(np.linalg.norm(pred[:, :3, 3] - truth[:, :3, 3], axis=1)),
-        "rpe_trans": rms(np.linalg.norm(errors[:, :3, 3], axis=1)),
-        "rpe_rot_deg": rms(angle),
-    }
+    return {"rpe_trans": rms(np.linalg.norm(errors[:, :3, 3], axis=1)), "rpe_rot_deg": rms(angle)}
 
 
 def rms(values: np.ndarray) -> float:
@@ -190,6 +208,20 @@ def evaluate_reconstruction(
     return reconstruction_errors(pred, truth, estimate_normals(pred), estimate_normals(truth))
 
 
+def reconstruction_in_any_unit(
+    pred: np.ndarray, truth: np.ndarray, share: float = 0.1
+) -> dict[str, float]:
+    """`evaluate_reconstruction`, where ICP reaches this share of the true points' mean distance
+    from their centre. Distances are returned in the unit of the ground truth.
+    """
+    if len(truth) < 3 or not np.ptp(truth, axis=0).any():
+        raise ValueError("it needs at least 3 true points that do not coincide")
+    truth = truth - truth.mean(0, dtype=np.float64)
+    spread = float(np.linalg.norm(truth, axis=1).mean())
+    errors = evaluate_reconstruction(pred, truth / spread, share)
+    return errors | {name: spread * errors[name] for name in ("acc", "acc_med", "comp", "comp_med")}
+
+
 def point_error(pred: np.ndarray, truth: np.ndarray, most: int = 20_000) -> float:
     """Mean distance of corresponding points (n, 3) after the best similarity, relative to the
     spread of the true ones; NaN where there is no similarity. At most `most` points count.
@@ -257,6 +289,24 @@ def adam_scale_shift(
     return float(x[0]), float(x[1])
 
 
+def _least_absolute(
+    pred: np.ndarray, truth: np.ndarray, with_shift: bool, most: int
+) -> tuple[float, float]:
+    """The scale, not negative, and the shift with the least absolute error, on at most `most`
+    values. The best shift for a scale is a median, and what remains is convex in the scale.
+    """
+    step = math.ceil(len(truth) / most) if most else 1
+    pred, truth = pred[::step], truth[::step]
+    shift_of = lambda values: float(np.median(values)) if with_shift else 0.0
+    cost = lambda values: float(np.abs(values - shift_of(values)).mean())
+    scale = 0.0
+    if cost(pred) > 0:
+        unit = cost(truth) / cost(pred)  # beyond twice this, a scale of 0 would fit better
+        remaining = lambda factor: cost(truth - factor * unit * pred)
+        scale = unit * float(minimize_scalar(remaining, bounds=(0, 2), options={"xatol": 1e-8}).x)
+    return scale, shift_of(truth - scale * pred)
+
+
 def depth_errors(
     pred: np.ndarray,
     truth: np.ndarray,
@@ -265,19 +315,25 @@ def depth_errors(
     clip: float | None = None,
     lr: float = 1e-4,
     most: int = FITTED,
+    exact: bool = False,
 ) -> dict[str, float]:
     """Errors of depth maps of equal shape after one alignment, over pixels with 0 < truth <
     max_depth: `DEPTH` and valid_pixels, their number. clip: upper bound of the aligned prediction.
-    lr, most: see `align_depth`. ValueError without a valid pixel.
+    lr, most: see `align_depth`. exact: solve the l1 alignments exactly, so that no relative error
+    depends on the unit. ValueError without a valid pixel.
     """
     valid = (truth > 0) & (truth < (max_depth or math.inf))
     if not valid.any():
         raise ValueError("no valid depth")
     pred = pred[valid].astype(np.float64)
     truth = truth[valid].astype(np.float64)
-    scale, shift = align_depth(pred, truth, method, lr, most)
+    if exact and method in ("l1_scale", "l1_scale_shift"):
+        scale, shift = _least_absolute(pred, truth, method == "l1_scale_shift", most)
+    else:
+        scale, shift = align_depth(pred, truth, method, lr, most)
     pred = np.minimum(scale * pred + shift, clip or math.inf)
-    in_front = np.maximum(pred, 1e-5)  # what lies behind the camera is wrong at any threshold
+    nearest = 1e-5 * (truth.min() if exact else 1.0)
+    in_front = np.maximum(pred, nearest)  # what lies behind the camera is wrong at any threshold
     ratio = np.maximum(in_front / truth, truth / in_front)
     error = pred - truth
     return {

@@ -21,9 +21,12 @@ DEFAULTS = {"refine": False, "edge": "depth_normal"}  # of weights that store no
 _NAMES = 1000  # of sequences, by which a held-out set is recognised
 
 
-def of_run(cfg: Config, saved: Saved | None, held_out: dict[str, Mixture]) -> dict[str, Any]:
+def of_run(
+    cfg: Config, saved: Saved | None, held_out: dict[str, Mixture], published: bool = True
+) -> dict[str, Any]:
     """The settings that a run stores: those of the weights that it starts or resumes from, and
-    under "table" what eval.py needs to score the samples of its validation again.
+    under "table" what eval.py needs to score the samples of its validation again. published: see
+    `eval.validate`.
     """
     about = {}
     if saved is not None:
@@ -41,6 +44,7 @@ def of_run(cfg: Config, saved: Saved | None, held_out: dict[str, Mixture]) -> di
             "z_far": reader.z_far,
             "mask_prob": reader.mask_prob,
         }
+        table |= {} if published else {"published": False}
         found.setdefault("table", []).append(table)
     return found
 

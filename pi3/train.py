@@ -102,7 +102,8 @@ def main() -> None:
     warn_if_frozen(cfg, model.encoder, log.text)
     state = build_state(model, cfg, log)
     state.config = stored_config(cfg)
-    state.inference = settings.of_run(cfg, run.saved, sets.held_out)
+    published = run.first_format < 7  # such a run keeps the measure that it began with
+    state.inference = settings.of_run(cfg, run.saved, sets.held_out, published)
     state.teacher = teacher
 
     # Resume
@@ -119,7 +120,7 @@ def main() -> None:
     run.start(state, last_step, Parts(PARTS))
     if run.is_new:
         preserve.write_teacher(state, checkpoints)
-    validation = _build_validation(sets, cfg, state, checkpoints, ready)
+    validation = _build_validation(sets, cfg, state, checkpoints, ready, published)
     model.train()
     optional = [*CONDITIONS, *preserve.preserved_heads(cfg)]
     unused = UnusedHeads(model, log.text, optional, _CLIPPED.format(cfg.clip_loss))
@@ -214,8 +215,10 @@ def _batch_preparer(cfg, device: torch.device):
     return lambda batch: prepare(batch, cfg, segformer)
 
 
-def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, ready):
-    """What scores the sequences that are held out. ready: see `train_step`."""
+def _build_validation(
+    sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, ready, published: bool = True
+):
+    """What scores the held-out sequences. ready: see `train_step`. published: see `validate`."""
     if not sets.held_out:
         return NoValidation(cfg, state.log)
     has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
@@ -230,7 +233,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         checkpoints,
         measures,
         own=sets.held_out,
-        score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources),
+        score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources, published),
         reference=sets.reference_source(),
         columns=["views", "ground truth", "depth"],
         note=settings.table_note(state.inference, cfg),

@@ -214,7 +214,8 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     words = ["--data", name, "--no_check", "--metrics", "depth", "--align", "median"]
     script("pi3/eval.py", "--checkpoint", "small", *words, "--out", tmp_path / "scores.json")
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
-    depths = [depth[10:-10] if n % 2 else depth for n, (_, depth, _) in enumerate(walk(8)[:4])]
+    cropped = np.s_[10:-10, 13:-13]  # to the first frame's aspect ratio, as in infer.py
+    depths = [depth[cropped] if n % 2 else depth for n, (_, depth, _) in enumerate(walk(8)[:4])]
     assert scores["valid_pixels"] == sum((depth > 0).sum() for depth in depths)
 
 
