@@ -39,6 +39,7 @@ from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .dataset import StereoSet
+from .disparity_range import limit_of
 from .draw import draw_disparity, draw_error
 from .metrics import metrics, summary
 from .model import FoundationStereo, match
@@ -104,6 +105,21 @@ def with_further(run: Method, further: dict) -> Method:
     return partial(run, further=further) if "further" in signature(run).parameters else run
 
 
+def load_with_range(
+    name: str, device: torch.device | str, max_disp: int | None
+) -> FoundationStereo:
+    """`load_model` with the range of --max_disp. Warns if the weights were trained for less."""
+    model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
+    trained = getattr(model, "trained_max_disp", model.max_disp)
+    if model.max_disp > trained and dist.is_main():
+        fault = (
+            f"--max_disp {max_disp} exceeds the {trained} px that these weights were trained for"
+        )
+        remedy = "leave it out; a smaller --scale reaches larger disparities"
+        print(f"WARNING: {fault}, which can make all disparities worse: {remedy}")
+    return model
+
+
 def choose_scale(
     model: FoundationStereo,
     size: tuple[int, int],
@@ -160,13 +176,16 @@ def score(
     bar: bool = False,
     write: Callable | None = None,
     root: str | None = None,
+    reach: float = math.inf,
 ) -> dict:
     """Metrics of a method over pairs, which the ranks share: those of `metrics.summary`, "seconds"
-    for a pair, "per_pair", a row for each with ground truth, and "unreadable", {name: reason}.
+    for a pair, "per_pair", a row for each with ground truth, "unreadable", {name: reason}, and
+    "labels": how many are "known", "too_large" and "occluded".
     A method with an argument `further` gets the further keys of each pair.
 
     mask: noc: only what both cameras see, where a set has such a mask. write(pair, left, truth,
     disparity): called for each pair of this rank. root: of the set, to wait for if it disappears.
+    reach: the largest disparity that the method can find; rows count the labels "beyond_reach".
     """
 
     def read(pair: Pair) -> tuple[np.ndarray, ...]:
@@ -179,6 +198,7 @@ def score(
         return left, right, truth, counts
 
     rows, unreadable = [], {}
+    labels = dict.fromkeys(("known", "too_large", "occluded"), 0)
     seconds = 0.0
     mine = pairs[dist.rank() :: dist.world_size()]
     for number, pair in enumerate(tqdm(mine, desc="evaluate", unit="pair", disable=not bar)):
@@ -188,6 +208,10 @@ def score(
         except (ValueError, OSError) as error:
             unreadable[pair.name] = str(error)
             continue
+        known, too_large = int((truth > 0).sum()), int((truth >= max_disparity).sum())
+        labels["known"] += known
+        labels["too_large"] += too_large
+        labels["occluded"] += known - too_large - int(counts.sum())
         if not counts.any():
             continue
         maps, others = read_further(pair)
@@ -195,6 +219,8 @@ def score(
         disparity = with_further(run, maps | others)(left, right, truth)
         seconds += time.perf_counter() - start
         row = {"pair": pair.name, "largest_disparity": float(truth[counts].max())}
+        if reach < math.inf:
+            row["beyond_reach"] = int((truth[counts] >= reach).sum())
         disparity, truth = disparity - pair.x_offset, truth - pair.x_offset
         if write:
             write(pair, left, truth, disparity)
@@ -204,14 +230,16 @@ def score(
     seconds /= max(len(rows), 1)
     rows = [row for part in dist.gather(rows) for row in part]
     unreadable = dict(item for part in dist.gather(unreadable) for item in part.items())
-    return summary(rows) | {"seconds": seconds, "per_pair": rows, "unreadable": unreadable}
+    about = {"seconds": seconds, "per_pair": rows, "unreadable": unreadable}
+    labels = {name: int(count) for name, count in dist.all_sum(labels).items()}
+    return summary(rows) | about | {"labels": labels}
 
 
 def validate(
     run: Method, sets: list[StereoSet], cfg, drawn: int = 0, say: Callable[[str], None] = print
 ) -> Result:
     """Scores of a method on the validation sets, with pictures of some pairs of the first one."""
-    limit = cfg.data.max_disparity or cfg.model.max_disp
+    limit = limit_of(cfg)
     first = sets[0].pairs[: cfg.val.pairs]
     rows = {first[place].left: row for row, place in enumerate(chosen(len(first), drawn))}
     result = Result({}, {}, {})
@@ -247,7 +275,7 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
     shared = ["--no-refine"] if stored["refine"] else []
     if stored["iters"] != cfg.val.iters:
         shared.append(f"--iters {cfg.val.iters}")
-    shared += ["--scale 1", f"--max_disparity {cfg.data.max_disparity or cfg.model.max_disp:g}"]
+    shared += ["--scale 1", f"--max_disparity {limit_of(cfg):g}"]
     commands = {}
     for source in sets:
         options = list(shared)
@@ -277,8 +305,36 @@ def table(results: dict[str, dict], mean: str) -> str:
     lines = [f"{mean:28}" + "".join(f"{column:>10}" for column in COLUMNS)]
     for name, result in results.items():
         values = [f"{result[mean][column]:10.3f}" for column in COLUMNS]
-        lines.append(f"{name[:28]:28}" + "".join(values))
+        lines.append(f"{name[:28]:28}" + "".join(values).replace("nan", "  -"))
     return "\n".join(lines)
+
+
+def _about_labels(scored: dict, pairs: int, max_disparity: float) -> list[str]:
+    """Lines about the labels and pairs that `score` has left out."""
+    lines = []
+    labels = scored["labels"]
+    beyond = f"{max_disparity:g} px or more; a larger --max_disparity scores them"
+    for kind, why in (("too_large", beyond), ("occluded", "occluded; --mask all scores them")):
+        if labels[kind]:
+            share = 100 * labels[kind] / labels["known"]
+            lines.append(f"{share:.3g} % of the labels are left out: they are {why}")
+    if empty := pairs - scored["images"] - len(scored["unreadable"]):
+        lines.append(f"{empty} of {pairs} pairs are left out: they have no label that counts")
+    return lines
+
+
+def _about_range(scored: dict, searched: int, scale: float | None) -> str:
+    """A line if labels exceed the range that the network searches at its own size, or else ""."""
+    largest = max(row["largest_disparity"] for row in scored["per_pair"])
+    if largest * (scale or 1) <= searched:
+        return ""
+    reach = f"disparities go up to {largest:.0f} px, and the network searches up to {searched}"
+    if not scale:
+        return f"{reach}: each pair runs at a size that suits it, as in infer.py; --scale sets one"
+    share = 100 * sum(row["beyond_reach"] for row in scored["per_pair"]) / scored["pixels"]
+    beyond = f"at --scale {scale:g}, {share:.3g} % of the scored labels are out of its reach"
+    fitting = max(0.01, math.floor(100 * searched / largest) / 100)
+    return f"WARNING: {reach}: {beyond}: use --scale {fitting:g}, or leave --scale out"
 
 
 def add_network_options(add: Callable) -> None:
@@ -378,9 +434,8 @@ def main() -> None:
     if args.baselines:
         methods["best constant"] = baselines.constant
         methods["SGBM (OpenCV)"] = baselines.sgbm
-    changes = {"max_disp": args.max_disp} if args.max_disp else {}
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    model = load_model(args.checkpoint, "cpu" if dtype else device, **changes)
+    model = load_with_range(args.checkpoint, "cpu" if dtype else device, args.max_disp)
     if dtype:
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
@@ -389,17 +444,26 @@ def main() -> None:
         print(line)
     run = predictor(model, args.iters, dtype, bool(args.hiera), args.scale, args.refine)
     methods[Path(args.checkpoint).stem] = run
+    searched = model.max_disp * (2 if args.hiera else 1)
     results = {}
     for name, method in methods.items():
-        results[name] = score(method, pairs, mask, max_disparity, bar=dist.is_main())
+        reach = searched / args.scale if args.scale and method is run else math.inf
+        results[name] = score(method, pairs, mask, max_disparity, bar=dist.is_main(), reach=reach)
         results[name]["refined"] = method is run and args.refine
     last = results[name]
     compared = score_benchmark(benchmark, last, run, pairs, max_disparity) if benchmark else None
     if not dist.is_main():
         return
 
+    left_out = _about_labels(last, len(pairs), max_disparity)
     if not last["images"]:
-        raise ValueError(f"{args.data}: no pair with known disparities below {max_disparity:g} px")
+        fault = f"no pair with known disparities below {max_disparity:g} px"
+        raise ValueError(f"{args.data}: {'; '.join([fault, *left_out[:1]])}")
+    wrong = [row["pair"] for row in last["per_pair"] if not math.isfinite(row["epe"])]
+    not_finite = f"the disparities of {len(wrong)} pairs are not finite, so epe is undefined"
+    not_finite += ": check the weights, or try --amp off"
+    if len(wrong) == last["images"]:
+        raise ValueError(f"{args.checkpoint}: {not_finite}")
     print(f"\n{table(results, 'per_image')}\n\n{table(results, 'per_pixel')}\n")
     each = f"{last['images']} pairs, {last['seconds']:.2f} s each"
     if args.dataset == "auto":
@@ -411,12 +475,10 @@ def main() -> None:
     if mask == "noc":
         lacking = sum(not pair.mask for pair in pairs if pair.name not in last["unreadable"])
         print(f"mask noc; of {lacking} pairs, which have no such mask, all pixels count")
-    largest = max(row["largest_disparity"] for row in last["per_pair"])
-    if largest * (args.scale or 1) > model.max_disp:
-        reach = f"disparities go up to {largest:.0f} px, and the network searches up to"
-        remedy = "each pair runs at a size that suits it, as in infer.py; --scale sets one"
-        remedy = "WARNING: try --max_disp" if args.scale else remedy
-        print(f"{reach} {model.max_disp}: {remedy}")
+    if wrong:
+        print(f"WARNING: {not_finite}")
+    for line in filter(None, [*left_out, _about_range(last, searched, args.scale)]):
+        print(line)
     if args.out:
         rows = []
         for name, result in results.items():

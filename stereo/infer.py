@@ -44,7 +44,7 @@ from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise, tell_weights
 
 from . import baselines
-from .eval import add_network_options, choose_scale, choose_settings, predictor
+from .eval import add_network_options, choose_scale, choose_settings, load_with_range, predictor
 from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
@@ -53,7 +53,7 @@ from .labels import write_labels
 from .model import FoundationStereo
 from .readers import read_views, spread
 from .results import Scene, check_outputs, write_pair
-from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights, stored_settings
+from .weights import NETWORKS, QUALITY, file_of, round_weights, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view
 _MATCHED = 3  # pairs of a folder that SIFT checks, where it need not choose each one's scale
@@ -235,9 +235,8 @@ def _open_model(
     args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None
 ) -> FoundationStereo | OnnxStereo:
     if args.onnx:
-        return OnnxStereo(args.onnx)
-    changes = {"max_disp": args.max_disp} if args.max_disp else {}
-    model = load_model(args.checkpoint, "cpu" if dtype else device, **changes)
+        return OnnxStereo(args.onnx, args.device)
+    model = load_with_range(args.checkpoint, "cpu" if dtype else device, args.max_disp)
     if dtype:
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
@@ -278,6 +277,9 @@ def _check_matches(
 ) -> float:
     """How many pixels apart SIFT's matches lie at most. warnings: gets what they speak against."""
     points = find_points(left, right)
+    if turn := points.turn_needed(x_offset):
+        warnings.append(f"the disparities will be wrong: {turn}")
+        return 0.0
     lowest, farthest = points.reach()
     if not points.are_rectified():
         wrong = "the disparities will be wrong: rectify the pair first"

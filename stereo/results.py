@@ -44,7 +44,8 @@ def check_outputs(
     results.check(items)
     least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes of a pixel
     likely = 5 + (4 + 15 * bool(args.get_pc)) * bool(args.intrinsics)
-    results.check_space(items, least * pixels, likely * pixels, "use --get_pc 0 or --format png")
+    remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
+    results.check_space(items, least * pixels, likely * pixels, remedy)
     written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
     if args.labels:
         labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
@@ -70,19 +71,24 @@ def write_pair(
     """
     base = (folder or args.out) / name
     base.parent.mkdir(parents=True, exist_ok=True)
-    visible = np.arange(left.shape[1], dtype=np.float32) >= disparity
+    match = np.arange(left.shape[1], dtype=np.float32) - disparity  # its column in the right view
+    visible = (match >= 0) & (match <= left.shape[1] - 1)
     if args.format == "npz":
         np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
     elif args.format == "png":
-        if disparity.max() >= 256:
-            cut = "PNG files store disparities up to 256 px, larger ones are cut off"
-            say(f"WARNING: {name}: {cut}: use --format pfm")
-        write_png16(f"{base}.png", encode_kitti(disparity), level=1)
+        for fault in _beyond_png(disparity):
+            say(f"WARNING: {name}: {fault}: use --format pfm or npz")
+        codes = encode_kitti(disparity)
+        codes[disparity == 0] = 1  # the nearest code that does not mean unknown
+        write_png16(f"{base}.png", codes, level=1)
     else:
         Path(f"{base}.pfm").write_bytes(encode_pfm(disparity))
+    finite = disparity[np.isfinite(disparity)]
     low, high = disparity_limits(disparity)
+    if (finite < 0).any():
+        low, high = np.percentile(finite, (1, 99))
     values = [f"{value:.3g} px" for value in np.linspace(high, low, 5)]
-    preview = colorize(np.where(disparity > 0, disparity, np.nan), low, high)
+    preview = colorize(np.where(disparity != 0, disparity, np.nan), low, high)
     write_image(f"{base}_disparity.jpg", sheet({name: left, "disparity": preview}, 2, values))
     say(f"{base}.{args.format}: disparities up to {np.percentile(disparity, 99):.1f} px")
     if camera is None:
@@ -101,6 +107,8 @@ def write_pair(
         left_out.append(f"{far.size} {beyond}: raise --z_far to keep them")
     if args.remove_invisible and not visible.all():
         left_out.append(f"{(~visible).sum()} outside the right view (--remove_invisible)")
+    if behind := np.count_nonzero(visible & (depth <= 0)):
+        left_out.append(f"{behind} without depth, as disparity + doffs is not positive")
     if args.denoise_cloud:
         kept = _has_neighbours(points, args.denoise_nb_points, args.denoise_radius)
         points, colours = points[kept], colours[kept]
@@ -110,6 +118,18 @@ def write_pair(
         reasons = f"; left out: {'; '.join(left_out)}" if left_out else ""
         say(f"{base}.ply: {len(points)} points{reasons}")
     return points, colours, [np.eye(4)]
+
+
+def _beyond_png(disparity: np.ndarray) -> list[str]:
+    """What a 16-bit PNG loses of these disparities."""
+    faults = []
+    if share := np.mean(disparity >= 256):
+        larger = f"larger ones are cut off ({100 * share:.3g} % of the pixels)"
+        faults.append(f"PNG files store disparities up to 256 px, {larger}")
+    if share := np.mean(disparity < 0):
+        unknown = f"{100 * share:.3g} % of the pixels become 0, which means unknown"
+        faults.append(f"PNG files store no negative disparities, so {unknown}")
+    return faults
 
 
 def _has_neighbours(points: np.ndarray, count: int, radius: float) -> np.ndarray:

@@ -71,7 +71,9 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
     file lies a cfg.yaml with the model's arguments. changes: arguments in their place.
     """
     weights, about = read_network(name)
-    model = FoundationStereo(**arguments_of(weights, about, file_of(name)) | changes)
+    arguments = arguments_of(weights, about, file_of(name))
+    model = FoundationStereo(**arguments | changes)
+    model.trained_max_disp = (FoundationStereo.__init__.__kwdefaults__ | arguments)["max_disp"]
     load_weights(model, weights, name)
     model.inference_settings = about.get("inference", {})
     return model.to(device).eval()

@@ -66,6 +66,20 @@ class Points(NamedTuple):
     def are_rectified(self) -> bool:
         return self.rows < ROWS * self.precision
 
+    def turn_needed(self, x_offset: int = 0) -> str:
+        """For cameras above each other, how to make the pair a horizontal one; else "".
+        x_offset: by which the right image was moved.
+        """
+        down = self.left[:, 1] - self.right[:, 1]
+        x, y = np.abs(self.disparities() - x_offset), np.abs(down)
+        vertical = (y > 2 * self.precision) & (x < 0.25 * y)
+        horizontal = (x > 2 * self.precision) & (y < 0.25 * x)
+        if vertical.sum() <= max(0.25 * len(y), 3 * horizontal.sum()):
+            return ""
+        way = "counterclockwise" if np.median(down[vertical]) > 0 else "clockwise"
+        rows = f"matches lie {np.median(y[vertical]):.0f} rows apart, as in a vertical pair"
+        return f"{rows}: turn both images by 90 degrees {way}"
+
 
 class Result(NamedTuple):
     """A reading of a file of disparities."""
@@ -113,7 +127,8 @@ def off_rows(
     left: np.ndarray, right: np.ndarray, size: tuple[int, int], precision: float = 1.0
 ) -> tuple[float, float]:
     """`rows` and `bend` of matches (N, 2) in images (height, width). Wrong matches do not count,
-    and both are 0 unless they explain a good part of the differences between rows.
+    and both are 0 unless they explain a good part of the differences between rows, or hardly any
+    match is on its row.
     """
     if not len(left):
         return 0.0, 0.0
@@ -128,7 +143,8 @@ def off_rows(
     residuals = np.abs(wrong(by))
     limit = 2 * precision
     if residuals.clip(max=limit).mean() > 0.7 * np.abs(rows).clip(max=limit).mean():
-        return 0.0, 0.0
+        is_off = (np.abs(rows) < limit).mean() < 0.1  # by depth, if one camera is higher
+        return float(np.median(np.abs(rows))) if is_off else 0.0, 0.0
     near = residuals < limit
     total, bend = np.percentile(np.abs([causes @ by, bent * by[3]])[:, near], 90, axis=1)
     scatter = np.percentile(residuals[near], 75)
@@ -144,6 +160,8 @@ def check(
     points = find_points(left, right, width)
     if not len(points.left):
         return Result(fault=unlike(left, right))
+    if turn := points.turn_needed():
+        return Result(fault=f"the pair is not rectified: {turn}, and their disparities too")
     if abs(points.bend) > BENT:
         return Result(fault="lens distortion is left in the images")
     if not points.are_rectified():
