@@ -10,7 +10,7 @@ import json
 import math
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -23,6 +23,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.eval", __file__)
 
+import cv2
 import numpy as np
 import torch
 from torch import Tensor
@@ -47,13 +48,14 @@ from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
 from .agreement import check_set
-from .augment import evaluation_sample
+from .augment import draw_view, evaluation_sample
 from .baselines import constant_plane, load_baseline
 from .draw import held_out_row
 from .inputs import further_inputs, input_keys_of
 from .instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
+from .nets.geometry import depth_to_points
 from .readers import read_index, read_instance, unit_of
 from .weights import file_of, load_model, round_weights, tell_tokens
 
@@ -78,6 +80,11 @@ KEYS = {
     "negative_depth_passes": False,  # see `compute_metrics`
 }
 WITHOUT_MEANING = ("include_normal", "depth_to_normal", "depth_interpolation")  # in published files
+_UNDEFINED = {  # why an image may lack a score
+    "normal": "their depth is too sparse for normals",
+    "boundary": "their ground truth has no occlusion edge",
+}
+_SAME_VIEW = 0.05  # of a side: a view whose corners are no farther from the image's stands for it
 PROTOCOL = (
     "alignments: weighted L1 on 64 x 64 samples of the valid pixels, by 1 / depth or 1 / distance; "
     "disparity: least squares on all pixels; means over images, then over sets; no mask applied"
@@ -88,10 +95,11 @@ PROTOCOL = (
 Method = Callable[[np.ndarray, Tensor | None], dict[str, Tensor]]
 
 
-def open_set(entry: dict, way_out: str = "") -> dict:
+def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
     """An evaluation set with all KEYS, and "images", [(number, name)]. way_out: how to score it
     anyway, for the ValueError if its depth is proven wrong; "": do not check. The published
-    benchmarks, which are known by their names, are not checked.
+    benchmarks, which are known by their names, are not checked, and always get the `published`
+    views and measures: see `read_sample` and `compute_metrics`.
     """
     for key in entry:
         if key not in (*KEYS, *WITHOUT_MEANING):
@@ -106,10 +114,11 @@ def open_set(entry: dict, way_out: str = "") -> dict:
         entry["opened"] = instances
     entry["name"] = entry["name"] or instances.name
     names = instances.names(entry["split"])[:: entry["subset"]]
-    if way_out and entry["name"] not in config.read(PUBLISHED):
+    is_benchmark = entry["name"] in config.read(PUBLISHED)
+    if way_out and not is_benchmark:
         warn = partial(print, f"{entry['name']}:") if dist.is_main() else None
         check_set(instances, names, entry["depth"], entry["depth_unit"], way_out, warn)
-    return entry | {"images": list(enumerate(names))}
+    return entry | {"images": list(enumerate(names)), "published": published or is_benchmark}
 
 
 def instances_of(entry: dict) -> Instances:
@@ -133,14 +142,17 @@ def reference_set(cfg, log: Logger) -> list[dict]:
     return replay.reference_set(cfg, log, *reference_source()) or []
 
 
-def open_held_out(cfg, check: bool) -> list[dict]:
-    """The sets of `val.datasets`; a null path means the first training set, with its unit."""
+def open_held_out(cfg, check: bool, published: bool = True) -> list[dict]:
+    """The sets of `val.datasets`; a null path means the first training set, with its unit.
+    published: see `open_set`; runs that began before 0.12 keep those views and measures.
+    """
     sets = []
     for entry in cfg.val.datasets or []:
         if "path" in entry and entry["path"] is None:
             trained = cfg.data.datasets[0]
             entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
-        sets.append(open_set(entry, "--data.check false scores it anyway" if check else ""))
+        way_out = "--data.check false scores it anyway" if check else ""
+        sets.append(open_set(entry, way_out, published))
     if len({entry["name"] for entry in sets}) < len(sets):
         raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
     return sets
@@ -207,18 +219,59 @@ def typed_keys(args: argparse.Namespace) -> dict:
 
 
 def read_sample(entry: dict, image: str, rng: np.random.Generator | None = None) -> dict:
-    """What `augment.evaluation_sample` makes of an image of a set, its maps as tensors."""
+    """What `augment.evaluation_sample` makes of an image of a set, its maps as tensors, and
+    "unscored", the share of the image's labels that it lacks.
+
+    The published view has square pixels and a centred principal point. Where that is far from the
+    image, other sets get the image itself, as infer.py does, unless they ask for a size or a crop.
+    """
     instance = instances_of(entry).read(image, entry["include_segmentation"])
     height, width = instance["image"].shape[:2]
     keys = ("drop_max_depth", "max_segments", "min_seg_area", "center_augmentation")
     options = {key: entry[key] for key in keys}
     options["depth_unit"] = unit_of(instance, entry["depth_unit"])
     size = (entry["width"] or width, entry["height"] or height)
-    sample = evaluation_sample(instance, *size, **options, rng=rng)
+    published = entry.get("published", True)
+    K = instance["intrinsics"]
+    covered, moved = _view_in_image(K, size[0] / size[1])
+    if moved > _SAME_VIEW and not (published or entry["width"] or rng):
+        centred = np.array([[1, 0, 0.5], [0, width / height, 0.5], [0, 0, 1]], np.float32)
+        sample = evaluation_sample(instance | {"intrinsics": centred}, *size, **options)
+        points = depth_to_points(torch.from_numpy(sample["depth"]), torch.from_numpy(K).float())
+        sample |= {"points": points.numpy(), "intrinsics": K.astype(np.float32)}
+        covered = None
+    else:
+        sample = evaluation_sample(instance, *size, **options, rng=rng)
+    if not rng:
+        sample["unscored"] = _unscored(instance["depth"], covered, entry["drop_max_depth"])
     for name, value in sample.items():
         if isinstance(value, np.ndarray) and name != "image":
             sample[name] = torch.from_numpy(value)
+    sample["published"] = published
     return sample | {key: entry[key] for key in ("has_sharp_boundary", "negative_depth_passes")}
+
+
+def _view_in_image(K: np.ndarray, aspect: float) -> tuple[np.ndarray, float]:
+    """The corners (4, 2) of the published view in the image of camera K, as shares of its sides,
+    and how far from the image's corners they are at most.
+    """
+    new_K, R = draw_view(K, aspect, 0.0, (1, 179), (1, 1), np.random.default_rng(0))
+    square = np.array([[0, 0, 1], [1, 0, 1], [1, 1, 1], [0, 1, 1]])
+    corners = square @ (K @ np.linalg.inv(new_K @ R)).T
+    corners = corners[:, :2] / corners[:, 2:]
+    return corners, float(np.abs(corners - square[:, :2]).max())
+
+
+def _unscored(depth: np.ndarray, corners: np.ndarray | None, drop_max_depth: float) -> float:
+    """The share of the labels in a depth map that are outside of these corners, or too far."""
+    known = np.isfinite(depth) & (depth > 0)
+    inside = np.ones(depth.shape, np.uint8)
+    if corners is not None:
+        polygon = np.rint(corners * depth.shape[::-1] - 0.5).astype(np.int32)
+        inside = cv2.fillConvexPoly(0 * inside, polygon, 1)
+    kept = depth[known & (inside > 0)]
+    count = (kept <= drop_max_depth * np.quantile(kept, 0.01)).sum() if kept.size else 0
+    return float(1 - count / known.sum())
 
 
 def predictor(model: MoGe, **options) -> Method:
@@ -250,7 +303,9 @@ def score(
     bar: bool = True,
 ) -> list[dict]:
     """Rows {"set", "image", "method", "seconds", "metric.kind": value, ...}, or with "left_out",
-    why, for images without readable depth. The ranks share the images, and each gets all rows.
+    why, for images without readable depth. "undefined" names the scores that an image does not
+    allow, and "unscored" is its share of `read_sample`. The ranks share the images, and
+    each gets all rows.
 
     crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image.
     """
@@ -278,8 +333,15 @@ def score(
             start = time.perf_counter()
             pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
             row = about | {"method": name, "seconds": time.perf_counter() - start}
-            for metric, kinds in compute_metrics(data.to_device(pred, device), gt).items():
-                row |= {f"{metric}.{kind}": v for kind, v in kinds.items() if not math.isnan(v)}
+            found = compute_metrics(data.to_device(pred, device), gt)
+            scores = {
+                f"{metric}.{kind}": v for metric in found for kind, v in found[metric].items()
+            }
+            row |= {key: value for key, value in scores.items() if not math.isnan(value)}
+            if undefined := [key for key in scores if key not in row]:
+                row["undefined"] = " ".join(undefined)
+            if sample.get("unscored"):
+                row["unscored"] = sample["unscored"]
             rows.append(row)
             predictions[name] = pred
         if write:
@@ -364,7 +426,7 @@ def means(rows: list[dict]) -> dict[str, float]:
     """{"seconds", "metric.kind": mean} over the rows that have it, or over such means."""
     values = defaultdict(list)
     for name, value in (item for row in rows for item in row.items()):
-        if isinstance(value, float):
+        if isinstance(value, float) and name != "unscored":
             values[name].append(value)
     return {name: float(np.mean(found)) for name, found in values.items()}
 
@@ -406,8 +468,22 @@ def table(results: dict[str, dict[str, float]]) -> str:
     lines = [f"{'':36}" + "".join(f"{method[:18]:>20}" for method in results)]
     for name in dict.fromkeys(name for result in results.values() for name in result):
         values = [in_printed_unit(name, result.get(name, math.nan)) for result in results.values()]
-        lines.append(f"{name:36}" + "".join(f"{value:20.2f}" for value in values))
+        cells = "".join(f"{value:20.2f}" for value in values)
+        lines.append(f"{name:36}" + cells.replace("nan", "  -"))
     return "\n".join(lines)
+
+
+def _about_left_out(rows: list[dict]) -> list[str]:
+    """Lines about the scores and labels that the scored rows of one method lack."""
+    counts = Counter(name for row in rows for name in row.get("undefined", "").split())
+    lines = []
+    for name, count in counts.items():
+        why = _UNDEFINED.get(name.partition(".")[0], "the prediction is not finite")
+        lines.append(f"{name} is left out for {count} of {len(rows)} images: {why}")
+    if share := np.mean([row.get("unscored", 0) for row in rows]):
+        why = "outside of the scored view, or beyond drop_max_depth times the nearest depth"
+        lines.append(f"{100 * share:.3g} % of the labels are left out: {why}")
+    return lines
 
 
 def write_image_results(
@@ -561,7 +637,7 @@ def main() -> None:
         if args.config:
             entries = [{"name": name} | entry for name, entry in config.read(args.config).items()]
         way_out = "" if args.no_check else "--no_check scores it anyway"
-        sets = [open_set(entry, way_out) for entry in entries]
+        sets = [open_set(entry, way_out, published=False) for entry in entries]
         if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():
             print("--split has no effect: all items of a class are scored")
 
@@ -600,6 +676,12 @@ def main() -> None:
             entry["images"] = images[first : first + part]
             rows += score(methods, entry, device, args.oracle, args.fov_augmentation, write)
             save(args, sets, rows)
+    scored = [row for row in rows if row["method"] == method and "left_out" not in row]
+    if not any(name.endswith(".rel") for name in means(scored)):
+        fault = "no image has readable depth"
+        if scored:
+            fault = "the predictions are not finite: check the weights, or try --amp off"
+        raise ValueError(f"{args.data or args.config}: nothing could be scored: {fault}")
     compared = None
     if benchmark:
         tried = [row for row in rows if row["method"] == method]
@@ -611,6 +693,8 @@ def main() -> None:
             print(f"\n{name}\n{table(result)}")
         left_out = {row["image"] for row in rows if "left_out" in row}
         print(f"\n{len(left_out)} images left out, without depth or not readable")
+        for line in _about_left_out(scored):
+            print(line)
         for path in args.out:
             print(path)
         if compared:

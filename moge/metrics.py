@@ -30,7 +30,8 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
     pred: depth (H, W) and points (H, W, 3) under the names above, "intrinsics" (3, 3). gt: "depth",
     "points", "depth_mask" (H, W) bool, "intrinsics", "is_metric", "has_sharp_boundary", and perhaps
     "segmentation" (H, W) with "labels", {name: id}. With "negative_depth_passes", depth that the
-    alignment makes negative counts for delta1, as in the official max(d / g, g / d) < 1.25.
+    alignment makes negative counts for delta1, as in the official max(d / g, g / d) < 1.25. With
+    "published" False, edges are scored only where there are any: see `boundary_f1`.
     """
     mask = gt["depth_mask"]
     found, index = masked_nearest_resize(mask, (64, 64))
@@ -56,8 +57,9 @@ def compute_metrics(pred: dict[str, Tensor], gt: dict) -> dict[str, dict[str, fl
         metrics["fov_x"] = {"mae": abs(deviation), "deviation": deviation}
     sharp = next((depth for name, depth in depths.items() if name != "depth_metric"), None)
     if gt["has_sharp_boundary"] and sharp is not None:
-        f1 = {f"radius{r}_f1": boundary_f1(sharp, gt["depth"], mask, r) for r in (1, 2, 3)}
-        metrics["boundary"] = f1
+        published = gt.get("published", True)
+        f1 = lambda radius: boundary_f1(sharp, gt["depth"], mask, radius, published)
+        metrics["boundary"] = {f"radius{radius}_f1": f1(radius) for radius in (1, 2, 3)}
     return metrics
 
 
@@ -110,7 +112,8 @@ def errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
     error = (pred - gt).norm(dim=-1)
     size = gt.norm(dim=-1)
     right = error < 0.25 * torch.minimum(size, pred.norm(dim=-1))
-    return {"rel": (error / (size + EPS)).mean().item(), "delta1": right.float().mean().item()}
+    guard = (1e-4 * size.median()).clamp(max=EPS)  # EPS, unless the unit makes it matter
+    return {"rel": (error / (size + guard)).mean().item(), "delta1": right.float().mean().item()}
 
 
 def normal_errors(normal: Tensor, gt: dict) -> dict[str, float]:
@@ -118,6 +121,8 @@ def normal_errors(normal: Tensor, gt: dict) -> dict[str, float]:
     averaged over 4 x 4 pixels, as a sensor's depth is noisy. NaN where the depth is too sparse.
     """
     points = torch.where(gt["depth_mask"][..., None], gt["points"], torch.nan)
+    # The guards of `smooth_normals` assume depths of at least 0.01
+    points = points / (100 * points[..., 2].nanmedian()).clamp(max=1)
     cells = (max(1, points.shape[0] // 4), max(1, points.shape[1] // 4))
     truth = smooth_normals(points[None], cells)[0]
     known = truth.norm(dim=-1) > 0.5
@@ -146,14 +151,19 @@ def segment_errors(points: Tensor, gt: dict, samples: Tensor) -> dict[str, dict[
     return {"local_points": {"rel": rel, "delta1": delta1}}
 
 
-def boundary_f1(pred: Tensor, gt: Tensor, mask: Tensor, radius: int) -> float:
+def boundary_f1(
+    pred: Tensor, gt: Tensor, mask: Tensor, radius: int, published: bool = True
+) -> float:
     """F1 score of occlusion edges (after Depth Pro, arXiv 2410.02073): pixels with a neighbour
     within `radius` that is farther by more than a share t. Ten t from 0.05 to 0.25, weighted by t.
+
+    published: a t at which neither map has an edge scores 0. Otherwise it is left out, and ground
+    truth without any edge gives NaN.
     """
     thresholds = torch.linspace(0.05, 0.25, 10, device=gt.device)
     height, width = gt.shape
     inner = (slice(radius, height - radius), slice(radius, width - radius))
-    hits, edges = 0, 0  # (10,) each
+    hits, edges, true_edges = 0, 0, 0  # (10,) each
     for i in range(-radius, radius + 1):
         for j in range(-radius, radius + 1):
             if not 0 < i * i + j * j <= radius * radius:
@@ -165,8 +175,10 @@ def boundary_f1(pred: Tensor, gt: Tensor, mask: Tensor, radius: int) -> float:
             true = (gt[rows, columns] / gt[inner])[both] > 1 + thresholds[:, None]
             hits = hits + (found & true).sum(1)
             edges = edges + found.sum(1) + true.sum(1)
+            true_edges = true_edges + true.sum(1)
     f1 = 2 * hits / edges.clamp(min=1)
-    return ((f1 * thresholds).sum() / thresholds.sum()).item()
+    weights = thresholds if published else thresholds * (edges > 0) * true_edges.any()
+    return ((f1 * weights).sum() / weights.sum()).item()
 
 
 # ------------------------------------------------------------------------------ for older programs

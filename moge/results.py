@@ -119,6 +119,7 @@ def write_geometry(
     if args.ply:
         write_point_cloud(folder / "pointcloud.ply", out["points"], image, keep, normal)
     text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
+    text += _beyond_png(known, "depth", args.maps)
     if args.ply:
         text += f", {(mask & ~keep).mean():.0%} left out at depth edges (--threshold)"
     if getattr(args, "glb", False):  # programs of earlier versions pass no such option
@@ -139,10 +140,19 @@ def write_panorama(folder: Path, image: np.ndarray, out: dict, args: Namespace) 
         np.save(folder / "points.npy", out["points"])
     if args.ply:
         write_ply(folder / "pointcloud.ply", *masked(mask, out["points"], image))
-    text = f"panorama, {mask.mean():.0%} valid"
+    text = f"panorama, {mask.mean():.0%} valid" + _beyond_png(known, "distance", args.maps)
     if getattr(args, "glb", False):
         text += _about_mesh(write_panorama_mesh(folder / "mesh.glb", image, out, args.threshold))
     return text
+
+
+def _beyond_png(values: np.ndarray, name: str, has_maps: bool) -> str:
+    """A warning if NAME.png cannot hold the range of these depths, or else ""."""
+    known = values[np.isfinite(values) & (values > 0)]
+    if not known.size or known.max() <= 1e5 * known.min():
+        return ""
+    remedy = f"{name}.npy has all values" + ("" if has_maps else ", without --no_maps")
+    return f" (WARNING: {name}.png holds only five orders of magnitude; {remedy})"
 
 
 def _about_mesh(triangles: int) -> str:
