@@ -6,6 +6,7 @@ torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --be
 """
 
 import argparse
+import math
 import sys
 import time
 import warnings
@@ -132,7 +133,8 @@ def score(
     channels: int = 3,
 ) -> Result:
     """Score a tracker on a data set, whose videos the ranks share: means in per cent, with the
-    frames per second of one rank, a row for each video, and pictures of the first `drawn`.
+    frames per second of one rank, a row for each video, and pictures of the first `drawn`. A row
+    has "unknown", the per cent of its labels whose visibility is unknown, if there are any.
     channels: of the frames that the tracker takes.
     """
     rows, pictures, names = [], {}, {}
@@ -152,6 +154,8 @@ def score(
         result = video_metrics(points, visible, *truth, query_mode, sample["known"])
         row = {"video": name, "points": len(sample["queries"])}
         row |= {key: 100 * result[key] for key in REPORTED}
+        if unknown := int((~sample["known"]).sum()):
+            row["unknown"] = 100 * unknown / sample["known"].size
         rows.append(row | {"error": result["error"]})
     rows = [row for part in dist.gather(rows) for row in part]
     total = dist.all_sum({"frames": frames, "seconds": seconds})
@@ -176,8 +180,22 @@ def table(results: dict[str, dict]) -> str:
     """A text table of named results."""
     lines = [f"{'':24}" + "".join(f"{name:>11}" for name in AVERAGED)]
     for method, result in results.items():
-        lines.append(f"{method:24}" + "".join(f"{result[name]:11.2f}" for name in AVERAGED))
+        cells = "".join(f"{result[name]:11.2f}" for name in AVERAGED)
+        lines.append(f"{method:24}" + cells.replace("nan", "  -"))
     return "\n".join(lines)
+
+
+def _about_left_out(result: dict) -> list[str]:
+    """Lines about the scores and labels that the result of a method lacks."""
+    lines = []
+    if undefined := [name for name in AVERAGED if math.isnan(result[name])]:
+        why = "no point is visible after its query"
+        if any(math.isfinite(row["delta_avg"]) for row in result["per_video"]):
+            why = "the tracks are not finite: check the weights, or try --amp off"
+        lines.append(f"{', '.join(undefined)} are left out: {why}")
+    if share := np.mean([row.get("unknown", 0) for row in result["per_video"]]):
+        lines.append(f"{share:.3g} % of the labels are left out: their visibility is unknown")
+    return lines
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
@@ -288,6 +306,10 @@ def main() -> None:
         result = score(method, *given, bar=dist.is_main(), channels=model.in_channels)
         if not result.samples:
             raise ValueError(f"{args.data}: no video could be scored: correct the faults above")
+        if math.isnan(result.means["oa"]):
+            fault = "no point has a label after the frame in which it is first visible"
+            remedy = "label each point in at least two frames"
+            raise ValueError(f"{args.data}: nothing could be scored: {fault}: {remedy}")
         about = {"refined": method is track and refined}
         rows = [row | about for row in result.samples.values()]
         results[name] = mine = result.means | about | {"per_video": rows}
@@ -296,6 +318,8 @@ def main() -> None:
         print(table(results))
         counts = f"{mine['videos']} videos ({mine['skipped']} without a scored point)"
         print(f"{counts}, {mine['fps']:.1f} frames/s")
+        for line in _about_left_out(mine):
+            print(line)
         if refined:
             print(f"{name} is refined by OpenCV; --no-refine: the network alone")
         if args.out:

@@ -7,8 +7,10 @@ Every object has its own seed, so the batch size and the number of processes do 
 """
 
 import argparse
+import math
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from itertools import chain
@@ -21,6 +23,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import numpy as np
 import torch
+from PIL import Image
 from torch import Tensor
 from tqdm import tqdm
 
@@ -45,7 +48,7 @@ from .draw import draw_object
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
 from .perceptual import Distance, load_lpips
-from .readers import list_objects
+from .readers import frame_object, list_objects
 from .weights import Networks, folder_of, load_model, round_weights
 
 # Released versions had these here
@@ -55,6 +58,10 @@ BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
 NORMAL_METRICS = {"normal_deg": "mean", "normal_median": "median", "within_11.25": "within_11.25"}
 NORMAL_METRICS |= {"within_22.5": "within_22.5", "within_30": "within_30.0"}
+# Overlaps on which the ground truth itself falls short, see `_overlaps`: kept in files and logs
+_FORMER = ("iou_normal", "iou_color", "agreement")
+_NOT_FINITE = "the samples are not finite: check the weights, or try --amp off"
+_FRAMED = 16  # objects whose framing is compared with that of infer.py
 
 
 def evaluate(
@@ -215,7 +222,27 @@ def score_object(
                 figures["lpips"] = lpips(images[d].to(device), truth[d].to(device)).mean().item()
     if len(found) == 2:
         figures["agreement"] = mask_iou(found["normal"], found["color"]).mean().item()
-    return figures
+    return figures | _overlaps(found, truth, masks)
+
+
+def _overlaps(found: dict[str, Tensor], truth: Tensor, masks: Tensor) -> dict[str, float]:
+    """IoU of the silhouettes {domain: (V, R, R)} with the masks, and with each other.
+
+    A silhouette is what differs from white, which misses white surfaces and thin parts. So the
+    pixels that it gets wrong in the ground truth do not count: "unjudged" is their share.
+    """
+    figures = {}
+    in_all = torch.ones_like(masks)
+    for (domain, silhouettes), views in zip(found.items(), truth, strict=True):
+        judged = foreground(views) == masks
+        in_all &= judged
+        if (judged & masks).any():
+            overlap = mask_iou(silhouettes & judged, masks & judged)
+            figures[f"overlap_{domain}"] = overlap.mean().item()
+    if len(found) == 2 and (in_all & masks).any():
+        overlap = mask_iou(found["normal"] & in_all, found["color"] & in_all)
+        figures["overlap_both"] = overlap.mean().item()
+    return figures | {"unjudged": ((masks & ~in_all).sum() / masks.sum().clamp(min=1)).item()}
 
 
 def summary(rows: list[dict]) -> dict[str, dict[str, float]]:
@@ -234,13 +261,49 @@ def table(results: dict[str, dict]) -> str:
     """A text table of named results: a line for each metric."""
     lines = ["".join([f"{'':14}", *(f"{name:>27}" for name in results)])]
     for metric in dict.fromkeys(chain(*(result["mean"] for result in results.values()))):
+        if metric in (*_FORMER, "unjudged"):
+            continue
         line = f"{metric:14}"
         for result in results.values():
-            known = metric in result["mean"]
-            cell = f"{result['mean'][metric]:.3f} ± {result['error'][metric]:.3f}" if known else ""
+            known = math.isfinite(result["mean"].get(metric, math.nan))
+            cell = f"{result['mean'][metric]:.3f} ± {result['error'][metric]:.3f}" if known else "-"
             line += f"{cell:>27}"
         lines.append(line)
     return "\n".join(lines)
+
+
+def _about_left_out(result: dict, tried: int) -> list[str]:
+    """Lines about the objects, scores and labels that the result of a method lacks."""
+    rows = result["objects"]
+    lines = []
+    if len(rows) < tried:
+        lines.append(f"{tried - len(rows)} of {tried} objects are left out: they are unreadable")
+    if share := result["mean"]["unjudged"]:
+        why = "white or thin parts cannot be told from the background"
+        lines.append(f"the overlaps leave out {100 * share:.3g} % of the objects' pixels: {why}")
+    for domain in ("normal", "color"):
+        if lacking := sum(
+            f"iou_{domain}" in row and f"overlap_{domain}" not in row for row in rows
+        ):
+            lines.append(f"overlap_{domain} is left out for {lacking} objects that are all white")
+    if wrong := [name for name, value in result["mean"].items() if not math.isfinite(value)]:
+        lines.append(f"{', '.join(wrong)} are left out: {_NOT_FINITE}")
+    return lines
+
+
+def _about_framing(dataset: MultiViewDataset, stored: dict, count: int) -> str:
+    """A line if infer.py would scale or centre the input views of the first objects, or else ""."""
+    changed = tried = 0
+    for name in dataset.names[:count]:
+        with suppress(OSError, ValueError):  # `evaluate` names it
+            image = Image.fromarray(dataset.load(name, np.random.default_rng(0))["condition"])
+            framed = frame_object(image, image.width, 0.5, size_range=settings.size_range(stored))
+            changed += not np.array_equal(framed, frame_object(image, image.width))
+            tried += 1
+    if not changed:
+        return ""
+    fault = f"{changed} of the first {tried} objects are off centre, or not of the size in training"
+    return f"{fault}: infer.py would reframe them, and gives these scores only with --crop_size -1"
 
 
 def add_network_options(add: Callable) -> None:
@@ -379,6 +442,9 @@ def main() -> None:
         results[name] = evaluate(generate, dataset, device, *options, bar=bar, lpips=lpips)
         if not results[name]["objects"]:
             raise ValueError(f"{args.data}: not one object could be read")
+        means = results[name]["mean"]
+        if not any(math.isfinite(means.get(key, math.nan)) for key in ("psnr", "normal_deg")):
+            raise ValueError(f"{args.checkpoint}: nothing could be scored: {_NOT_FINITE}")
         pictures = results[name].pop("pictures")
         if pictures and dist.is_main():
             with outputs.staging(drawings[name]) as stage:
@@ -392,6 +458,11 @@ def main() -> None:
     if dist.is_main():
         print(table(results))
         print(f"{objects} objects, {unet.num_views} views of {size} x {size}, {steps} steps")
+        lines = _about_left_out(results[name], len(names[: args.limit]))
+        if not benchmark:
+            lines.append(_about_framing(dataset, unet.inference_settings, min(objects, _FRAMED)))
+        for line in filter(None, lines):
+            print(line)
         rows = [{"run": name, **row} for name in results for row in results[name]["objects"]]
         scores = dict(results)
         if args.baselines:  # under its key of earlier versions, too
