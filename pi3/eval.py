@@ -288,7 +288,8 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
     reader.z_far = table["z_far"]
     if isinstance(reader, CO3D):  # no other set has masks
         reader.mask_prob = table["mask_prob"]
-    samples = data.Guarded(Mixture([reader], [1.0], augment=False).read)
+    views = Mixture([reader], [1.0], augment=False, whole_frame=table.get("whole_frame", False))
+    samples = data.Guarded(views.read)
     published = table.get("published", True)
     rows = []
     positions = range(dist.rank(), table["samples"], dist.world_size())

@@ -12,7 +12,7 @@ from common.saved import Saved
 from common.weights import read_tensors
 from common.zoo.find import find_weights
 
-from .dataset import Mixture
+from .dataset import VALIDATION_SIZE, Mixture
 from .readers import Reader
 from .refine import MOST_VIEWS
 from .weights import file_of
@@ -41,6 +41,7 @@ def of_run(
             "samples": cfg.val.samples[name],
             "views": cfg.val.image_num,
             "size": list(validation_size(cfg)),
+            "whole_frame": getattr(samples, "whole_frame", False),
             "z_far": reader.z_far,
             "mask_prob": reader.mask_prob,
         }
@@ -61,7 +62,7 @@ def kept(stored: dict[str, Any]) -> dict[str, Any]:
 
 def validation_size(cfg: Config) -> tuple[int, int]:
     """Width and height of the views that a training scores."""
-    width, height = cfg.val.resolution or cfg.data.resolution or (518, 336)
+    width, height = cfg.val.resolution or cfg.data.resolution or VALIDATION_SIZE
     return width, height
 
 

@@ -5,6 +5,7 @@ network: it scores perfectly, a fixed mistake scores the same in any unit, and f
 import json
 import pickle
 import re
+import shutil
 from argparse import Namespace
 from types import SimpleNamespace
 
@@ -161,6 +162,29 @@ def test_pi3_scores_repeated_views_by_rotation_unless_published():
     assert now["auc@30"] == now["rta@30"] == 100
     assert now["without_baseline"] == pytest.approx(100 / 3)
     assert then["auc@30"] == pytest.approx(200 / 3) and "without_baseline" not in then
+
+
+@pytest.mark.parametrize("first_format", [7, 6])
+@pytest.mark.slow
+def test_a_pi3_run_on_a_tripod_keeps_its_measure(first_format, tmp_path, monkeypatch):
+    for name in ("one", "val/two"):
+        folder = invariances.write_sequence(tmp_path / "data" / name, TRIPOD, 4)
+        shutil.rmtree(folder / "depth")
+    words = ["pi3/train.py", "--config", "pi3/configs/own.yaml", "--init", "small", "workers=0"]
+    words += ["--data", tmp_path / "data", f"workspace={tmp_path / 'run'}", "data.check=false"]
+    words += ["data.replay=0", "val.keep=off", "val.samples.folder=2", "batch_size=4"]
+    with monkeypatch.context() as patch:
+        patch.setattr("common.run.FORMAT", first_format)
+        runs.script(*words, "max_steps=1")
+    said = runs.script(*words, "max_steps=2")
+    assert "do not match" not in said and not re.search(r"\bnan\b", said)
+    progress = json.loads((tmp_path / "run/progress.json").read_text())
+    last, best = (progress["scores"][str(step)]["own"] for step in (2, progress["best"]))
+    assert (last["auc@30"] > 20) == ("trans_deg" not in last) == (first_format == 7)
+    words = ["--checkpoint", tmp_path / "run", "--data", tmp_path / "data/val", "--no_check"]
+    runs.script("pi3/eval.py", *words, "--metrics", "pose", "--out", tmp_path / "scores.json")
+    table = json.loads((tmp_path / "scores.json").read_text())["table"]
+    assert table["auc@30"] == pytest.approx(best["auc@30"])
 
 
 def test_pi3_keeps_the_published_alignment_where_it_is_asked_for(score_pi3):
