@@ -414,7 +414,9 @@ def test_the_origin_survives_lora_and_further_fine_tuning(official, train, tmp_p
     assert_from_pi3(by_hand, tmp_path, "--lora", tmp_path / "factors.safetensors")
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name", [it if it == "mvdiff" else pytest.param(it, marks=pytest.mark.slow) for it in NAMES]
+)
 def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
     card = shared(name, train(name, "scratch"), tmp_path / "first")
     assert "- random weights" in card.text
@@ -426,3 +428,11 @@ def test_a_run_stores_what_it_started_from(name, train, tmp_path, publish):
     shutil.rmtree(tmp_path / "cache")
     data = shared(name, run, tmp_path / "second").data
     assert (data.license, data.base_model) == ("cc-by-nc-4.0", "owner/first")
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+def test_plain_starts_from_a_converted_folder(name, tmp_path):
+    convert(name, "small", tmp_path)
+    plain = import_module(f"{name}.plain")
+    model, _ = plain.initial_model(plain.TINY | {"init": str(tmp_path)})
+    torch.testing.assert_close(model.state_dict(), state_of(name, "small"))
