@@ -26,6 +26,7 @@ from common.files.storage import read_json
 from common.images import write_image
 from common.inference import progress
 
+from .lenses import NOISE, lenses_of, medians, plain_lenses, simplest
 from .nets.geometry import window
 
 _PINHOLE = 1  # COLMAP's number for the camera model with fx, fy, cx, cy
@@ -33,6 +34,7 @@ _MODEL = ("sparse/0/cameras.bin", "sparse/0/images.bin", "sparse/0/points3D.bin"
 _JPEG = (".jpg", ".jpeg")
 _NEIGHBOURS = 8  # views in which a point is looked up besides its own, the nearest ones
 _TOLERANCE = 0.03  # relative difference in depth within which another view confirms a point
+_ROUNDING = 1e-5  # difference between lenses that float32 explains
 
 
 class _View(NamedTuple):
@@ -118,18 +120,19 @@ def write_project(
 ) -> str:
     """Write the project, and return a line about it.
 
-    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of cameras.npz. colours:
-    (N, h, w, 3) uint8, for its depth maps. most: the largest number of points.
+    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of `write_scene`, or of
+    cameras.npz. colours: (N, h, w, 3) uint8, for its depth maps. most: the largest number of
+    points.
     """
     depth = np.where(scene["keep"], scene["depth"], np.nan)
     poses = scene["camera_to_world"].astype(np.float64)
-    focals = _shared_focals(views, scene["intrinsics"], scene["size"])
+    lenses = _shared_lenses(views, scene)
     chosen = np.flatnonzero(scene["keep"])
     if len(chosen) > most:  # at random: a fixed stride would line the points up in stripes
         chosen = np.sort(np.random.default_rng(0).choice(chosen, most, replace=False))
-    points, observations = _observe(views, focals, poses, depth, chosen)
+    points, observations = _observe(views, lenses, poses, depth, chosen)
 
-    cameras = [(*view.size, focal) for view, focal in zip(views, focals, strict=True)]
+    cameras = [(*view.size, *lens) for view, lens in zip(views, lenses.tolist(), strict=True)]
     ids = {camera: number for number, camera in enumerate(dict.fromkeys(cameras), 1)}
     contents = (
         _pack_cameras(ids),
@@ -176,24 +179,26 @@ def _write_upright(path: Path, image: np.ndarray, file: Path | None) -> None:
     write_image(path, image)
 
 
-def _shared_focals(views: Sequence[_View], intrinsics: np.ndarray, size: np.ndarray) -> list[float]:
-    """Each view's focal length in pixels of its full image: the median over its camera's views and
-    both axes. intrinsics: (N, 3, 3) for the network's `size`. After refinement they all agree.
+def _shared_lenses(views: Sequence[_View], scene: dict[str, np.ndarray]) -> np.ndarray:
+    """Each view's lens (N, 4), in pixels of its full image. Where the intrinsics differ only by the
+    network's noise, a camera has one focal length: the median over its views and both axes.
     """
-    found: dict[Hashable, list[float]] = {}
-    for view, K in zip(views, intrinsics, strict=True):
-        found.setdefault(view.camera, []).extend(K.diagonal()[:2] * view.window / size)
-    focals = [float(np.median(found[view.camera])) for view in views]
-    for view, focal in zip(views, focals, strict=True):
+    size = np.array([view.window for view in views])
+    own = lenses_of(scene["intrinsics"], scene["size"].tolist(), size)
+    cameras = [view.camera for view in views]
+    focals = medians(own[:, :2].T.ravel(), 2 * cameras)[: len(views)]
+    tolerance = NOISE * float(np.median(scene.get("misfit", 0))) + _ROUNDING
+    lenses = simplest(own, plain_lenses(focals), cameras, size, tolerance)
+    for view, focal in zip(views, lenses[:, :2].min(1), strict=True):
         if not focal > 0:
             remedy = "the network's points fit no camera: use other weights"
             raise ValueError(f"{view.name}: a focal length of {focal:.3g} px: {remedy}")
-    return focals
+    return lenses
 
 
 def _observe(
     views: Sequence[_View],
-    focals: Sequence[float],
+    lenses: np.ndarray,
     poses: np.ndarray,
     depth: np.ndarray,
     chosen: np.ndarray,
@@ -207,18 +212,19 @@ def _observe(
     owner, row, column = np.unravel_index(chosen, depth.shape)
     points = np.empty((len(chosen), 3))
     owned = [np.flatnonzero(owner == number) for number in range(len(views))]
-    for view, focal, pose, own in zip(views, focals, poses, owned, strict=True):
+    for view, lens, pose, own in zip(views, lenses, poses, owned, strict=True):
         offsets = ((np.c_[column[own], row[own]] + 0.5) / grid - 0.5) * view.window
-        local = np.c_[offsets / focal, np.ones(len(own))] * depth.ravel()[chosen[own], None]
+        rays = np.c_[(offsets - lens[2:]) / lens[:2], np.ones(len(own))]
+        local = rays * depth.ravel()[chosen[own], None]
         points[own] = local @ pose[:3, :3].T + pose[:3, 3]
 
     observations = []
-    for number, (view, focal, pose) in enumerate(zip(views, focals, poses, strict=True)):
+    for number, (view, lens, pose) in enumerate(zip(views, lenses, poses, strict=True)):
         distances = np.linalg.norm(poses[:, :3, 3] - pose[:3, 3], axis=1)
         nearby = {number, *np.argsort(distances)[: 1 + _NEIGHBOURS].tolist()}
         ids = np.concatenate([owned[other] for other in sorted(nearby)])
         local = (points[ids] - pose[:3, 3]) @ pose[:3, :3]
-        offsets = focal * local[:, :2] / local[:, 2:].clip(1e-9)
+        offsets = lens[:2] * local[:, :2] / local[:, 2:].clip(1e-9) + lens[2:]
         cells = (offsets / view.window + 0.5) * grid
         inside = ((cells >= 0) & (cells < grid)).all(1)
         x, y = cells.clip(0, grid - 1).astype(int).T
@@ -232,11 +238,11 @@ def _observe(
     return points, observations
 
 
-def _pack_cameras(ids: dict[tuple[int, int, float], int]) -> list[bytes]:
-    """The records of cameras.bin. ids: {(width, height, focal length): id}."""
+def _pack_cameras(ids: dict[tuple, int]) -> list[bytes]:
+    """The records of cameras.bin. ids: {(width, height, *lens): id}."""
     records = []
-    for (width, height, focal), number in ids.items():
-        parameters = (focal, focal, width / 2, height / 2)
+    for (width, height, fx, fy, cx, cy), number in ids.items():
+        parameters = (fx, fy, width / 2 + cx, height / 2 + cy)
         records.append(struct.pack("<IiQQ4d", number, _PINHOLE, width, height, *parameters))
     return records
 

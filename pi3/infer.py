@@ -38,6 +38,7 @@ from .colmap import project_item, views_of, write_project
 from .export import OnnxPi3
 from .inputs import count_inputs, files_by_name, find_inputs, is_video
 from .inputs import read_conditions, read_inputs, to_one_size, whole_shape
+from .lenses import fit_intrinsics, known_intrinsics, with_intrinsics, with_known
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
 from .parts import KEPT_BYTES, memory_of, predict_parts, usable
@@ -81,7 +82,7 @@ def main() -> None:
         dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
         model, pixel_limit = _open_model(args, device, dtype)
         settings.tell(model.inference_settings, args, "refine", "edge")
-        tell_unused(_unused_options(args, model) | unused_amp(args, device))
+        tell_unused(_unused_options(args, model, count) | unused_amp(args, device))
         _check_memory(count, pixel_limit)
 
         scene = _read(args, inputs, count, pixel_limit, _fixed_size(model))
@@ -118,6 +119,8 @@ def parse_arguments() -> Namespace:
         " say so, as do `base` and those fine-tuned from it"
     )
     add("--refine", action=BooleanOptionalAction, help=words)
+    words = "a focal length for each image, as for a zoom, in the refinement and in --colmap"
+    add("--focal_per_view", action="store_true", help=words)
     words = "remove points at edges of this kind; default: as the weights say, or depth_normal"
     add("--edge", choices=["depth", "depth_normal", "none"], help=words)
     add("--pixel_limit", type=config.number(int, 196), help="default: as in training, <= 255,000")
@@ -190,7 +193,7 @@ def _fixed_size(model: Pi3 | OnnxPi3) -> tuple[int, int] | None:
     return model.size if isinstance(model, OnnxPi3) else None
 
 
-def _unused_options(args: Namespace, model: Pi3 | OnnxPi3) -> dict[str, str]:
+def _unused_options(args: Namespace, model: Pi3 | OnnxPi3, count: int) -> dict[str, str]:
     unused = {}
     if isinstance(model, OnnxPi3):
         has_confidence = any(slot.name == "conf" for slot in model.session.get_outputs())
@@ -203,6 +206,8 @@ def _unused_options(args: Namespace, model: Pi3 | OnnxPi3) -> dict[str, str]:
     if not args.conditions:
         options = ("--camera", "--given_unit", "--no-given_unit")
         unused |= dict.fromkeys(options, "it needs --conditions")
+    if not args.colmap and not settings.refines(model.inference_settings, args, count):
+        unused["--focal_per_view"] = "only --refine and --colmap share focal lengths"
     return unused
 
 
@@ -240,6 +245,8 @@ def _read(
         given = read_conditions(args.conditions, shapes, size, args.camera)
         given = given._replace(keeps_unit=args.given_unit)
     views = views_of(shapes, files_by_name(inputs, args.interval), size, whole)
+    if args.focal_per_view:
+        views = [view._replace(camera=view.name) for view in views]
     return _Scene(images, list(shapes), views, opaque, times, given, failed, whole)
 
 
@@ -260,7 +267,7 @@ def _predict(
     inputs: list[Path],
     scene: _Scene,
 ) -> dict[str, np.ndarray]:
-    """The network's output for all images, refined if that is wanted."""
+    """The network's output for all images, refined if that is wanted. Known intrinsics are kept."""
     count, height, width, _ = scene.images.shape
     print(f"{count} images of {width}x{height}: finding cameras and points", flush=True)
     chunk = _choose_chunk(args, model, count, height * width, dtype)
@@ -272,13 +279,17 @@ def _predict(
         together = f"{min(count, chunk)} images together"
         remedy = "lower --chunk or --pixel_limit"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
+    known = known_intrinsics(scene.given)
     if settings.refines(model.inference_settings, args, count):
         print("refining them by bundle adjustment with SIFT matches", flush=True)
         originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
-        out = refine(originals, out, [view.camera for view in scene.views], whole=scene.whole)
+        out = refine(originals, out, [view.camera for view in scene.views], scene.whole, known)
         _tell_matches(out, scene.names)
     elif settings.chosen(model.inference_settings, args)["refine"]:
         print(f"more than {MOST_VIEWS} images are refined only with --refine, as it takes long")
+    if known and "intrinsics" not in out:
+        intrinsics, _ = with_known(fit_intrinsics(out["local_points"])[0], known)
+        out = with_intrinsics(out, intrinsics, out["local_points"][..., 2])
     return out
 
 

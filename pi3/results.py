@@ -14,8 +14,8 @@ from common.images import read_png16, write_image, write_ply
 from common.inference import progress
 
 from .draw import depth_limits, top_down
+from .lenses import fit_intrinsics
 from .nets.edges import point_normals
-from .nets.geometry import intrinsics_from_points
 from .parts import world_points
 
 PICTURES = ("overview.jpg", "cameras.png")  # that infer.py writes beside cameras.npz
@@ -51,8 +51,8 @@ def _is_preview(path: Path) -> bool:
 def write_scene(
     folder: Path, out: Arrays, about: Arrays, images: np.ndarray, most: int, unit: str
 ) -> tuple[Arrays, tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first, and the
-    points, colours and poses of the second.
+    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first with the
+    "misfit" of `fit_intrinsics`, and the points, colours and poses of the second.
 
     out: the network's output. about: "names", "keep" (N, H, W) and what else cameras.npz gets.
     images: (N, H, W, 3) uint8. most: points in the cloud. unit: of lengths, for the colour scale.
@@ -61,10 +61,10 @@ def write_scene(
     depth, poses = out["local_points"][..., 2], out["camera_poses"]
     points, colours, normals = _cloud(out, images, keep, most)
     write_ply(folder / "points.ply", points, colours, normals)
-    K = out.get("intrinsics")  # of the refinement, whose poses fit no others
+    K, misfit = out.get("intrinsics"), np.zeros(len(depth))  # known, or of the refinement
     if K is None:
-        views = torch.from_numpy(out["local_points"])
-        K = torch.stack([intrinsics_from_points(view) for view in views]).numpy()
+        K, misfit = fit_intrinsics(out["local_points"])
+        _tell_misfit(float(misfit.mean()))
     arrays = {"names": about["names"], "camera_to_world": poses, "intrinsics": K}
     arrays |= {"size": np.array(images.shape[2:0:-1]), "depth": depth} | about
     np.savez_compressed(folder / "cameras.npz", **arrays)  # pyright: ignore[reportArgumentType]
@@ -82,7 +82,17 @@ def write_scene(
     shown = np.linspace(0, len(images) - 1, min(4, len(images))).astype(int)
     chosen = images[shown], [preview(view) for view in shown], [names[view] for view in shown]
     write_image(folder / "overview.jpg", overview(*chosen, kept, unit))
-    return arrays, (points, colours, poses)
+    return arrays | {"misfit": misfit}, (points, colours, poses)
+
+
+def _tell_misfit(misfit: float) -> None:
+    """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
+    if misfit >= 0.01:
+        fault = (
+            f"depth and intrinsics in cameras.npz give the network's points only to {misfit:.0%}"
+        )
+        remedy = "points.ply has them exactly, and --refine makes both agree"
+        print("WARNING: " * (misfit >= 0.05) + f"{fault}: {remedy}")
 
 
 def _cloud(out: Arrays, images: np.ndarray, keep: np.ndarray, most: int) -> list[np.ndarray]:

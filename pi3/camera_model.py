@@ -1,0 +1,148 @@
+"""Which lenses the refinement starts from, and whether its camera model fits the matches.
+
+The model is a plain lens for each camera: see lenses.py. A network may know better, or predict
+nonsense for a shape that it was not trained on, so its own lenses count only if the matches confirm
+them.
+"""
+
+import numpy as np
+from tqdm import tqdm
+
+from .bundle import DEPTH_ERROR, FOCAL_ERROR, OTHER_FOCAL_ERROR, PIXEL_ERROR, Cameras, Sights
+from .bundle import errors_of, fit, join_views, parallax, places_of_points
+from .lenses import aspect_of, medians, plain_lenses
+
+# Beyond this ratio of fx and fy, neither is reliable. `base` predicts up to 1.25 for images of
+# 16:9, where fx is within 11 %; and 1.6 to 2.8 for portraits, where fx is 29 to 54 % short.
+_MOST_ASPECT = 1.3
+_KNOWN_FOCAL_ERROR = 1e-6
+# The largest error of a confirmed prediction, as a share of how far points move between the images.
+# Sensor depth and poses of a real room have 0.03; `base` has 0.3 to 1.4.
+_ACCURATE = 0.1
+_LEAST_DEPTH_ERROR = 0.02
+_ZOOM = 1.15  # a ratio of focal lengths within one camera that is reported
+_STRETCH = 1.3  # a ratio of fx and fy that is tried
+# Another model is reported if it leaves less than this share of the cost. On three real scenes
+# without zoom or stretch, each in three shapes, it left 0.93 or more.
+_BETTER = 0.9
+_SAMPLE = 150  # sights for each view, about, on which other models are tried
+_SEEN = 12  # sights that a view needs for its focal length to count
+
+_PER_VIEW = "--focal_per_view refines a focal length for each image"
+_GIVE_INTRINSICS = "give Pi3X the intrinsics with --conditions"
+
+
+def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """A plain lens (N, 4) for each view's camera (N,), from the network's with a central principal
+    point; and where that is a rough guess (N,), as its fx and fy disagree.
+    """
+    shared = medians(centred, camera.tolist())
+    is_rough = aspect_of(shared) > _MOST_ASPECT
+    mean = np.sqrt(np.abs(shared[:, 0] * shared[:, 1]))
+    return plain_lenses(np.where(is_rough, mean, shared[:, 0])), is_rough
+
+
+def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray) -> np.ndarray:
+    """The expected error (C,) of each camera's focal length. The arguments are (N,)."""
+    is_anchor = (camera == 0) & ~is_rough & ~is_known.any()
+    errors = np.empty(camera.max() + 1)
+    errors[camera] = np.where(is_anchor, FOCAL_ERROR, OTHER_FOCAL_ERROR)
+    errors[camera[is_known]] = _KNOWN_FOCAL_ERROR
+    return errors
+
+
+def confirmed_error(own: Cameras, plain: Cameras, sights: Sights) -> float | None:
+    """The median reprojection error in pixels of the network's prediction, with its `own` lenses.
+    None unless that is small, and no larger than with `plain` lenses.
+    """
+    error = _reprojection_error(own, sights)
+    moved = np.linalg.norm(sights.place - sights.means(sights.place)[sights.point], axis=1)
+    is_small = error < PIXEL_ERROR + _ACCURATE * np.median(moved)
+    is_no_larger = error < _reprojection_error(plain, sights) + PIXEL_ERROR / 5
+    return error if is_small and is_no_larger else None
+
+
+def _reprojection_error(cameras: Cameras, sights: Sights) -> float:
+    points = places_of_points(cameras, sights, sights.point.max() + 1)
+    errors = PIXEL_ERROR * errors_of(cameras, points, sights)[:, :2]
+    return float(np.median(np.linalg.norm(errors, axis=1)))
+
+
+def confirmed_depth_error(cameras: Cameras, sights: Sights, error: float) -> float:
+    """The relative error of depth that a `confirmed_error` allows; without parallax, any."""
+    usual = max(float(np.median(parallax(cameras, sights))), 1e-9)
+    return float(np.clip(2 * max(error, PIXEL_ERROR) / usual, _LEAST_DEPTH_ERROR, DEPTH_ERROR))
+
+
+def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool) -> list[str]:
+    """Warnings about adjusted cameras with plain lenses. is_rough: of any `guess_lenses`."""
+    lines = []
+    if is_rough:
+        fault = "the network predicts very different fx and fy for images of this shape"
+        result = "square pixels are assumed, and the focal length is less certain"
+        lines.append(f"{fault}: {result}; if you know it, {_GIVE_INTRINSICS}")
+
+    views = len(cameras.scale)
+    step = max(1, len(sights.view) // (_SAMPLE * views))
+    sights = sights.of(sights.point % step == 0)
+    sights = sights._replace(point=sights.point // step)
+    cameras, points, cost = fit(cameras, points[::step], sights, 1.0, 5, cameras.focal)
+    zoomed_cost, zoom = _with_zoom(cameras, sights)
+    stretched_cost = min(_with_stretch(cameras, points, sights, it) for it in (-0.5, 0.5))
+    if min(zoomed_cost, stretched_cost) >= _BETTER * cost:
+        return lines
+    if zoomed_cost < stretched_cost:
+        fault = f"the focal length seems to vary by a factor of {zoom:.1f}, as in a zoom"
+        return [*lines, f"{fault}, but images of one camera share it: {_PER_VIEW}"]
+    fault = "the images seem to be stretched, but square pixels are assumed"
+    return [*lines, f"{fault}: restore their aspect ratio, or {_GIVE_INTRINSICS}"]
+
+
+def _with_zoom(cameras: Cameras, sights: Sights) -> tuple[float, float]:
+    """The cost with a focal length for each view, or infinity if these hardly differ; and their
+    largest ratio. The views are joined anew, as a zoom has been taken for forward motion.
+    """
+    views = len(cameras.scale)
+    counts = np.bincount(sights.view, minlength=views)
+    if np.size(cameras.focal) == views or counts.max() < _SEEN:
+        return np.inf, 1.0
+    shared = cameras.lenses()[:, 0]
+    errors = np.full(views, OTHER_FOCAL_ERROR)
+    each = cameras._replace(camera=np.arange(views), focal=shared, focal_error=errors)
+    found, _, cost = join_views(int(counts.argmax()), each, sights, tqdm(disable=True))
+    factors = (found.focal / shared)[counts >= _SEEN]
+    zoom = float(factors.max() / factors.min())
+    return cost if zoom > _ZOOM else np.inf, zoom
+
+
+def _with_stretch(cameras: Cameras, points: np.ndarray, sights: Sights, power: float) -> float:
+    """The cost with fx times this power of _STRETCH, and fy divided by it."""
+    stretch = _STRETCH ** np.array([power, -power])
+    cameras = cameras._replace(stretch=stretch, focal_error=OTHER_FOCAL_ERROR)
+    return fit(cameras, points, sights, 1.0, 15, cameras.focal)[2]
+
+
+def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
+    """A warning if confirmed lenses (N, 4) differ within the views' cameras (N,)."""
+    focal = np.sqrt(lenses[:, 0] * lenses[:, 1])
+    zoom = max(focal[camera == it].max() / focal[camera == it].min() for it in set(camera))
+    if zoom <= _ZOOM:
+        return []
+    fault = f"the focal length varies by a factor of {zoom:.1f}, as in a zoom"
+    return [f"{fault}, so the images keep the ratios that the network predicts: {_PER_VIEW}"]
+
+
+def against_truth(found: np.ndarray, truth: np.ndarray, grid: tuple[int, int]) -> list[str]:
+    """Warnings where true intrinsics (N, 3, 3) are beyond the model of the refined ones. grid: the
+    width and height that both are for.
+    """
+    lines = []
+    fx, fy = (truth[:, axis, axis] / found[:, axis, axis] for axis in (0, 1))
+    faults = {
+        "fx and fy differ": np.abs(np.log(np.abs(fx / fy))).max() > 0.05,
+        "the principal point is off centre": (np.abs(truth - found)[:, :2, 2] / grid).max() > 0.05,
+    }
+    for fault in filter(faults.get, faults):
+        remedy = "use --no-refine, or Pi3X with --conditions rays"
+        lines.append(f"{fault} in the ground truth, but not in the refinement: {remedy}")
+    return lines
