@@ -83,7 +83,7 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
 
 def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> list[str]:
     """Read every so-manieth frame of every sequence as training would. A line for each fault."""
-    samples = Mixture([reader], [1.0], augment=False)
+    samples = Mixture([reader], [1.0], augment=False, whole_frame=True)
 
     def read(item: int) -> tuple[list[str], float, float]:
         rng = np.random.default_rng(0)
@@ -139,7 +139,7 @@ def check_agreement(
 
 def draw_samples(reader: Reader, count: int, views: int) -> list[np.ndarray]:
     """Pictures of samples; none where nothing can be read."""
-    samples = data.Guarded(Mixture([reader], [1.0], augment=False).read)
+    samples = data.Guarded(Mixture([reader], [1.0], augment=False, whole_frame=True).read)
     pictures = []
     for position in range(count):
         try:

@@ -169,6 +169,14 @@ def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)
 
 
+def test_pi3_names_the_option_that_trains_on_tiles(tmp_path, capsys):
+    change = SMALL._replace(focal=(220.0, 220.0), centre=(0.06, 0.13))
+    source = invariances.write_sequence(tmp_path / "s", change, 2)
+    assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {}) == []
+    assert "far off centre: if that is right, train with data.whole_f" in capsys.readouterr().out
+    assert call(pi3_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 0
+
+
 def test_a_narrow_view_is_read(tmp_path, capsys):
     invariances.write_sequence(tmp_path / "s", SMALL._replace(focal=(12800.0, 12800.0)), 2)
     assert moge_tool.convert(tmp_path / "s", tmp_path / "out")[1] == []
