@@ -25,6 +25,7 @@ _STRETCH = 1.3  # a ratio of fx and fy that is tried
 # Another model is reported if it leaves less than this share of the cost. On three real scenes
 # without zoom or stretch, each in three shapes, it left 0.93 or more.
 _BETTER = 0.9
+_MISMATCH = 0.05  # with true intrinsics, in fx / fy or as a share of a side, that is reported
 _SAMPLE = 150  # sights for each view, about, on which other models are tried
 _SEEN = 12  # sights that a view needs for its focal length to count
 
@@ -80,7 +81,7 @@ def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool
     if is_rough:
         fault = "the network predicts very different fx and fy for images of this shape"
         result = "square pixels are assumed, and the focal length is less certain"
-        lines.append(f"{fault}: {result}; if you know it, {_GIVE_INTRINSICS}")
+        lines.append(f"WARNING: {fault}: {result}; if you know it, {_GIVE_INTRINSICS}")
 
     views = len(cameras.scale)
     step = max(1, len(sights.view) // (_SAMPLE * views))
@@ -93,9 +94,9 @@ def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool
         return lines
     if zoomed_cost < stretched_cost:
         fault = f"the focal length seems to vary by a factor of {zoom:.1f}, as in a zoom"
-        return [*lines, f"{fault}, but images of one camera share it: {_PER_VIEW}"]
+        return [*lines, f"WARNING: {fault}, but images of one camera share it: {_PER_VIEW}"]
     fault = "the images seem to be stretched, but square pixels are assumed"
-    return [*lines, f"{fault}: restore their aspect ratio, or {_GIVE_INTRINSICS}"]
+    return [*lines, f"WARNING: {fault}: restore their aspect ratio, or {_GIVE_INTRINSICS}"]
 
 
 def _with_zoom(cameras: Cameras, sights: Sights) -> tuple[float, float]:
@@ -129,7 +130,8 @@ def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
     if zoom <= _ZOOM:
         return []
     fault = f"the focal length varies by a factor of {zoom:.1f}, as in a zoom"
-    return [f"{fault}, so the images keep the ratios that the network predicts: {_PER_VIEW}"]
+    result = "so the images keep the ratios that the network predicts"
+    return [f"WARNING: {fault}, {result}: {_PER_VIEW}"]
 
 
 def against_truth(found: np.ndarray, truth: np.ndarray, grid: tuple[int, int]) -> list[str]:
@@ -138,11 +140,10 @@ def against_truth(found: np.ndarray, truth: np.ndarray, grid: tuple[int, int]) -
     """
     lines = []
     fx, fy = (truth[:, axis, axis] / found[:, axis, axis] for axis in (0, 1))
-    faults = {
-        "fx and fy differ": np.abs(np.log(np.abs(fx / fy))).max() > 0.05,
-        "the principal point is off centre": (np.abs(truth - found)[:, :2, 2] / grid).max() > 0.05,
-    }
-    for fault in filter(faults.get, faults):
+    offsets = np.abs(truth - found)[:, :2, 2] / grid
+    faults = ["fx and fy differ"] * bool(np.abs(fx / fy - 1).max() > _MISMATCH)
+    faults += ["the principal point is off centre"] * bool(offsets.max() > _MISMATCH)
+    for fault in faults:
         remedy = "use --no-refine, or Pi3X with --conditions rays"
-        lines.append(f"{fault} in the ground truth, but not in the refinement: {remedy}")
+        lines.append(f"WARNING: {fault} in the ground truth, but not in the refinement: {remedy}")
     return lines

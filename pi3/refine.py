@@ -126,7 +126,7 @@ def refine(
         else:
             lines = camera_model.drifts(lenses, camera)
         for line in lines:
-            warn(f"WARNING: {line}")
+            warn(line)
 
     poses[:, :3, :3] = cameras.rotation
     poses[:, :3, 3] = cameras.place * unit
