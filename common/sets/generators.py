@@ -6,15 +6,15 @@ Forked workers would inherit such a generator in the same state, and all draw th
 import gc
 import random
 import sys
-from collections import deque
 from collections.abc import Iterable, Iterator
+from heapq import heappop, heappush
 from itertools import islice
 from types import ModuleType
 
 import numpy as np
 import torch
 
-_VISITED = 100_000  # objects, the nearest ones first
+_VISITED = 100_000  # objects, which take 0.2 to 0.8 s on one core of an AMD EPYC
 _MEMBERS = 1000  # of one container: a longer one holds data
 
 
@@ -38,18 +38,20 @@ def _reachable(module: ModuleType, datasets: Iterable[object]) -> Iterator[objec
     namespaces = [object.__getattribute__(it, "__dict__") for it in modules]
     shared = [random.seed.__self__, np.random.rand.__self__, torch.default_generator]  # type: ignore
     seen = {id(it) for it in (*modules, *namespaces, *shared)}
-    queue = deque([*datasets, *vars(module).values()])
-    for _ in range(_VISITED):
-        if not queue:
-            return
-        value = queue.popleft()
-        is_foreign = issubclass(type(value), type) and value.__module__ != module.__name__
-        if id(value) in seen or is_foreign:
-            continue
-        seen.add(id(value))
-        yield value
-        if len(queue) < _VISITED:
-            queue.extend(_members(value))
+    # Objects with few siblings come first, so that long lists of data cannot hide a generator
+    groups = [(1, 0, [*datasets, *vars(module).values()])]
+    count = 0
+    while groups and count < _VISITED:
+        siblings, _, values = heappop(groups)
+        for value in values:
+            count += 1
+            is_foreign = issubclass(type(value), type) and value.__module__ != module.__name__
+            if id(value) in seen or is_foreign:
+                continue
+            seen.add(id(value))
+            yield value
+            if members := list(_members(value)):
+                heappush(groups, (siblings * len(members), count, members))
 
 
 def _members(value: object) -> Iterable[object]:

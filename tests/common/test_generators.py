@@ -31,7 +31,7 @@ class Transform:
 class Set:
     rng = None
     def __init__(self):
-        self.table = [[i] for i in range(5000)]
+        self.table = [list(range(200)) for _ in range(2000)]
         self.split = np.random.default_rng(0)
         self.order = self.split.permutation(8)
         self.transforms = [Transform()]
