@@ -15,16 +15,19 @@ import runs
 from systems import SYSTEMS, tiny_data
 from test_released import stored_run
 
+from common.weights import read_tensors
+from moge.weights import build
+
 PROGRAMS = runs.ROOT / "tests" / "released" / "programs"
 SHORT = {"workers": 0, "vis_every": 0, "accumulation": 1}
+CHECKOUT = Path(os.environ.get("CHECKOUT", runs.ROOT))
 
 
-def python(*words, **options) -> str:
+def python(*words, cwd: Path = CHECKOUT, **options) -> str:
     if "CHECKOUT" not in os.environ:
-        return runs.run(*words, **options)
-    folder = Path(os.environ["CHECKOUT"])
+        return runs.run(*words, cwd=cwd, **options)
     command = runs.command(*words, **options)
-    return subprocess.check_output(command, cwd=folder, env=runs.ENV, text=True)
+    return subprocess.check_output(command, cwd=cwd, env=runs.ENV, text=True)
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
@@ -142,3 +145,118 @@ def test_a_named_set_has_its_published_memory(one_step, tmp_path):
 
 def test_training_leaves_the_attributes_of_a_model_alone(one_step):
     python(PROGRAMS / "own_attributes.py", *one_step("lbm")[1:])
+
+
+# ------------------------------------------------------------------------------ broken by 0.11
+
+OWN = "workers=0 data.check=false data.replay=0 val.keep=off amp=off batch_size=1 accumulation=1"
+
+
+@pytest.fixture
+def second_stage(tmp_path, tmp_path_factory):
+    """A function that gives the options of a step from moge's `base`, with a tiny encoder."""
+
+    def words(trained_blocks: int | None = 0, normals: bool = False) -> list[str]:
+        weights, about = read_tensors(runs.ROOT / "moge" / "base.safetensors")
+        model = about["config"] | {"num_tokens_range": [12, 12]}
+        sizes = {"embed_dim": 48, "depth": 3, "num_heads": 2, "trained_blocks": trained_blocks}
+        model["encoder"] |= {"intermediate_layers": [0, 1, 2], "encoder_options": sizes}
+        if normals:
+            model["normal_head"] = model["points_head"]
+        torch.manual_seed(0)
+        state = build(model).state_dict()
+        state |= {key: value for key, value in weights.items() if not key.startswith("encoder.")}
+        torch.save({"model": state, "config": model}, tmp_path / "first.pt")
+        options = f"""--config moge/configs/own.yaml {OWN} init={tmp_path}/first.pt steps=1
+            data.datasets.0.path={tiny_data(tmp_path_factory, "moge")} val.datasets=[]
+            data.image_sizes=[[56,42]] ema=false workspace={tmp_path}/run"""
+        return options.split()
+
+    return words
+
+
+def beside_a_copy(program: str, version: str, name: str, folder: Path, *words: str) -> None:
+    """Run a program in a project that has a released train.py as NAME/my_train.py."""
+    for part in (name, "common"):
+        shutil.copytree(CHECKOUT / part, folder / part, ignore=shutil.ignore_patterns("base.*"))
+    shutil.copy(PROGRAMS.parent / version / name / "train.py.txt", folder / name / "my_train.py")
+    python(shutil.copy(PROGRAMS / program, folder), *words, cwd=folder)
+
+
+def test_an_edited_forward_beside_a_teacher(second_stage):
+    indoors = f"data.datasets.0.path={PROGRAMS}/copy_with_mask.py:Masked"  # no image has sky
+    assert "mask is preserved" in python(PROGRAMS / "edited_forward.py", *second_stage(), indoors)
+
+
+def test_the_encoders_rate_in_a_second_stage(second_stage):
+    output = python(PROGRAMS / "second_stage_rate.py", *second_stage(trained_blocks=None))
+    assert "section `base`" in output and "decoder's learning rate" not in output
+
+
+def test_the_normals_in_a_second_stage(second_stage):
+    output = python(PROGRAMS / "second_stage_normals.py", *second_stage(normals=True))
+    assert "section `base`" in output and "no label of" not in output
+
+
+def test_each_worker_has_its_own_generator(one_step):
+    python(PROGRAMS / "own_generator.py", *one_step("moge", {"max_steps": 4})[1:])
+
+
+def test_a_copy_of_train_resumes_without_valid_mask(tmp_path):
+    data = shutil.copytree(PROGRAMS.with_name("data"), tmp_path / "data")
+    _, *words = stored_run("d59a467", "moge", data, tmp_path / "home")
+    beside_a_copy("copy_with_mask.py", "d59a467", "moge", tmp_path, *words, "max_steps=3")
+
+
+@pytest.mark.slow
+def test_the_resnet_of_base_is_unfrozen(tmp_path, tmp_path_factory):
+    options = f"""--config lbm/configs/own.yaml {OWN} --data {tiny_data(tmp_path_factory, "lbm")}
+        --val null data.frames=2 data.points=8 data.min_points=4 model.input_size=[64,64] steps=3"""
+    python(PROGRAMS / "unfrozen_resnet.py", *options.split(), f"workspace={tmp_path}")
+
+
+def test_encoder_lr_sets_the_whole_second_group():
+    python(PROGRAMS / "wider_encoder_group.py")
+
+
+@pytest.mark.parametrize(
+    "version, name",
+    [
+        ("d59a467", "lbm"),
+        pytest.param("d59a467", "pi3", marks=pytest.mark.slow),
+        pytest.param("6f41629", "lbm", marks=pytest.mark.slow),
+    ],
+)
+def test_a_copy_of_train_says_that_it_ignores_steps(version, name, one_step, tmp_path):
+    beside_a_copy("copy_with_steps.py", version, name, tmp_path, name, *one_step(name)[1:])
+
+
+@pytest.fixture
+def refined(one_step, tmp_path):
+    """A function that gives the command of a validated step from weights that are refined."""
+
+    def words(name: str) -> list[str]:
+        python(*one_step(name, {"workspace": tmp_path / "first"}))
+        weights = runs.checkpoint(tmp_path / "first", 1)
+        torch.save(weights | {"inference": {"refine": True, "iters": 2}}, tmp_path / "init.pt")
+        options = {"init": tmp_path / "init.pt", "val.first": "true", "val.keep": "off"}
+        return one_step(name, SYSTEMS[name].validate, options, {"max_steps": 2})
+
+    return words
+
+
+@pytest.mark.slow
+def test_a_fine_tuning_on_nodes_without_a_shared_workspace(refined, tmp_path):
+    python(PROGRAMS / "two_nodes.py", tmp_path, *refined("stereo"))
+
+
+@pytest.mark.slow
+def test_a_fine_tuning_of_pi3_with_a_required_input(refined):
+    python(PROGRAMS / "required_input.py", *refined("pi3")[1:])
+
+
+@pytest.mark.slow
+def test_moved_checkpoints_keep_their_recipe(tmp_path, tmp_path_factory):
+    options = f"""--config stereo/configs/own.yaml init=base --val null train_iters=1 workers=0
+        --data {tiny_data(tmp_path_factory, "stereo")} data.check=false data.replay=0"""
+    python(PROGRAMS / "moved_checkpoints.py", tmp_path, *options.split())
