@@ -173,7 +173,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     check_table(cfg.loss, dataset.label_types)
     for source in dataset.sources if check_data else []:
         run.log.text(source.check())
-    held_out = open_held_out(cfg, check_data)
+    held_out = open_held_out(cfg, check_data, published=run.first_format < 7)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.prepare_classes(run.class_mode(), run.log)
