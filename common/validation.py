@@ -266,7 +266,8 @@ class Validation:
 
     def _show(self, step: float, own: Result) -> None:
         deciding, *others = self.measures  # the first is shown even where it is no number
-        scored = [deciding, *(measure for measure in others if measure.name in own.means)]
+        is_known = lambda measure: math.isfinite(own.means.get(measure.name, math.nan))
+        scored = [deciding, *filter(is_known, others)]
         score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
         text = [f"{measure.title} {score(measure)}" for measure in scored]
         self.log.text(f"{label(step)}: {', '.join(text)}")
@@ -394,6 +395,10 @@ class Validation:
         ending = f"no better validation {self.progress.patience} times in a row: it ends"
         lines = [ending] if self.ended else []
         lines += aligned(self.progress.table())
+        scores = self.progress.scores
+        is_scored = lambda it: any(math.isfinite(self.progress.score(s, "own", it)) for s in scores)
+        if undefined := [it.title for it in self.measures if not is_scored(it)]:
+            lines.append(f"left out, undefined for this data or network: {'; '.join(undefined)}")
         return [*lines, self.note] if self.note else lines
 
     def _conclude(self, last: int) -> None:
