@@ -106,17 +106,21 @@ def with_further(run: Method, further: dict) -> Method:
 
 
 def load_with_range(
-    name: str, device: torch.device | str, max_disp: int | None
+    name: str, device: torch.device | str, max_disp: int | None, benchmark: Benchmark | None = None
 ) -> FoundationStereo:
-    """`load_model` with the range of --max_disp. Warns if the weights were trained for less."""
+    """`load_model` with the range of --max_disp. Warns if the weights were trained for less; where
+    that range is the benchmark's, its result gets a note instead.
+    """
     model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
     trained = getattr(model, "trained_max_disp", model.max_disp)
-    if model.max_disp > trained and dist.is_main():
-        fault = (
-            f"--max_disp {max_disp} exceeds the {trained} px that these weights were trained for"
-        )
-        remedy = "leave it out; a smaller --scale reaches larger disparities"
-        print(f"WARNING: {fault}, which can make all disparities worse: {remedy}")
+    if model.max_disp <= trained:
+        return model
+    fault = f"--max_disp {max_disp} exceeds the {trained} px that these weights were trained for"
+    fault += ", which can make all disparities worse"
+    if benchmark and max_disp == benchmark.protocol.options.max_disp:
+        benchmark.notes.append(f"The protocol's {fault}.")
+    elif dist.is_main():
+        print(f"WARNING: {fault}: leave it out; a smaller --scale reaches larger disparities")
     return model
 
 
@@ -435,7 +439,7 @@ def main() -> None:
         methods["best constant"] = baselines.constant
         methods["SGBM (OpenCV)"] = baselines.sgbm
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    model = load_with_range(args.checkpoint, "cpu" if dtype else device, args.max_disp)
+    model = load_with_range(args.checkpoint, "cpu" if dtype else device, args.max_disp, benchmark)
     if dtype:
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
