@@ -45,6 +45,7 @@ from common.files.faults import noting
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.images import write_image
+from common.inference import tell_unused
 from common.progress import Measure, Result
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -53,6 +54,7 @@ from common.zoo.pretrained import included
 
 from . import agreement, baselines, metrics, protocol, settings
 from .augment import scale_intrinsics
+from .camera_model import against_truth
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats.folder import AXES, DIRECTIONS
@@ -396,8 +398,29 @@ def find_scene(
         raise ValueError("the network's output is not finite: check the weights, or try --amp off")
     truth["refined"] = settings.refines(settings.of_model(model), args, len(frames))
     if truth["refined"]:
-        out = refine((reader.read(item, number).image for number in frames), out)
+        out = _refined(reader, item, frames, out, truth["intrinsics"], args)
     return out, truth
+
+
+def _refined(
+    reader: Reader, item: int, frames: list[int], out: dict, intrinsics: np.ndarray, args
+) -> dict[str, np.ndarray]:
+    """The output as infer.py refines it. The true intrinsics are used only with --conditions rays,
+    and for a warning if the refinement cannot represent them.
+    """
+    images = (reader.read(item, number).image for number in frames)
+    options = {"camera_ids": range(len(frames))} if getattr(args, "focal_per_view", False) else {}
+    if getattr(args, "benchmark", None):
+        return refine(images, out, **options)
+    if "rays" in (args.conditions or ()):
+        options["intrinsics"] = intrinsics
+    lines = []
+    out = refine(images, out, warn=lines.append, **options)
+    if "intrinsics" in out:
+        lines += against_truth(out["intrinsics"], intrinsics, out["points"].shape[2:0:-1])
+    for line in lines:
+        tqdm.write(f"{line} ({reader.name(item)})")
+    return out
 
 
 def score_sequence(
@@ -600,6 +623,8 @@ def main() -> None:
         model = round_weights(model, dtype, bool(args.conditions)).to(device)
     tell_weights(file_of(args.checkpoint))
     settings.tell(settings.of_model(model), args, "refine")
+    if not settings.chosen(settings.of_model(model), args)["refine"]:
+        tell_unused({"--focal_per_view": "it needs --refine"})
     is_partial = benchmark or args.limit or args.conditions
     asked = False if is_partial and not args.table else args.table
     table = settings.find_table(settings.of_model(model), reader, asked)
@@ -731,6 +756,7 @@ def parse_arguments() -> Namespace:
     add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")
     words = f"bundle adjustment; default: for up to {MOST_VIEWS} views, if the weights say so"
     add("--refine", action=BooleanOptionalAction, help=words)
+    add("--focal_per_view", action="store_true", help="refine a focal length for each view")
     words = "also score samples as the run's validation did; default: on its held-out sequences"
     add("--table", action=BooleanOptionalAction, help=words)
     known = ["depths", "rays", "poses"]

@@ -1,5 +1,7 @@
 """With the ground truth in place of the network, refinement and pi3's result files stay exact."""
 
+from argparse import Namespace
+
 import invariances
 import numpy as np
 import pycolmap
@@ -11,9 +13,11 @@ from runs import script
 from scipy.spatial.transform import Rotation
 
 from lbm.baselines import refine as refine_tracks
+from pi3 import eval as scoring
 from pi3 import infer, metrics
 from pi3.model import Pi3X, resized
 from pi3.nets.geometry import inference_size, scale_intrinsics, transform, unproject, window
+from pi3.readers import find_reader
 from pi3.refine import refine
 from stereo.baselines import refine as refine_disparity
 
@@ -165,6 +169,33 @@ def test_a_tripod_keeps_its_depth_when_the_poses_are_rough():
     found = refine([frame.image for frame in frames], rough(truth, K))
     assert np.log(found["local_points"][..., 2] / truth["local_points"][..., 2]).std() < 0.01
     assert rotation_error(found, truth) < 0.3
+
+
+def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np.ndarray]:
+    """What eval.py makes of a network's output."""
+    invariances.write_sequence(folder / "room", CHANGES[name], VIEWS)
+    monkeypatch.setattr(scoring, "predict_scene", lambda *_: out)
+    args = Namespace(**{"width": 0, "conditions": None, "refine": True} | options)
+    model = Namespace(pixel_limit=PIXELS)
+    return scoring.find_scene(model, find_reader(folder), 0, [*range(VIEWS)], args, None)[0]
+
+
+@pytest.mark.parametrize("name, fault", [("fx_not_fy", "fx and fy"), ("off_centre", "off centre")])
+def test_eval_reports_intrinsics_that_are_not_kept(name, fault, tmp_path, monkeypatch, capsys):
+    truth, K = exact(film(name))
+    out = rough(truth, plain(K, truth["points"].shape, 100, 100))
+    scored(tmp_path / "a", monkeypatch, name, out)
+    said = capsys.readouterr().out
+    assert fault in said and "--conditions rays" in said
+    found = scored(tmp_path / "b", monkeypatch, name, out, conditions=["rays"])
+    np.testing.assert_allclose(found["intrinsics"], K, rtol=1e-5)
+    assert "WARNING" not in capsys.readouterr().out
+
+
+def test_eval_refines_a_focal_length_per_view(tmp_path, monkeypatch):
+    truth, K = exact(film("zoom"))
+    found = scored(tmp_path, monkeypatch, "zoom", rough(truth, K[[0] * VIEWS]), focal_per_view=True)
+    np.testing.assert_allclose(found["intrinsics"], K, rtol=0.04)
 
 
 # ------------------------------------------------------------------------------ pi3's result files
