@@ -25,7 +25,7 @@ from .nets.gru import UpdateBlock
 from .nets.host import eval_mode, image_tensor
 from .nets.hourglass import FeatureGate, Hourglass
 from .nets.inputs import Inputs, pad_maps, resize_maps
-from .nets.layers import ConvBlock, DisparityConv, Residual3d, WideConv
+from .nets.layers import ConvBlock, DisparityConv, Residual3d, VolumeNorm, WideConv
 from .nets.recompute import recompute
 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
@@ -91,7 +91,7 @@ class FoundationStereo(nn.Module):
         conv = nn.Conv3d(volume_dim, volume_dim, 3, padding=1, bias=False)
         self.corr_stem = nn.Sequential(
             DisparityConv(GROUPS + 2 * CONCAT_DIM, volume_dim, taps=1),
-            ConvBlock(conv, nn.BatchNorm3d(volume_dim)),
+            ConvBlock(conv, VolumeNorm(volume_dim)),
             Residual3d(volume_dim),
             Residual3d(volume_dim),
         )
@@ -99,7 +99,7 @@ class FoundationStereo(nn.Module):
         self.cost_agg = Hourglass(volume_dim, feature_dims, legacy_head_attention)
         conv = nn.Conv3d(volume_dim, volume_dim // 2, 3, padding=1, bias=False)
         self.classifier = nn.Sequential(
-            ConvBlock(conv, nn.BatchNorm3d(volume_dim // 2)),
+            ConvBlock(conv, VolumeNorm(volume_dim // 2)),
             Residual3d(volume_dim // 2),
             WideConv(volume_dim // 2, 7),
         )
@@ -176,22 +176,24 @@ class FoundationStereo(nn.Module):
         features = self.run(self.feature, images, mono)
         left_features = [feature[:batch] for feature in features]
         right_feature = features[0][batch:]
-        volume = self.run(self.cost_volume, left_features[0], right_feature)
-        volume = self.corr_feature_att(self.run(self.corr_stem, volume), left_features[0])
-        volume = self.run(self.cost_agg, volume, left_features)
+        volume = _gpu_layout(self.run(self.cost_volume, left_features[0], right_feature))
+        guides = [_gpu_layout(feature) for feature in left_features]
+        volume = self.corr_feature_att(self.run(self.corr_stem, volume), guides[0])
+        volume = self.run(self.cost_agg, volume, guides)
         start = init_disp
         if start is None:
             start = soft_argmin(self.run(self.classifier, volume).squeeze(1))
 
         left = images[:batch]
         # For each scale a hidden state to start from, context, and attention
-        states, contexts = zip(*self.run(self.cnet, left, mono[:batch]), strict=True)
+        scales = self.run(self.cnet, _gpu_layout(left), _gpu_layout(mono[:batch]))
+        states, contexts = zip(*scales, strict=True)
         hidden = [state.tanh() for state in states]
         contexts = [F.relu(context) for context in contexts]
         contexts = [self.cam(context) * context for context in contexts]
         attention = [self.sam(context) for context in contexts]
         context = self.update_block.convolve_context(contexts)
-        detail = self.stem_2(left)
+        detail = _gpu_layout(self.stem_2(left))
         features = left_features[0], right_feature
         lookup = CostLookup(volume, *features, self.corr_levels, self.corr_radius)
 
@@ -229,6 +231,16 @@ class FoundationStereo(nn.Module):
         return torch.cat([correlation.to(both.dtype), both], 1)
 
 
+def _gpu_layout(x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Maps or volumes, on a GPU with their channels last; the layers that follow keep that layout.
+
+    cuDNN then transposes no features, and a batch norm runs on all multiprocessors instead of one
+    for each channel. That halves the published step, as estimated for an H100.
+    """
+    layout = torch.channels_last if x.ndim == 4 else torch.channels_last_3d
+    return x.to(dtype or x.dtype, memory_format=layout if x.is_cuda else torch.preserve_format)
+
+
 def refine(
     layers: nn.Module,
     context: list[Tensor],
@@ -243,7 +255,9 @@ def refine(
     """An iteration after its lookup: new hidden states, the new disparity, and with `enlarge` that
     at the size of the images. layers: the network. dtype: of its weights. See `UpdateBlock`.
     """
-    inputs = cost.to(dtype), disparity.to(dtype)
+    # The hidden states have autocast's dtype: on a GPU, one copy changes both dtype and layout.
+    cost = _gpu_layout(cost, hidden[0].dtype if cost.is_cuda else dtype)
+    inputs = cost, _gpu_layout(disparity, dtype)
     hidden, mask, change = layers.update_block(hidden, context, attention, *inputs)
     disparity = disparity + change.float()
     full = None
@@ -327,7 +341,9 @@ def match(
     views = torch.stack(pair).reshape(-1, 3, *size).float()
     if scale != 1:
         small = [max(32, round(side * scale)) for side in size]
-        views = F.interpolate(views, small, mode="bilinear", antialias=True)
+        if scale < 1 / 90:  # CUDA's antialiasing refuses factors above 94
+            views = views.cpu()
+        views = F.interpolate(views, small, mode="bilinear", antialias=True).to(device)
     left_view, right_view = views.contiguous().chunk(2)
     inputs = resize_maps(inputs or {}, size, views.shape[-2:])
     with eval_mode(model), torch.autocast(device.type, dtype, enabled=dtype is not None):

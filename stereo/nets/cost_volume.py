@@ -126,7 +126,7 @@ class CostLookup:
         right = F.normalize(right.float(), dim=1)
         with torch.autocast(left.device.type, enabled=False):
             pairs = torch.einsum("bchx, bchy -> byhx", left, right)
-        self.volumes = pyramid(volume.float(), levels)
+        self.volumes = pyramid(volume.contiguous().float(), levels)
         self.correlations = pyramid(pairs.unsqueeze(1), levels)
 
     def __call__(self, disparity: Tensor) -> Tensor:

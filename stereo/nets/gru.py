@@ -107,6 +107,8 @@ class ConvNeXtBlock(nn.Module):
 
 
 def halve(x: Tensor) -> Tensor:
+    if x.is_cuda:  # in PyTorch 2.4, the channels-last backward kernel mishandles `padding`
+        return F.avg_pool2d(F.pad(x, (1, 1, 1, 1)), 3, stride=2)
     return F.avg_pool2d(x, 3, stride=2, padding=1)
 
 

@@ -7,7 +7,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from .layers import ConvBlock, DisparityConv
+from .layers import ConvBlock, DisparityConv, VolumeNorm
+
+_MOST_SEQUENCES = 65535  # CUDA's attention kernels put the batch on a grid axis of this length
 
 
 class FeatureGate(nn.Module):
@@ -29,7 +31,7 @@ class AxialPlanarConv(nn.Sequential):
     def __init__(self, dim: int):
         plane = nn.Conv3d(dim, dim, (1, 3, 3), padding=(0, 1, 1))
         axis = DisparityConv(dim, dim, taps=17)
-        both = [nn.Sequential(x, nn.BatchNorm3d(dim), nn.ReLU(inplace=True)) for x in (plane, axis)]
+        both = [nn.Sequential(x, VolumeNorm(dim), nn.ReLU(inplace=True)) for x in (plane, axis)]
         super().__init__(OrderedDict(conv1=both[0], conv2=both[1]))
 
 
@@ -49,11 +51,19 @@ class SelfAttention(nn.Module):
         parts = [self.q_proj(x), self.k_proj(x), self.v_proj(x)]
         parts = [part.unflatten(-1, (self.heads, -1)) for part in parts]  # (N, T, heads, C / heads)
         if self.over_heads:
-            y = F.scaled_dot_product_attention(*parts)
+            y = _attend(*parts)
         else:
             parts = [part.transpose(1, 2) for part in parts]
-            y = F.scaled_dot_product_attention(*parts).transpose(1, 2)
+            y = _attend(*parts).transpose(1, 2)
         return self.out_proj(y.flatten(2))
+
+
+def _attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    """Attention for any number of sequences: above 16.8 megapixels, a GPU needs several calls."""
+    if not q.is_cuda or len(q) <= _MOST_SEQUENCES:
+        return F.scaled_dot_product_attention(q, k, v)
+    parts = zip(*(x.split(_MOST_SEQUENCES) for x in (q, k, v)), strict=True)
+    return torch.cat([F.scaled_dot_product_attention(*part) for part in parts])
 
 
 class TransformerLayer(nn.Module):
@@ -102,16 +112,16 @@ class DisparityTransformer(nn.Module):
 
 def down(dim_in: int, dim: int) -> nn.Sequential:
     conv = nn.Conv3d(dim_in, dim, 3, stride=2, padding=1, bias=False)
-    return nn.Sequential(ConvBlock(conv, nn.BatchNorm3d(dim)), AxialPlanarConv(dim))
+    return nn.Sequential(ConvBlock(conv, VolumeNorm(dim)), AxialPlanarConv(dim))
 
 
 def up(dim_in: int, dim: int) -> ConvBlock:
     conv = nn.ConvTranspose3d(dim_in, dim, 4, stride=2, padding=1, bias=False)
-    return ConvBlock(conv, nn.BatchNorm3d(dim))
+    return ConvBlock(conv, VolumeNorm(dim))
 
 
 def fuse(dim_in: int, dim: int) -> nn.Sequential:
-    block = ConvBlock(DisparityConv(dim_in, dim, taps=1, bias=False), nn.BatchNorm3d(dim))
+    block = ConvBlock(DisparityConv(dim_in, dim, taps=1, bias=False), VolumeNorm(dim))
     return nn.Sequential(block, AxialPlanarConv(dim), AxialPlanarConv(dim))
 
 
@@ -139,7 +149,7 @@ class Hourglass(nn.Module):
         self.feature_att_up_8 = FeatureGate(2 * dim, d8)
         self.conv1_up = up(2 * dim, dim)
         conv = nn.Conv3d(dim, dim, 4, stride=4, groups=dim)
-        self.conv_patch = nn.Sequential(conv, nn.BatchNorm3d(dim))
+        self.conv_patch = nn.Sequential(conv, VolumeNorm(dim))
         self.atts = nn.ModuleDict({"4": DisparityTransformer(dim, over_heads=over_heads)})
         self.conv_out = nn.Sequential(AxialPlanarConv(dim), AxialPlanarConv(dim))
 

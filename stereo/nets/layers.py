@@ -2,6 +2,7 @@
 
 from collections import OrderedDict
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
@@ -11,6 +12,23 @@ class ConvBlock(nn.Sequential):
 
     def __init__(self, conv: nn.Module, norm: nn.Module):
         super().__init__(OrderedDict(conv=conv, bn=norm, act=nn.LeakyReLU(inplace=True)))
+
+
+class VolumeNorm(nn.BatchNorm3d):
+    """A batch norm that gives a GPU its volume (B, C, D, h, w) as maps (B, C, D, h * w). PyTorch's
+    channels-last kernels take only these; a volume would go through a float32 copy.
+    """
+
+    def forward(self, input: Tensor) -> Tensor:
+        super()._check_input_dim(input)
+        if not input.is_cuda:
+            return super().forward(input)
+        maps = super().forward(input.flatten(3))
+        # After `view`, an activation in place would cost three copies in the backward pass.
+        return torch.ops.aten._unsafe_view(maps, input.shape)
+
+    def _check_input_dim(self, input: Tensor) -> None:
+        """`forward` has checked the volume."""
 
 
 class DisparityConv(nn.Conv3d):
@@ -56,9 +74,9 @@ class Residual3d(nn.Module):
     def __init__(self, dim: int):
         super().__init__()
         self.conv1 = nn.Conv3d(dim, dim, 3, padding=1, bias=False)
-        self.bn1 = nn.BatchNorm3d(dim)
+        self.bn1 = VolumeNorm(dim)
         self.conv2 = nn.Conv3d(dim, dim, 3, padding=1, bias=False)
-        self.bn2 = nn.BatchNorm3d(dim)
+        self.bn2 = VolumeNorm(dim)
 
     def forward(self, x: Tensor) -> Tensor:
         y = F.relu(self.bn1(self.conv1(x)), inplace=True)

@@ -58,7 +58,7 @@ class Normalize(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         x, mean, factor, weight, counts = ctx.saved_tensors
-        given = dense(grad), x, mean, factor, weight
+        given = _laid_out_as(x, grad), x, mean, factor, weight
         *sums, to_weight, to_bias = torch.batch_norm_backward_reduce(*given, True, True, True)
         sums = torch.stack(sums)
         distributed.all_reduce(sums)  # DDP does that for the weight and the bias
@@ -72,3 +72,10 @@ def dense(x: Tensor) -> Tensor:
         if x.is_contiguous(memory_format=layout):
             return x
     return x.contiguous()
+
+
+def _laid_out_as(x: Tensor, grad: Tensor) -> Tensor:
+    """The gradient in the layout of x. Otherwise the kernels copy both to channels-first, and sum
+    each channel on a single multiprocessor.
+    """
+    return grad if grad.stride() == x.stride() else torch.empty_like(x).copy_(grad)
