@@ -7,6 +7,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .blocks import run_block
+from .group_norm import GroupNorm
 
 
 class ConvHead(nn.Module):
@@ -62,10 +63,10 @@ class ResidualConv(nn.Module):
     def __init__(self, dim: int):
         super().__init__()
         self.layers = nn.Sequential(
-            nn.GroupNorm(1, dim),
+            GroupNorm(1, dim),
             nn.ReLU(),
             conv3x3(dim, 2 * dim),
-            nn.GroupNorm(2 * dim // 32, 2 * dim),
+            GroupNorm(2 * dim // 32, 2 * dim),
             nn.ReLU(),
             conv3x3(2 * dim, dim),
         )

@@ -9,6 +9,7 @@ ROOT = Path(__file__).resolve().parents[2]
 TWINS = [
     ["stereo/nets/dinov2.py", "moge/nets/dinov2.py", "pi3/nets/dinov2.py"],
     ["moge/nets/timm_vit.py", "pi3/nets/timm_vit.py"],
+    ["moge/nets/group_norm.py", "pi3/nets/group_norm.py"],
     ["moge/nets/feature_store.py", "pi3/nets/feature_store.py"],
     [f"{name}/nets/pretrained.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],
     [f"{name}/nets/host.py" for name in ("lbm", "stereo", "moge", "pi3", "mvdiff")],

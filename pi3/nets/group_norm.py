@@ -1,0 +1,67 @@
+"""A group norm for few and large maps, which uses the whole GPU.
+
+PyTorch's CUDA kernel computes the moments in one block for each image and group: with one group and
+two images, on 2 of an H100's 132 multiprocessors. `var_mean` uses all of them. That shortens a step
+of MoGe-1 from an estimated 3.2 to 2.0 seconds.
+"""
+
+from typing import Any, cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+
+class GroupNorm(nn.GroupNorm):
+    """For maps (B, C, h, w). A CPU, a compiler and 16-bit weights get PyTorch's own operator."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        is_float32 = self.affine and self.weight.dtype == torch.float32
+        if not (input.is_cuda and is_float32) or torch.compiler.is_compiling():
+            return super().forward(input)
+        x = input.float().contiguous()  # as autocast and the kernel do
+        groups = x.detach().unflatten(1, (self.num_groups, -1)).flatten(2)
+        variance, mean = torch.var_mean(groups, 2, correction=0)
+        factor = (variance + self.eps).rsqrt()
+        return cast(Tensor, _Normalize.apply(x, self.weight, self.bias, mean, factor, self.eps))
+
+
+class _Normalize(torch.autograd.Function):
+    """The norm of x, given its mean and 1 / standard deviation, both (B, groups). The backward pass
+    is that of PyTorch's norm, which includes the gradient through the moments.
+    """
+
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(
+        x: Tensor, weight: Tensor, bias: Tensor, mean: Tensor, factor: Tensor, eps: float
+    ) -> Tensor:
+        groups = mean.shape[1]
+        scale = factor[..., None] * weight.view(groups, -1)
+        shift = torch.addcmul(bias.view(groups, -1), mean[..., None], scale, value=-1)
+        shape = *x.shape[:2], 1, 1
+        return torch.addcmul(shift.view(shape), x, scale.view(shape))
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple, output: Tensor) -> None:
+        *tensors, ctx.eps = inputs
+        ctx.save_for_backward(*tensors)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        x, weight, bias, mean, factor = ctx.saved_tensors
+        batch, channels, height, width = x.shape
+        groups = mean.shape[1]
+        if torch.is_grad_enabled():  # for a second derivative, which the kernel below lacks
+            plain = lambda x, weight, bias: F.group_norm(x, groups, weight, bias, ctx.eps)
+            return *torch.func.vjp(plain, x, weight, bias)[1](grad), None, None, None
+        # The kernel has one block for each image and channel, so each row counts as a channel.
+        rows = grad.contiguous().flatten(1, 2), x.flatten(1, 2)
+        row_weight = weight[:, None].expand(channels, height).flatten().contiguous()
+        sizes = batch, channels * height, width, groups
+        to_x, *to_rows = torch.ops.aten.native_group_norm_backward(
+            *rows, mean, factor, row_weight, *sizes, [True, True, True]
+        )
+        to_weight, to_bias = (it.view(channels, height).sum(1) for it in to_rows)
+        return to_x.view_as(x), to_weight, to_bias, None, None, None
