@@ -192,7 +192,7 @@ class MoGeV1(MoGe):
     @staticmethod
     def resize(image: Tensor, canvas: tuple[int, int]) -> Tensor:
         """Images in the size of the canvas, and then in that of its whole patches."""
-        x = F.interpolate(image, canvas, mode="bicubic", antialias=True)
+        x = _antialiased(image, canvas, "bicubic")
         whole = (canvas[0] // PATCH * PATCH, canvas[1] // PATCH * PATCH)
         return F.interpolate(x, whole, mode="bilinear", antialias=True)
 
@@ -314,7 +314,7 @@ class MoGeV2(MoGe):
     def resize(image: Tensor, grid: tuple[int, int]) -> Tensor:
         """Images in the size of the grid's patches."""
         size = (PATCH * grid[0], PATCH * grid[1])
-        return F.interpolate(image, size, mode="bilinear", antialias=True)
+        return _antialiased(image, size, "bilinear")
 
     def maps(self, x: Tensor, grid: tuple[int, int], size: tuple[int, int]) -> dict[str, Tensor]:
         """What `forward` returns, in any size, of resized images."""
@@ -325,8 +325,9 @@ class MoGeV2(MoGe):
         scales = [2**level for level in range(len(self.neck.res_blocks))]
         pyramid = [uv_planes(features, (rows * s, columns * s), aspect) for s in scales]
         pyramid[0] = torch.cat([features, pyramid[0]], 1)
-        if x.is_cpu and not torch.is_grad_enabled():
-            # On an AMD EPYC with AVX2, inference takes 0.8 times as long, but training 1.5 times
+        if x.is_cuda or (x.is_cpu and not torch.is_grad_enabled()):
+            # cuDNN computes in this layout. On an AMD EPYC with AVX2, inference takes 0.8 times as
+            # long in it, but training 1.5 times.
             pyramid = [level.contiguous(memory_format=torch.channels_last) for level in pyramid]
 
         out = {}
@@ -343,6 +344,15 @@ class MoGeV2(MoGe):
         if self.scale_head is not None:
             out["metric_scale"] = self.scale_head(class_token)[:, 0].float().exp()
         return out
+
+
+def _antialiased(image: Tensor, size: tuple[int, int], mode: str) -> Tensor:
+    """Images resized with antialiasing; on the CPU where CUDA's kernel refuses the factor."""
+    most = {"bicubic": 46, "bilinear": 93}[mode]  # its weights must fit 48 KB of shared memory
+    x = image
+    if x.is_cuda and (x.shape[-2] > most * size[0] or x.shape[-1] > most * size[1]):
+        x = x.cpu()
+    return F.interpolate(x, size, mode=mode, antialias=True).to(image.device)
 
 
 def _decoder_dtype(decoder: nn.Module) -> torch.dtype:
@@ -406,6 +416,8 @@ def mlp(widths: list[int]) -> nn.Sequential:
 
 def enlarge(maps: Tensor, size: tuple[int, int]) -> Tensor:
     """(B, C, h, w) -> (B, H, W, C) float32."""
+    if maps.is_cuda:  # the decoder's layout ends here
+        maps = maps.contiguous()
     return F.interpolate(maps.float(), size, mode="bilinear").movedim(1, -1)
 
 

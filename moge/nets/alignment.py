@@ -279,9 +279,16 @@ def bound_between(
     trunc = math.inf if trunc is None else trunc
     error = torch.addcmul(y[:, None], x[:, None], scales[..., None], value=-1)  # (R, S, L)
     error.clamp_(-trunc, trunc)
-    joint = (error[:, :-1] + error[:, 1:]).abs_().sum(2)
-    values = error.abs_().sum(2)
+    joint = _absolute_sum(error[:, :-1] + error[:, 1:])
+    values = _absolute_sum(error)
     return values, joint - torch.maximum(values[:, :-1], values[:, 1:])
+
+
+def _absolute_sum(x: Tensor) -> Tensor:
+    """The sum of |x| over the last axis; x may be overwritten. A GPU needs one pass instead of
+    three, which saves an estimated 4 % of a step of MoGe-2 on an H100.
+    """
+    return torch.linalg.vector_norm(x, 1, -1) if x.is_cuda else x.abs_().sum(-1)
 
 
 def solve_scale(x: Tensor, y: Tensor, trunc: float | None) -> tuple[Tensor, Tensor]:

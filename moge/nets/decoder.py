@@ -10,20 +10,59 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from .geometry import view_plane_uv
+from .group_norm import GroupNorm
 
 ACTIVATIONS = {"relu": nn.ReLU, "silu": nn.SiLU, "elu": nn.ELU}
 ACTIVATIONS["leaky_relu"] = partial(nn.LeakyReLU, 0.2)
 
 
 def conv(inputs: int, outputs: int, size: int = 3) -> nn.Conv2d:
-    return nn.Conv2d(inputs, outputs, size, padding=size // 2, padding_mode="replicate")
+    if size == 1:  # padding by nothing would still copy the map
+        return nn.Conv2d(inputs, outputs, 1)
+    return BorderConv(inputs, outputs, size, padding=size // 2, padding_mode="replicate")
+
+
+class BorderConv(nn.Conv2d):
+    """A convolution with replication padding that keeps a GPU's maps channels-last."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        if self.padding_mode != "replicate" or not _is_channels_last_on_gpu(input):
+            return super().forward(input)
+        x = _repeat_border(input, *self.padding)
+        return F.conv2d(x, self.weight, self.bias, self.stride, 0, self.dilation, self.groups)
+
+
+def _is_channels_last_on_gpu(x: Tensor) -> bool:
+    """CUDA's padding and pixel shuffle would return such maps channels-first, and cuDNN would
+    transpose them again: an estimated 6 % of a step of MoGe-2 on an H100.
+    """
+    return x.is_cuda and x.ndim == 4 and x.stride(1) == 1
+
+
+def _repeat_border(x: Tensor, rows: int, columns: int) -> Tensor:
+    """Replication padding of maps (B, C, h, w), in their own layout."""
+    pads = columns, columns, rows, rows
+    if not _is_channels_last_on_gpu(x):
+        return F.pad(x, pads, mode="replicate")
+    volume = x.movedim(1, -1).unsqueeze(1)  # (B, 1, h, w, C)
+    return F.pad(volume, (0, 0, *pads), mode="replicate").squeeze(1).movedim(-1, 1)
+
+
+def _pixel_shuffle(x: Tensor) -> Tensor:
+    """(B, 4 C, h, w) -> (B, C, 2 h, 2 w), in the same layout."""
+    if not _is_channels_last_on_gpu(x):
+        return F.pixel_shuffle(x, 2)
+    batch, channels, height, width = x.shape
+    cells = x.movedim(1, -1).unflatten(3, (-1, 2, 2))  # (B, h, w, C, 2, 2)
+    pixels = cells.permute(0, 1, 4, 2, 5, 3).reshape(batch, 2 * height, 2 * width, channels // 4)
+    return pixels.movedim(-1, 1)
 
 
 def norm(kind: str, width: int) -> nn.Module:
     if kind == "group_norm":
-        return nn.GroupNorm(width // 32, width)
+        return GroupNorm(width // 32, width)
     if kind == "layer_norm":
-        return nn.GroupNorm(1, width)
+        return GroupNorm(1, width)
     if kind == "instance_norm":
         return nn.InstanceNorm2d(width)
     if kind == "none":
@@ -74,9 +113,9 @@ class EnlargingConv(nn.Conv2d):
         # k, l: taps on the new pixels; a, b: on the old ones; p, q: which of the 2 x 2 outputs
         with torch.autocast(x.device.type, enabled=False):
             weight = torch.einsum("oikl, pka, qlb -> opqiab", self.weight, self.mixes, self.mixes)
-        x = F.pad(x, (1, 1, 1, 1), mode="replicate")
+        x = _repeat_border(x, 1, 1)
         x = F.conv2d(x, weight.flatten(0, 2), self.bias[:, None].expand(-1, 4).flatten())
-        return F.pixel_shuffle(x, 2)
+        return _pixel_shuffle(x)
 
 
 def resampler(kind: str, inputs: int, outputs: int) -> nn.Sequential:
