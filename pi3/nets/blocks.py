@@ -6,12 +6,27 @@ differs, (views, tokens of one, C) or (1, tokens of all, C).
 
 from collections.abc import Callable
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from .dinov2 import LayerScale, Mlp
 from .rope import Rope, rotate
+
+
+class HeadNorm(nn.LayerNorm):
+    """The norm of queries or keys. On a GPU it keeps them in 16 bits, without autocast's copies to
+    float32 and back: an estimated 2 % of a step on an H100. The kernel still sums in float32.
+    """
+
+    def forward(self, input: Tensor) -> Tensor:
+        is_promoted = input.is_cuda and torch.is_autocast_enabled("cuda")
+        if not is_promoted or input.element_size() > 2:
+            return super().forward(input)
+        weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
+        with torch.autocast("cuda", enabled=False):
+            return F.layer_norm(input.contiguous(), self.normalized_shape, weight, bias, self.eps)
 
 
 class Attention(nn.Module):
@@ -21,14 +36,14 @@ class Attention(nn.Module):
         super().__init__()
         self.num_heads = num_heads
         self.qkv = nn.Linear(dim, 3 * dim)
-        self.q_norm = nn.LayerNorm(dim // num_heads) if qk_norm else nn.Identity()
-        self.k_norm = nn.LayerNorm(dim // num_heads) if qk_norm else nn.Identity()
+        self.q_norm = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
+        self.k_norm = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
         self.proj = nn.Linear(dim, dim)
 
     def forward(self, x: Tensor, rope: Rope) -> Tensor:
         qkv = self.qkv(x).unflatten(-1, (3, self.num_heads, -1))
         q, k, v = qkv.unbind(2)  # each (B, L, heads, head_dim)
-        q = self.q_norm(q).to(v.dtype)  # under autocast a LayerNorm returns float32
+        q = self.q_norm(q).to(v.dtype)  # under autocast a plain LayerNorm returns float32
         k = self.k_norm(k).to(v.dtype)
         x = attend(rotate(q, rope), rotate(k, rope), v)
         return self.proj(x)

@@ -5,7 +5,7 @@ camera transforms. So queries meet keys by how two cameras stand to each other, 
 """
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .blocks import Attention, DecoderBlock, attend
 from .geometry import inverse_poses
@@ -39,6 +39,8 @@ class PoseBlock(DecoderBlock):
     def __init__(self, dim: int, num_heads: int):
         super().__init__(dim, num_heads)
         self.attn = PoseAttention(dim, num_heads, qk_norm=True)
+        self.attn.q_norm = nn.LayerNorm(dim // num_heads)  # plain: the poses act in float32
+        self.attn.k_norm = nn.LayerNorm(dim // num_heads)
 
     def compile(self, *args: object, **options: object) -> None:
         """Not: `counts` changes in every step, and each would have a graph of its own."""
