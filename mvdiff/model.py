@@ -24,6 +24,7 @@ from .nets.clip import CLIPVision
 from .nets.diffusion import Diffusion
 from .nets.host import in_float32
 from .nets.levels import DownBlock, UpBlock
+from .nets.norms import GroupNorm
 from .nets.vae import AutoencoderKL
 
 Sampler = Callable[[dict], Tensor]
@@ -149,7 +150,7 @@ class UNet(nn.Module):
                 channels.append((width + skips.pop(), widths[level]))
                 width = widths[level]
             self.up_blocks.append(UpBlock(channels, level > 0, attention=inner[level], **levels))
-        self.conv_norm_out = nn.GroupNorm(norm_num_groups, widths[0], norm_eps)
+        self.conv_norm_out = GroupNorm(norm_num_groups, widths[0], norm_eps)
         self.conv_out = nn.Conv2d(widths[0], out_channels, 3, padding=1)
 
     def __setstate__(self, state: dict[str, Any]) -> None:

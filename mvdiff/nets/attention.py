@@ -8,6 +8,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .norms import GroupNorm, LayerNorm
+
 
 class Attention(nn.Module):
     """Multi-head attention of x (N, T, C) to context (N, S, context_channels); None: to itself."""
@@ -64,21 +66,21 @@ class TransformerBlock(nn.Module):
         self.num_views = num_views
         self.multiview = multiview_attention
         self.sparse = sparse_mv_attention
-        self.norm1 = nn.LayerNorm(channels)
+        self.norm1 = LayerNorm(channels)
         self.attn1 = Attention(channels, heads)
-        self.norm2 = nn.LayerNorm(channels)
+        self.norm2 = LayerNorm(channels)
         self.attn2 = Attention(channels, heads, context_channels)
-        self.norm3 = nn.LayerNorm(channels)
+        self.norm3 = LayerNorm(channels)
         wide = 4 * channels  # published weights name the layers net.0 and net.2
         net = nn.Sequential(GEGLU(channels, wide), nn.Identity(), nn.Linear(wide, channels))
         self.ff = nn.Sequential(OrderedDict(net=net))
         self.attn_joint_mid = None
         self.attn_joint_last = None
         if cd_attention_mid:
-            self.norm_joint_mid = nn.LayerNorm(channels)
+            self.norm_joint_mid = LayerNorm(channels)
             self.attn_joint_mid = zero_output(Attention(channels, heads))
         if cd_attention_last:
-            self.norm_joint_last = nn.LayerNorm(channels)
+            self.norm_joint_last = LayerNorm(channels)
             self.attn_joint_last = zero_output(Attention(channels, heads))
 
     def forward(self, x: Tensor, context: Tensor) -> Tensor:
@@ -136,7 +138,7 @@ class Transformer2D(nn.Module):
     ):
         super().__init__()
         self.linear = linear
-        self.norm = nn.GroupNorm(groups, channels, eps=1e-6)
+        self.norm = GroupNorm(groups, channels, eps=1e-6)
         self.proj_in = projection(channels, linear)
         block = lambda: TransformerBlock(channels, heads, context_channels, **block_options)
         self.transformer_blocks = nn.ModuleList(block() for _ in range(depth))
@@ -148,6 +150,8 @@ class Transformer2D(nn.Module):
             tokens = self.proj_in(to_tokens(self.norm(x)))
         else:
             tokens = to_tokens(self.proj_in(self.norm(x)))
+        if tokens.is_cuda:  # or every block transposes them: an estimated 6 % of a step on an H100
+            tokens = tokens.contiguous()
         for block in self.transformer_blocks:
             tokens = block(tokens, context)
         if self.linear:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .norms import GroupNorm
+
 
 class Embedding(nn.Sequential):
     """Of the time step's sinusoids, or of the camera vector."""
@@ -27,11 +29,11 @@ class ResnetBlock(nn.Module):
         time_channels: int | None = None,
     ):
         super().__init__()
-        self.norm1 = nn.GroupNorm(groups, in_channels, eps)
+        self.norm1 = GroupNorm(groups, in_channels, eps)
         self.conv1 = nn.Conv2d(in_channels, out_channels, 3, padding=1)
         if time_channels is not None:
             self.time_emb_proj = nn.Linear(time_channels, out_channels)
-        self.norm2 = nn.GroupNorm(groups, out_channels, eps)
+        self.norm2 = GroupNorm(groups, out_channels, eps)
         self.conv2 = nn.Conv2d(out_channels, out_channels, 3, padding=1)
         self.conv_shortcut = None
         if in_channels != out_channels:
@@ -92,6 +94,10 @@ class Upsample(nn.Module):
         self.conv = nn.Conv2d(channels, channels, 3, padding=1)
 
     def forward(self, x: Tensor, size: tuple[int, int] | None = None) -> Tensor:
-        if size is None:
-            size = (2 * x.shape[2], 2 * x.shape[3])
-        return self.conv(F.interpolate(x, size=size, mode="nearest"))
+        doubled = (2 * x.shape[2], 2 * x.shape[3])
+        size = doubled if size is None else tuple(size)
+        if not x.is_cuda or size != doubled:
+            return self.conv(F.interpolate(x, size=size, mode="nearest"))
+        # The same without autocast's float32 copy, and with a backward pass on all multiprocessors
+        cells = x[:, :, :, None, :, None].expand(-1, -1, -1, 2, -1, 2)
+        return self.conv(cells.reshape(*x.shape[:2], *size))

@@ -13,6 +13,7 @@ from . import attention
 from .attention import to_map, to_tokens
 from .blocks import Downsample, MidBlock, ResnetBlock, Upsample
 from .host import warn_of_cast
+from .norms import GroupNorm
 
 EPS = 1e-6  # of every norm
 
@@ -22,7 +23,7 @@ class Attention(attention.Attention):
 
     def __init__(self, channels: int, groups: int):
         super().__init__(channels, heads=1, bias=True)
-        self.group_norm = nn.GroupNorm(groups, channels, EPS)
+        self.group_norm = GroupNorm(groups, channels, EPS)
 
     def forward(self, x: Tensor) -> Tensor:
         tokens = super().forward(to_tokens(self.group_norm(x)))
@@ -52,7 +53,7 @@ class Coder(nn.Sequential):
         if not up:
             inner = {"down_blocks": levels, "mid_block": middle}
         parts = OrderedDict(conv_in=nn.Conv2d(inputs, widths[0], 3, padding=1), **inner)
-        parts["conv_norm_out"] = nn.GroupNorm(groups, widths[-1], EPS)
+        parts["conv_norm_out"] = GroupNorm(groups, widths[-1], EPS)
         parts["act"] = nn.SiLU()
         parts["conv_out"] = nn.Conv2d(widths[-1], outputs, 3, padding=1)
         super().__init__(parts)
