@@ -15,6 +15,7 @@ reproduce the paper. The differences that change the trained model:
 - points are queried where they are first visible, never later, and need not be visible in frame 0;
   a crop with few points is not resampled, and its points repeat
 - clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
+- fine-tuning stretches frames to the crop's aspect ratio, as inference does
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: packed and remote data, checks of the data, replacing
@@ -138,10 +139,10 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
+    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
-    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -157,9 +158,6 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-        if is_last and not had_loss:
-            log.close()
-            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict(),
@@ -167,6 +165,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 "inference": recipe.get("inference", {}),
                 "recipe": recipe,
                 "step": step,
+                "had_loss": bool(had_loss),
                 "optimizer": optimizer.state_dict(),
                 "scaler": scaler.state_dict(),
             }
@@ -175,6 +174,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     log.close()
     if world_size > 1:
         dist.destroy_process_group()
+    if recipe["steps"] and not had_loss:
+        sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
     return model, optimizer
 
 

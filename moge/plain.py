@@ -18,6 +18,7 @@ reproduce the paper. The differences that change the trained model:
   which needs the sky marked as infinite
 - fine-tuning preserves the mask, normals and scale of --init where the data has no labels
 - a GPU computes in 16 bits, not in float32; the average of the weights has a warm-up
+- fine-tuning takes a batch's aspect ratio from its images
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, checks of the
@@ -170,10 +171,10 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
+    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
-    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -192,9 +193,6 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-        if is_last and not had_loss:
-            log.close()
-            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
@@ -203,6 +201,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 "teacher": teacher.state_dict() if teacher else {},
                 "recipe": recipe,
                 "step": step,
+                "had_loss": bool(had_loss),
                 "optimizer": optimizer.state_dict(),
                 "scaler": scaler.state_dict(),
             }
@@ -211,6 +210,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     log.close()
     if world_size > 1:
         dist.destroy_process_group()
+    if recipe["steps"] and not had_loss:
+        sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
     return model, optimizer
 
 
@@ -463,7 +464,7 @@ def _turned_to_middle(
     to_pixels = np.array([[width, 0, -0.5], [0, height, -0.5], [0, 0, 1]])
     H = to_pixels @ centred @ R @ np.linalg.inv(to_pixels @ K)
     v, u = np.ogrid[:height, :width]
-    depth = np.float32(depth * (H[2, 0] * u + H[2, 1] * v + H[2, 2]))  # along the new axis
+    depth = depth * (H[2, 0] * u + H[2, 1] * v + H[2, 2]).astype(np.float32)  # along the new axis
     warp = partial(cv2.warpPerspective, M=H, dsize=(width, height))
     image = warp(image, borderMode=cv2.BORDER_REPLICATE)
     return image, warp(depth, flags=cv2.INTER_NEAREST, borderValue=math.nan), centred

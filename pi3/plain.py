@@ -16,6 +16,7 @@ train.py for the official recipe. The differences that change the trained model:
   ScanNet and CO3D have no windows of their own; a view without depth is not resampled
 - normals are trained on any depth, also on sparse or noisy depth
 - sequences are sampled from one folder, not from a weighted mixture of data sets
+- fine-tuning resizes whole frames, as inference does
 
 The same command resumes, with the recipe that the run began with. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
@@ -158,10 +159,10 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
+    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
     del saved
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
-    had_loss = False
 
     for step in range(start + 1, recipe["steps"] + 1):
         with one_line_errors():
@@ -178,15 +179,13 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-        if is_last and not had_loss:
-            log.close()
-            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict(),
                 "config": recipe["model"] | {"resolution": recipe["size"][::-1]},
                 "recipe": recipe,
                 "step": step,
+                "had_loss": bool(had_loss),
                 "optimizer": optimizer.state_dict(),
                 "scaler": scaler.state_dict(),
             }
@@ -197,6 +196,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     log.close()
     if world_size > 1:
         dist.destroy_process_group()
+    if recipe["steps"] and not had_loss:
+        sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
     return model, optimizer
 
 

@@ -143,11 +143,11 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
         load_optimizer(optimizer, model, saved)
         if saved.get("scaler"):
             scaler.load_state_dict(saved["scaler"])
+    had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
     del saved
     warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
-    had_loss = False
     in_range = _RangeCheck(recipe["model"].get("max_disp", 416))
 
     for step in range(start + 1, recipe["steps"] + 1):
@@ -167,9 +167,6 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             log.write(step, optimizer.param_groups[0]["lr"])
             if log.skips_in_a_row >= MAX_SKIPS:
                 sys.exit(f"plain.py: error: {MAX_SKIPS} skipped steps in a row: check data and lr")
-        if is_last and not had_loss:
-            log.close()
-            sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
         if rank == 0 and (step % recipe["save_every"] == 0 or is_last):
             checkpoint = {
                 "model": model.state_dict() | ema,  # what eval.py, infer.py and --init take
@@ -178,6 +175,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
                 "inference": recipe.get("inference", {}),
                 "recipe": recipe,
                 "step": step,
+                "had_loss": bool(had_loss),
                 "optimizer": optimizer.state_dict(),
                 "scaler": scaler.state_dict(),
             }
@@ -186,6 +184,8 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
     log.close()
     if world_size > 1:
         dist.destroy_process_group()
+    if recipe["steps"] and not had_loss:
+        sys.exit(f"plain.py: error: every loss was 0: check the labels in {args.data}")
     return model, optimizer
 
 

@@ -951,7 +951,16 @@ def test_a_run_without_a_loss_fails(name, tmp_path_factory, tmp_path):
     error = f"plain.py: error: every loss was 0: check the labels in {root}"
     with mock.patch.object(PLAIN[name], "compute_loss", lambda *given: 0 * compute_loss(*given)):
         train(name, root, tmp_path, "--tiny", "--steps", 1, code=error)
-    assert not checkpoint_path(tmp_path).exists()
+    train(name, root, tmp_path, "--tiny", "--steps", 1, code=error)  # resumed, with no step left
+    assert load(tmp_path)["step"] == 1
+
+
+def test_a_resumed_run_remembers_that_it_had_a_loss(tmp_path_factory, tmp_path):
+    words = generated(tmp_path_factory, "pi3"), tmp_path, "--tiny", "--steps"
+    train("pi3", *words, 1)
+    compute_loss = PLAIN["pi3"].compute_loss
+    with mock.patch.object(PLAIN["pi3"], "compute_loss", lambda *given: 0 * compute_loss(*given)):
+        assert losses(train("pi3", *words, 2).output) == [0]
 
 
 @pytest.mark.parametrize("name", ["lbm", "moge", "pi3"])
