@@ -1,0 +1,36 @@
+# Fine-tuning on your own frames with tracks, or with a few key points a frame: see docs/fine-tuning.md.
+# python lbm/tools/data.py convert my_clips data/own --val 2
+# python lbm/tools/data.py check data/own/kubric --config lbm/configs/own.yaml
+# python lbm/train.py --config lbm/configs/own.yaml --init official --data data/own
+# `--init small` needs no GPU
+data:
+  root: data/own/kubric
+  frames: 24                           # of a clip, as in `convert --frames`
+  points: 64
+val:
+  root: data/own/tapvid_davis.pkl      # the videos that `convert --val` has held out; without --val those that are trained on
+epochs: 100
+patience: 6
+batch_size: 2
+lr: 5.0e-5
+workspace: workspace/lbm_own
+workers: 4
+log_every: 10
+save_every: 200
+validate_every: 100
+vis_every: 0
+small: &small                          # replaces the above with `--init small`, which needs no GPU
+  data: {frames: 6, points: 128, aug_scale: 0.25, replay: 0.5}
+  val: {memory_size: 8}
+  lr: 3.0e-4
+  amp: off
+  workers: 1
+  validate_every: 50
+base:                                  # with `--init base`
+  <<: *small
+  data: {frames: 6, max_stride: 4, points: 128, aug_scale: 0.5, replay: 0.2}
+  trained_stages: 0
+  batch_size: 1
+base_until_0_10:                       # only to resume the runs of those versions
+  <<: *small
+  data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5}

@@ -1,0 +1,85 @@
+# Fine-tuning on your own images with depth: see docs/fine-tuning.md.
+# python moge/tools/data.py convert my_rgbd data/own --val 50
+# python moge/tools/data.py check data/own
+# python moge/train.py --config moge/configs/own.yaml --data data/own --init official
+# A data set class: --data my_data.py:Train --val my_data.py:HeldOut, see docs/changing.md
+# official: the published MoGe-2, see README.md; `--init base` needs no GPU
+data:
+  datasets:                          # sfm: the losses for measured depth, lidar: for sparse depth; unknown pixels say nothing about the mask
+    - {name: own, path: data/own, index: .train.txt, label_type: sfm, finite_depth_mask: only_known}
+  fov_range_relative: [0.3, 1.0]
+val:
+  datasets:
+    - {name: own, path: null, split: .val.txt}   # null: that of the training
+  images: 50
+optimizer:                           # MoGe's authors advise at most these learning rates, and at least 32 images a step
+  type: AdamW
+  params:
+    - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 1.0e-5}
+    - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}
+lr_scheduler:                        # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
+  type: LambdaLR
+  params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
+steps: 2000
+patience: 6
+low_resolution_training_steps: 0
+batch_size: 2
+accumulation: 16
+ema_warmup: true
+workspace: workspace/moge_own
+log_every: 20
+save_every: 500
+validate_every: 100
+vis_every: 0
+small:                               # replaces the above with `--init small`, which needs no GPU
+  data:
+    image_sizes: [[112, 84]]
+    fov_range_relative: [0.6, 1.0]
+    image_augmentation: [jittering]
+    replay: 0.5
+  val: {images: 12}
+  loss:
+    sfm: &small_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16}}
+      mask_l2: {function: mask_l2_loss, weight: 0.3}
+    synthetic: *small_losses
+    lidar:                           # sparsity_aware: an image counts fully, however few of its pixels have depth
+      <<: *small_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16, sparsity_aware: true}}
+  optimizer:
+    type: AdamW
+    params:
+      - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 2.0e-4}
+      - {params: {include: ["*backbone.*"]}, lr: 5.0e-5}
+  steps: 300
+  accumulation: 4
+  checkpointing: false
+  workers: 1
+  save_every: 100
+  validate_every: 50
+base:                                # with `--init base`, which needs no GPU either; the encoder stays frozen
+  data:
+    image_sizes: [[224, 168]]
+    fov_range_relative: [0.7, 1.0]
+    image_augmentation: [jittering]
+  val: {images: 12}
+  loss:
+    sfm: &base_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12}}
+      mask: {function: mask_bce_loss, weight: 0.1}
+      metric_scale: {function: metric_scale_loss, weight: 0.1}   # if a scale head is added, see docs/changing.md
+    synthetic: *base_losses
+    lidar:
+      <<: *base_losses
+      global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12, sparsity_aware: true}}
+  optimizer:
+    type: AdamW
+    params:
+      - {params: {include: ["*"]}, lr: 2.0e-4}
+  steps: 200
+  low_resolution_training_steps: 200
+  accumulation: 4
+  checkpointing: false
+  workers: 1
+  save_every: 100
+  validate_every: 50

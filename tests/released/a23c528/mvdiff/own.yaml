@@ -1,0 +1,36 @@
+# Fine-tuning on your own objects: meshes with normals, or turntable images, which have colours alone. See docs/fine-tuning.md.
+# python mvdiff/train.py --config mvdiff/configs/own.yaml --data my_views --init official
+# python mvdiff/train.py --config mvdiff/configs/own.yaml --data my_views --init variations --data.pred_type color --model.cd_attention_mid false
+# `--init small` needs no GPU
+data: {root: data/own, pred_type: joint}
+val: {objects: 2, train_objects: 2, first: true}    # the last objects, and all other poses of their meshes, are not trained on
+model: {cd_attention_mid: true}
+steps: 2000
+patience: 6
+batch_size: 2
+accumulation: 4
+lr: 2.0e-5
+warmup_steps: null
+ema_decay: 0.999
+workspace: workspace/mvdiff_own
+workers: 2
+save_every: 500
+validate_every: 250
+small: &small                          # replaces the above with `--init small`, which needs no GPU
+  data: {resolution: 64, background: white, replay: 0.5}
+  val: {train_objects: 0, steps: 20, guidance: [1.0]}
+  noise: {timestep_sharing: object}
+  steps: 800
+  batch_size: 4
+  accumulation: 1
+  lr: 1.0e-3
+  lr_scheduler: cosine
+  camera_lr: 1.0
+  amp: off
+  checkpointing: false
+  workers: 1
+  validate_every: 100
+base:                                  # with `--init base`
+  <<: *small
+  val: {train_objects: 0, steps: 1, guidance: [1.0]}
+  noise: {timestep_sharing: object, one_step: true}

@@ -1,0 +1,53 @@
+# Fine-tuning on your own rectified pairs: see docs/fine-tuning.md.
+# python stereo/tools/data.py convert my_pairs data/own --val 20
+# python stereo/tools/data.py check data/own/train
+# python stereo/train.py --config stereo/configs/own.yaml --data data/own --init model_best_bp2.pth
+# A data set class of your own: --data my_data.py:Train --val my_data.py:HeldOut
+# `--init small` and `--init base` need no GPU
+data:
+  datasets:
+    - {name: own, path: data/own/train}  # codec: div:4 and the like, where `check` says so
+  image_sizes: [[640, 320]]
+  image_augmentation: [disparity_stretching, jittering, eraser, misalignment]
+val:
+  datasets:
+    - {name: own, path: null}            # null: the folder `val` beside that of the training, if there is one
+  pairs: 50
+steps: 2000
+patience: 6
+optimizer:
+  type: AdamW
+  no_decay_1d: true
+  params:
+    - {params: {include: ["*"]}, lr: 2.0e-5, weight_decay: 0.0}
+lr_scheduler:                            # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
+  type: LambdaLR
+  params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
+batch_size: 2
+ema_warmup: true
+workspace: workspace/stereo_own
+log_every: 20
+save_every: 500
+validate_every: 100
+vis_every: 0
+small: &small                            # replaces the above with `--init small`, which needs no GPU
+  data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
+  val: {iters: 8}
+  train_iters: 3
+  optimizer:
+    type: AdamW
+    no_decay_1d: true
+    params:
+      - {params: {include: ["*"]}, lr: 2.0e-4, weight_decay: 0.0}
+  steps: 300
+  amp: off
+  checkpointing: false
+  workers: 1
+  save_every: 100
+  validate_every: 50
+base:                                    # with `--init base`: wide crops, so that most matches lie inside them
+  <<: *small
+  data: {image_sizes: [[320, 64]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.2}
+  batch_size: 1
+  validate_every: 100
+base_until_0_10: *small                  # only to resume the runs of those versions
