@@ -207,7 +207,9 @@ class MoGeDataset(EpochDataset):
             ranges = np.array([self.source_of(p).aspect_ratio_range for p in positions])
             area = rng.uniform(*self.section["area_range"])
             width, height = _size_with(area, rng.uniform(ranges.min(), ranges.max()))
-        if self.section.get("match_aspect"):
+        typed = getattr(self.section, "typed", ())  # an early train.py does not call `open_data`
+        is_fixed = "image_sizes" in typed and "match_aspect" not in typed
+        if self.section.get("match_aspect") and not is_fixed:
             source = self.source_of(positions.start)
             aspect = rng.choice(source.aspects or [width / height])
             if not is_same_aspect(aspect, width / height):

@@ -41,6 +41,8 @@ NOT_TRIED = {
     "they name code, whose other options would have to change too": "*.function *.include"
     " *.exclude lr_scheduler.type loss.invalid data.pred_type",
     "they only matter for crops with too few labels": "data.min_points data.min_valid",
+    "they need other shapes or late points, as in test_whole_frame.py": "data.whole_frame"
+    " data.match_aspect data.late_points",
     "with `steps`, it only sets how often pi3 validates and saves": "iters_per_epoch",
     "the test turns it on and off itself": "lora",
 }

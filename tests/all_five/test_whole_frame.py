@@ -14,6 +14,7 @@ from runs import ROOT
 from common.files.cameras import normalised
 from lbm import plain as lbm_plain
 from moge import plain as moge_plain
+from moge.dataset import MoGeDataset
 from moge.nets.geometry import depth_to_points
 from moge.readers import write_instance
 from pi3 import plain as pi3_plain
@@ -133,6 +134,13 @@ def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_pa
     samples = samples_of(system, cfg, dataset, 40)
     assert set(map(size_of, samples)) == {(56, 42)} and not cfg.data.match_aspect
     assert cells_of(samples) >= set(range(41, 61))  # the two middle rows
+
+
+@pytest.mark.parametrize(("more", "size"), [("", (56, 42)), ("data.match_aspect=true", (88, 26))])
+def test_a_typed_size_of_moge_yields_only_to_a_typed_switch(more, size, tmp_path):
+    cfg, _ = opened("moge", tmp_path, [WIDE], f"init=small data.image_sizes=[[56,42]] {more}")
+    cfg.data.match_aspect = True  # as without `open_data`
+    assert MoGeDataset(cfg.data).size_of(range(1), 0) == size
 
 
 @pytest.mark.parametrize("system", ["moge", "pi3"])
