@@ -19,7 +19,7 @@ from common.sets.verdict import Finding
 
 from .draw import normals_of, unproject
 from .instances import Instances, open_instances
-from .readers import read_instance, read_normal
+from .readers import CONFIRM_CAMERA, read_instance, read_normal
 
 # Released versions had these here
 from common.files import storage  # noqa: F401
@@ -126,8 +126,10 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         if not METRES[0] < metres < METRES[1]:
             remedy = "it is marked as metric, so convert it to metres or set depth_unit"
             faults.append(f"a median depth of {metres:.4g} metres: {remedy}{_CONFIRM}")
-    if fit.field_of_view(focal) > fit.WIDEST:
-        faults.append(f"a field of view above {fit.WIDEST} degrees: the focal length is too short")
+    is_camera_sure = "intrinsics" in confirmed
+    if fit.field_of_view(focal) > fit.WIDEST and not is_camera_sure:
+        fault = f"a field of view above {fit.WIDEST} degrees: the focal length is too short"
+        faults.append(f"{fault} ({CONFIRM_CAMERA})")
     if len(maps) > 1 and {depth.max() for depth in maps} == {1}:
         faults.append("the farthest depth of every map is 1, as if each had been stretched")
     found = Counter(fault for depth in maps for fault in faults_of(depth))
@@ -136,7 +138,6 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         faults.append(fit.RESIZED)
     elif fit.fades_into_holes(maps):
         faults.append(fit.FADED)
-    is_camera_sure = "intrinsics" in confirmed
     if not is_camera_sure and max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
         faults.append("the principal point of the intrinsics is 0, never set: 0.5 is usual")
     given, proven = math.nan, False

@@ -25,6 +25,7 @@ from common.images import read_image, write_image
 
 NORMAL_SIGNS = np.float32([1, -1, -1])  # normals are stored in the axes of OpenGL
 LONGEST_FOCAL = 50  # normalised; with a longer one, a camera sees about a degree or less
+CONFIRM_CAMERA = 'if the camera is right, add "confirmed": ["intrinsics"] to meta.json'
 
 
 def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
@@ -108,7 +109,7 @@ def read_meta(path: str | Path) -> dict:
         raise ValueError(f"{path}: intrinsics must read [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]")
     if K.max() > LONGEST_FOCAL and "intrinsics" not in meta.get("confirmed", ()):
         remedy = "divide the first row by the image's width and the second by its height"
-        remedy += '; if they are right, add "confirmed": ["intrinsics"] to meta.json'
+        remedy += f"; {CONFIRM_CAMERA}"
         if max(cx, cy) > 1:
             fault = f"intrinsics are not normalised, fx {fx:g}, cx {cx:g}"
             raise ValueError(f"{path}: {fault}: {remedy}")

@@ -18,7 +18,8 @@ _WORDS = re.compile(
 _SHORT = re.compile(
     r"(pinhole[-_ ]?)?(ds|e?ucm|kb\d|fov|equi|omni|mei|ocam|atan)([-_ ](none|radtan))?", re.I
 )
-_FLAG = re.compile(r"fisheye[\"']?\s*[:=]\s*(true|yes|1)\b", re.I)  # instant-ngp's is_fisheye
+# As instant-ngp and OpenCV's calibration program write it
+_FLAG = re.compile(r"(\w*fisheye(?:_?model)?)[\"']?\s*[:=]\s*(?:true|yes|1)\b", re.I)
 _CORRECTED = re.compile("rectified|undistorted", re.I)
 
 
@@ -43,15 +44,16 @@ def _lens_of(camera: Section, lenses: list[tuple[str, str]]) -> str:
 
 def _lenses_in(text: str, sections: Sequence[Section]) -> Iterator[tuple[str, str]]:
     """(place, model). A place is the start of a section's name; "" is the whole file."""
+    text = re.sub(r"(^|\s)#.*", "", text)
     for value in dict.fromkeys(map(str.strip, _DECLARED.findall(text))):
         if (_WORDS.search(value) or _SHORT.fullmatch(value)) and not _CORRECTED.search(value):
             # A section's name ends with such values. Flat text does not say whose they are
-            names = [section.name for section in sections if section.name.count(value)]
+            names = [section.name for section in sections if value in section.name]
             is_rig = sum(bool(section.fields) for section in sections) > 1
             places = [name.partition(value)[0] for name in names if is_rig]
             yield from ((place, value) for place in places or [""])
-    if _FLAG.search(text):
-        yield "", "is_fisheye"
+    if flag := _FLAG.search(text):
+        yield "", flag[1]
     for name, fields in sections:
         xi, alpha = (fields.get(key, [0])[0] for key in ("xi", "alpha"))
         if xi or ("fx" in fields and 0 < alpha < 1):  # beside a matrix, alpha is OpenCV's zoom

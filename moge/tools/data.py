@@ -47,7 +47,7 @@ from common.sets.held_out import split
 from .. import agreement
 from ..draw import instance_row
 from ..instances import open_instances, refuse_class
-from ..readers import read_index, read_instance
+from ..readers import CONFIRM_CAMERA, read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
@@ -117,7 +117,8 @@ def check_instance(instance: dict, name: str) -> None:
             raise ValueError(f"{name}: {fault}")
     pixel = K[1, 1] * height / (K[0, 0] * width)
     if abs(math.log(pixel)) > math.log(2) and not is_confirmed:
-        raise ValueError(f"{name}: by the intrinsics a pixel is {pixel:.2g} times as wide as high")
+        fault = f"by the intrinsics a pixel is {pixel:.2g} times as wide as high"
+        raise ValueError(f"{name}: {fault} ({CONFIRM_CAMERA})")
 
 
 def convert(

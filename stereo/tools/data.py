@@ -120,6 +120,10 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     with outputs.converting(item, bad) as target:
         for folder, part in parts.items():
             bad += _write_pairs(part, target / folder, proof)
+            if not proof.kept:  # of the first part, which is trained on
+                unknown = proof.reasons() or "0, NaN and infinity mean unknown"
+                empty = f"{item.source}: no disparity is left ({unknown})"
+                raise ValueError(empty if proof.written or not bad else bad[0])
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
     proof.report()
@@ -127,24 +131,17 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
 
 
 def _write_pairs(pairs: Sequence[Pair], out: Path, proof: Proof) -> list[str]:
-    """Returns the faults. ValueError if no pair with a disparity is written."""
     bad, names = [], []
-    has_labels = False
     for number, pair in enumerate(tqdm(pairs, desc="convert", unit="pair")):
         with noting(bad):
-            has_labels |= _convert_pair(pair, out, f"{number:06d}", proof, not names)
+            _convert_pair(pair, out, f"{number:06d}", proof, not names)
             names.append(f"{number:06d} {pair.name}\n")
-    if bad and not names:
-        raise ValueError(bad[0])
-    if names and not has_labels:
-        unknown = proof.reasons() or "0, NaN and infinity mean unknown"
-        raise ValueError(f"{Path(pairs[0].disparity).parent}: no disparity is left ({unknown})")
     write_bytes(out / "names.txt", "".join(names).encode())
     return bad
 
 
-def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool) -> bool:
-    """Write a pair, and perhaps read it back. Returns whether it has a disparity."""
+def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool) -> None:
+    """Write a pair, and perhaps read it back."""
     truths = {"right": read_truth(pair, "right")} if pair.right_disparity else {}
     with proof.counting():
         truths["left"] = left = read_truth(pair)
@@ -172,7 +169,6 @@ def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool
 
         proof.read_back(pair.disparity, read, [out / file for file in files], is_first)
         proof.count(left > 0)
-    return bool(left.any())
 
 
 def recode(source: Path, target: Path, codec: str) -> None:
@@ -180,7 +176,13 @@ def recode(source: Path, target: Path, codec: str) -> None:
     check_file(target, [source])
     if target.suffix not in (".png", ".pfm", ".npy"):
         raise ValueError(f"{target}: must end in .png, .pfm or .npy")
-    disparity = read_disparity(source, codec)
+    proof = Proof("files")
+    with proof.counting():
+        disparity = read_disparity(source, codec)
+        proof.count(disparity > 0)
+    if proof.reasons():
+        remedy = "recode takes an offset as part of --codec, such as value+32"
+        print(f"WARNING: {source}: some disparities are left out ({proof.reasons()}): {remedy}")
     with replacing(target) as new:
         if target.suffix == ".png":
             write_png16(new, encode_fsd(disparity))

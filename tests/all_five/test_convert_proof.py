@@ -254,6 +254,19 @@ def test_pairs_without_a_usable_disparity_are_an_error(disparity, cause, tmp_pat
     assert not files_of(tmp_path / "out")
 
 
+def test_a_damaged_validation_pair_does_not_cost_the_training_pairs(tmp_path):
+    source = pairs(tmp_path / "in", DEPTH)
+    (source / "left/001.png").write_bytes(b"damaged")
+    (fault,) = stereo_tool.convert(list_pairs(source), tmp_path / "out", val=1)
+    assert "001.png" in fault and len(list_pairs(tmp_path / "out/train")) == 1
+
+
+def test_recode_counts_negative_disparities(tmp_path, capsys):
+    np.save(tmp_path / "a.npy", np.tile(np.float32([-2, -1, 1, 2]), (4, 2)))
+    stereo_tool.recode(tmp_path / "a.npy", tmp_path / "a.png", "value")
+    assert "left out (50.0% negative" in capsys.readouterr().out
+
+
 def test_stereo_compares_the_labels_with_the_images(tmp_path, capsys):
     source = invariances.write_pairs(tmp_path / "in", Change(), 2)
     for path in (source / "disparity").iterdir():

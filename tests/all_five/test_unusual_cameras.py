@@ -61,6 +61,7 @@ FISHEYES = [
     ("KannalaBrandt8", 'Camera.type: "KannalaBrandt8"\nCamera.fx: 200\nCamera.cx: 320\n'),
     ("MEI", "model_type: MEI\nprojection_parameters:\n  gamma1: 900\n  u0: 320\n"),
     ("fisheye", "model = fisheye\n200 200 320 240\n"),
+    ("fisheye_model", f"fisheye_model: 1\ncamera_matrix: {K}\n"),
     ("unified, with xi", json.dumps(PINHOLE | {"xi": 1.7})),
     ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6})),
 ]
@@ -70,6 +71,7 @@ PINHOLES = [
     json.dumps(PINHOLE | {"model": "DS-2CD2143", "topic": "/fisheye1/image_rect"}),
     json.dumps(PINHOLE | {"type": "fisheye, undistorted"}),
     json.dumps({"camera_matrix": K, "alpha": 0.5}),
+    f"fisheye_model: 0\n# distortion_model: equidistant\ncamera_matrix: {K}\n",
 ]
 
 
