@@ -175,8 +175,7 @@ def convert(
                 trained = len(video) * 2 // 3
             elif number >= len(folders) - val:
                 trained = 0
-            inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
-            shown = (visible & inside)[:trained].any(1)
+            shown = visible[:trained].any(1)
             starts = _starts(shown, frames, stride)
             if trained and not starts:
                 fault = f"{folder}: no training clip of {frames} frames: {_why_none(shown, frames)}"
@@ -191,6 +190,7 @@ def convert(
                 failed[folder] = converted.with_earlier(folder, str(error))
                 continue
             clips.extend(names)
+            inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
             _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
@@ -235,7 +235,7 @@ def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:
 
 def _why_none(shown: np.ndarray, frames: int) -> str:
     if not shown.any():
-        return "no point is visible inside the images: check `visible`, and that tracks are pixels"
+        return "no point is visible in the frames to train on: check `visible` in tracks.npz"
     first = int(shown.argmax())
     remedy = f"convert with --frames {len(shown) - first}"
     remedy += f" and train with data.frames={len(shown) - first}"

@@ -295,22 +295,23 @@ def test_clips_begin_where_points_appear(tmp_path, capsys):
     assert "(25.0% in no clip, see --frames and --stride)" in capsys.readouterr().out
     clips, _ = lbm_tool.convert(video(tmp_path / "a", np.arange(60) % 12 > 0), out)
     assert clips == ["a_0001", "a_0013", "a_0025"] == list(list_sequences(out / "kubric"))
+    lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
+    assert "WARNING: 100.0% of the labels are left out (100.0% outside" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("first", "place", "cause"),
+    ("first", "cause"),
     [
-        (20, 5, "the first point is visible in frame 20: convert with --frames 14"),
-        (34, 5, "no point is visible inside the images"),
-        (0, 500, "no point is visible inside the images"),
+        (20, "the first point is visible in frame 20: convert with --frames 14"),
+        (34, "no point is visible in the frames to train on"),
     ],
 )
-def test_a_video_without_a_clip_is_an_error(first, place, cause, tmp_path):
+def test_a_video_without_a_clip_is_an_error(first, cause, tmp_path):
     words = ("convert", tmp_path / "a", tmp_path / "out")
     video(tmp_path / "a", np.ones(34, bool))
     assert call(lbm_tool.main, *words) == 0
     before = files_of(tmp_path / "out/kubric")
-    video(tmp_path / "a", np.arange(34) >= first, place)
+    video(tmp_path / "a", np.arange(34) >= first)
     with pytest.raises(ValueError, match=f"no training clip of 24 frames: {cause}"):
         call(lbm_tool.main, *words)
     assert files_of(tmp_path / "out/kubric") == before
