@@ -277,7 +277,9 @@ def parse(
     files = {}
     for path in [Path(text).expanduser() for key, text in words if key == "config"]:
         in_project = defaults_file.parents[2] / path
-        files[path] = read(path if path.exists() or not in_project.exists() else in_project)
+        if in_project.exists() and not path.exists():
+            path = in_project
+        files[path] = read(path)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: it changes none of the defaults")
     section, resumed = _choose_section(defaults, files, words, aliases, shared)
@@ -368,6 +370,8 @@ def _own_recipe(
     if run is None:
         return recipe, ()
     keys = [key for number in changed if number > run.first_format for key in changed[number]]
+    applied = "base" if section == sections.EARLIER_BASE else section
+    keys = [key.removeprefix(f"{applied}.") for key in keys]  # base.loss: only in that section
     if section == sections.EARLIER_BASE and section not in tree:
         keys += flatten(earlier.get(section, {}), free)
     today = _recipe(tree, section, free)

@@ -7,6 +7,7 @@ other options apply as always.
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -107,11 +108,11 @@ def _record_of(weights: Path) -> dict[str, Any]:
     """The `Record` of a checkpoint; {} before format 3, and for damage, which the run reports."""
     import torch  # slow, and a configuration without a run does not need it
 
-    try:
-        path = weights.with_stem(f"{weights.stem}_optimizer")
-        return torch.load(path, "meta", weights_only=True).get("record", {})
-    except Exception:  # a damaged archive raises anything
-        return {}
+    path = weights.with_stem(f"{weights.stem}_optimizer")
+    for mmap in (True, False):  # without it, older versions of PyTorch read all tensors
+        with suppress(Exception):  # a damaged archive raises anything
+            return torch.load(path, "meta", weights_only=True, mmap=mmap).get("record", {})
+    return {}
 
 
 def _nested(leaves: _Options) -> dict[str, Any]:

@@ -1,0 +1,31 @@
+"""A resumed run keeps what an upgrade has changed in own.yaml, and nothing else."""
+
+import pytest
+from test_sections import parse, stored_run
+
+from common import config
+
+
+@pytest.mark.parametrize("name", ["lbm", "stereo", "pi3"])
+def test_own_yaml_is_the_same_recipe_from_another_directory(name, tmp_path, monkeypatch):
+    began = parse(name, tmp_path, "init=base", "init_section=base_until_0_10")
+    stored_run(began)
+    monkeypatch.chdir(tmp_path)
+    assert parse(name, tmp_path, "init=base") == began
+
+
+def test_an_edit_applies_where_only_another_section_has_changed(tmp_path):
+    defaults = "{workspace: w, checkpoint: latest, init: null, init_section: auto, lr: 1.0}"
+    (tmp_path / "default.yaml").write_text(defaults)
+    (tmp_path / "earlier.yaml").write_text("changed: {7: [base.lr]}")
+    for init, mode, rate in [("small", "varied", 3), ("base", "varied", 2), ("base", "0.10", 2)]:
+        words = [
+            f"config={tmp_path}/own.yaml",
+            f"workspace={tmp_path}/{init}{mode}",
+            f"init={init}",
+        ]
+        (tmp_path / f"{init}{mode}").mkdir()
+        (tmp_path / "own.yaml").write_text("{small: {lr: 2.0}, base: {lr: 2.0}}")
+        stored_run(config.parse(words, "", tmp_path / "default.yaml"), class_mode=mode)
+        (tmp_path / "own.yaml").write_text("{small: {lr: 3.0}, base: {lr: 3.0}}")
+        assert config.parse(words, "", tmp_path / "default.yaml").lr == rate
