@@ -12,7 +12,7 @@ Origin = dict[str, str]
 
 UNKNOWN = "unknown"
 FIELDS = ("license", "license_name", "license_link")
-# From the least restrictive to the most; any other counts as more restrictive than these
+# From the least restrictive to the most; see `_rank` for any other
 TITLES = {
     "mit": "MIT",
     "bsd-3-clause": "BSD-3-Clause",
@@ -76,10 +76,16 @@ def of_card(path: Path) -> Origin:
 
 def strictest(origins: Sequence[Origin]) -> Origin:
     """The FIELDS of the most restrictive licence; UNKNOWN where there is none."""
-    ranks = {name: rank for rank, name in enumerate(TITLES)}
     licensed = [origin for origin in origins if "license" in origin] or [{"license": UNKNOWN}]
-    found = max(licensed, key=lambda origin: ranks.get(origin["license"], len(ranks)))
+    found = max(licensed, key=lambda origin: _rank(origin["license"]))
     return {key: found[key] for key in FIELDS if key in found}
+
+
+def _rank(licence: str) -> tuple[bool, int]:
+    """Those that may forbid commercial use come last; before and among them, the unlisted ones."""
+    names = list(TITLES)
+    place = names.index(licence) if licence in names else len(names)
+    return licence == "other" or "-nc" in licence, place
 
 
 def title(terms: Origin) -> str:

@@ -36,6 +36,11 @@ _LOCAL = {"name": "local weights"}
 _UNTRACED = {"name": "weights of unknown origin", "license": UNKNOWN}
 _NO_NAMES = (NEW, WIDENED, COPY)  # among `Origins.sources`
 _UNETS = tuple(f"unet/{name}" for name in ("diffusion_pytorch_model.safetensors", "config.json"))
+# Where pi3 looks for published weights before it downloads them
+_BY_HAND = {
+    "ckpts/Pi3/model.safetensors": "yyfz233/Pi3",
+    "ckpts/VGGT-1B/model.safetensors": "facebook/VGGT-1B",
+}
 _IN_CACHE = re.compile(r"/models--([^/]+?)--([^/]+)/snapshots/")
 
 
@@ -123,6 +128,9 @@ def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]
         return [own, *earlier]
     if file.name == "model_best_bp2.pth" and "config" not in about:  # ours have one
         return [own, licences.FOUNDATION_STEREO]
+    for place, meant in _BY_HAND.items():
+        if file.match(place) and (known := licences.published(meant)):
+            return [known | {"remark": "Judging by the file's name."}]
     return [_UNTRACED if own == _LOCAL else {"license": UNKNOWN} | own]
 
 

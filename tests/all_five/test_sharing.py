@@ -326,6 +326,38 @@ def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     assert data.license_link == "https://github.com/NVlabs/FoundationStereo"
 
 
+@pytest.mark.parametrize(
+    "licence, expected",
+    [
+        ("bsd-2-clause", "cc-by-nc-4.0"),
+        ("cc-by-4.0", "cc-by-nc-4.0"),
+        ("cc-by-nc-sa-4.0", "cc-by-nc-sa-4.0"),
+        ("other", "other"),
+    ],
+)
+def test_a_later_card_cannot_allow_commercial_use(licence, expected):
+    origins = [{"name": "local weights", "license": licence}, licences.published("yyfz233/Pi3")]
+    assert licences.strictest(origins) == {"license": expected}
+
+
+def test_the_published_file_of_pi3_is_known_in_its_usual_place(tmp_path):
+    file = tmp_path / "ckpts/Pi3/model.safetensors"
+    file.parent.mkdir(parents=True)
+    save_file({"a": torch.ones(1)}, file)
+    assert "Judging by the file's name" in assert_from_pi3(file, tmp_path).text
+
+
+def test_the_card_has_no_path_from_an_argument_that_a_user_added(tmp_path, monkeypatch):
+    network = import_module("stereo.model").FoundationStereo
+    monkeypatch.setitem(network.__init__.__kwdefaults__, "prior", None)
+    weights, about = read_weights(ROOT / "stereo/small.safetensors")
+    config = about["config"] | {"prior": "/home/alice/prior.pt"}
+    torch.save({"model": weights, "config": config}, tmp_path / "in.pt")
+    monkeypatch.setattr("stereo.weights.arguments_of", lambda *_: config)
+    card = shared("stereo", tmp_path / "in.pt", tmp_path / "out")
+    assert "prior" in card.text and "alice" not in card.content
+
+
 def test_names_stay_text_in_the_metadata(tmp_path, publish):
     convert("lbm", "small", f"{tmp_path}/a/")
     (tmp_path / "a/README.md").write_text("---\nlicense: other\nlicense_name: 'no: #1'\n---\n")
