@@ -214,7 +214,7 @@ def _samples_to_show(sets: RunData, cfg, log: Logger) -> list[dict]:
     samples = data.Guarded(sets.completed(sets.train.read, lambda line: None))  # said before
     size = sets.train.size_of(range(cfg.num_vis_images), 0)
     shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
-    with log.writing():
+    with log.drawing():
         draw_truth(shown, log.folder / "vis" / "gt")
         _tell_size(cfg, log)
     return shown

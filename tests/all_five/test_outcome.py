@@ -33,6 +33,13 @@ def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monke
     assert "last, step 1" in output and read_weights(tmp_path)[1]["step"] == 1
 
 
+@pytest.mark.slow
+def test_moge_trains_without_its_plot_of_the_ground_truth(tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("moge.draw.write_image", fail)
+    output = runs.script(*validated("moge", tmp_path, tmp_path_factory, vis_every=1))
+    assert output.count("WARNING: a plot is left out") == 1 and "last, step 1" in output
+
+
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(
