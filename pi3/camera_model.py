@@ -39,8 +39,9 @@ def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, n
     """
     shared = medians(centred, camera.tolist())
     is_rough = aspect_of(shared) > _MOST_ASPECT
-    mean = np.sqrt(np.abs(shared[:, 0] * shared[:, 1]))
-    return plain_lenses(np.where(is_rough, mean, shared[:, 0])), is_rough
+    fx, fy = np.abs(shared[:, :2].T)
+    is_portrait = is_rough & (fx < fy)  # on wide strips the mean was no better than fx
+    return plain_lenses(np.where(is_portrait, np.sqrt(fx * fy), shared[:, 0])), is_rough
 
 
 def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray) -> np.ndarray:
@@ -54,13 +55,13 @@ def focal_errors(camera: np.ndarray, is_rough: np.ndarray, is_known: np.ndarray)
 
 def confirmed_error(own: Cameras, plain: Cameras, sights: Sights) -> float | None:
     """The median reprojection error in pixels of the network's prediction, with its `own` lenses.
-    None unless that is far smaller than with `plain` lenses, or else small and no larger.
+    None unless that is half of that with `plain` lenses, or else small and no larger.
     """
     error = _reprojection_error(own, sights)
     moved = np.linalg.norm(sights.place - sights.means(sights.place)[sights.point], axis=1)
     is_small = error < PIXEL_ERROR + _ACCURATE * np.median(moved)
     with_plain = _reprojection_error(plain, sights)
-    limit = with_plain + PIXEL_ERROR / 5 if is_small else with_plain / 3
+    limit = with_plain + PIXEL_ERROR / 5 if is_small else with_plain / 2
     return error if error < limit else None
 
 
