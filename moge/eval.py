@@ -304,8 +304,8 @@ def score(
 ) -> list[dict]:
     """Rows {"set", "image", "method", "seconds", "metric.kind": value, ...}, or with "left_out",
     why, for images without readable depth. "undefined" names the scores that an image does not
-    allow, and "unscored" is its share of `read_sample`. The ranks share the images, and
-    each gets all rows.
+    allow, and "unscored" is its share of `read_sample`. The ranks share the images, and each gets
+    all rows.
 
     crop_seed: score random crops. write(row, sample, {method: prediction}): called for each image.
     """
@@ -333,10 +333,9 @@ def score(
             start = time.perf_counter()
             pred = method(sample["image"], sample["intrinsics"] if oracle else None, **inputs)
             row = about | {"method": name, "seconds": time.perf_counter() - start}
-            found = compute_metrics(data.to_device(pred, device), gt)
-            scores = {
-                f"{metric}.{kind}": v for metric in found for kind, v in found[metric].items()
-            }
+            scores = {}
+            for metric, kinds in compute_metrics(data.to_device(pred, device), gt).items():
+                scores |= {f"{metric}.{kind}": value for kind, value in kinds.items()}
             row |= {key: value for key, value in scores.items() if not math.isnan(value)}
             if undefined := [key for key in scores if key not in row]:
                 row["undefined"] = " ".join(undefined)

@@ -282,9 +282,8 @@ def _about_left_out(result: dict, tried: int) -> list[str]:
         why = "white or thin parts cannot be told from the background"
         lines.append(f"the overlaps leave out {100 * share:.3g} % of the objects' pixels: {why}")
     for domain in ("normal", "color"):
-        if lacking := sum(
-            f"iou_{domain}" in row and f"overlap_{domain}" not in row for row in rows
-        ):
+        sampled = [row for row in rows if f"iou_{domain}" in row]
+        if lacking := sum(f"overlap_{domain}" not in row for row in sampled):
             lines.append(f"overlap_{domain} is left out for {lacking} objects that are all white")
     if wrong := [name for name, value in result["mean"].items() if not math.isfinite(value)]:
         lines.append(f"{', '.join(wrong)} are left out: {_NOT_FINITE}")
@@ -303,7 +302,7 @@ def _about_framing(dataset: MultiViewDataset, stored: dict, count: int) -> str:
     if not changed:
         return ""
     fault = f"{changed} of the first {tried} objects are off centre, or not of the size in training"
-    return f"{fault}: infer.py would reframe them, and gives these scores only with --crop_size -1"
+    return f"{fault}: infer.py would reframe them, so its results differ from those scored here"
 
 
 def add_network_options(add: Callable) -> None:

@@ -9,6 +9,7 @@ import argparse
 import math
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import spec_from_file_location
@@ -33,6 +34,7 @@ from common.gpu import DEVICES
 from common.memory import free_memory
 from common.progress import Result
 from common.sets import check_files
+from common.sets.proof import Proof, note_left_out
 from common.sets.user_set import is_class
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
@@ -184,7 +186,7 @@ def score(
 ) -> dict:
     """Metrics of a method over pairs, which the ranks share: those of `metrics.summary`, "seconds"
     for a pair, "per_pair", a row for each with ground truth, "unreadable", {name: reason}, and
-    "labels": how many are "known", "too_large" and "occluded".
+    "left_out", {reason: per cent of the labels}.
     A method with an argument `further` gets the further keys of each pair.
 
     mask: noc: only what both cameras see, where a set has such a mask. write(pair, left, truth,
@@ -194,15 +196,20 @@ def score(
 
     def read(pair: Pair) -> tuple[np.ndarray, ...]:
         left, right = read_views(pair)
-        truth = read_truth(pair)
-        check_size(pair, truth, left)
-        counts = (truth > 0) & (truth < max_disparity)
-        if mask == "noc" and pair.mask:
-            counts &= read_seen(pair)
+        with labels.counting():
+            truth = read_truth(pair)
+            check_size(pair, truth, left)
+            counts = (truth > 0) & (truth < max_disparity)
+            note_left_out(f"{max_disparity:g} px or more (--max_disparity)", truth > 0, counts)
+            if mask == "noc" and pair.mask:
+                seen = read_seen(pair)
+                note_left_out("occluded, which --mask all keeps", counts, seen)
+                counts &= seen
+            labels.count(counts, counts.size)
         return left, right, truth, counts
 
     rows, unreadable = [], {}
-    labels = dict.fromkeys(("known", "too_large", "occluded"), 0)
+    labels = Proof("pairs")
     seconds = 0.0
     mine = pairs[dist.rank() :: dist.world_size()]
     for number, pair in enumerate(tqdm(mine, desc="evaluate", unit="pair", disable=not bar)):
@@ -212,10 +219,6 @@ def score(
         except (ValueError, OSError) as error:
             unreadable[pair.name] = str(error)
             continue
-        known, too_large = int((truth > 0).sum()), int((truth >= max_disparity).sum())
-        labels["known"] += known
-        labels["too_large"] += too_large
-        labels["occluded"] += known - too_large - int(counts.sum())
         if not counts.any():
             continue
         maps, others = read_further(pair)
@@ -235,8 +238,9 @@ def score(
     rows = [row for part in dist.gather(rows) for row in part]
     unreadable = dict(item for part in dist.gather(unreadable) for item in part.items())
     about = {"seconds": seconds, "per_pair": rows, "unreadable": unreadable}
-    labels = {name: int(count) for name, count in dist.all_sum(labels).items()}
-    return summary(rows) | about | {"labels": labels}
+    lost = sum(map(Counter, dist.gather(dict(labels.left_out))), Counter())
+    total = sum(dist.gather(labels.kept)) + lost.total()
+    return summary(rows) | about | {"left_out": {why: 100 * lost[why] / total for why in lost}}
 
 
 def validate(
@@ -313,15 +317,11 @@ def table(results: dict[str, dict], mean: str) -> str:
     return "\n".join(lines)
 
 
-def _about_labels(scored: dict, pairs: int, max_disparity: float) -> list[str]:
+def _about_labels(scored: dict, pairs: int) -> list[str]:
     """Lines about the labels and pairs that `score` has left out."""
     lines = []
-    labels = scored["labels"]
-    beyond = f"{max_disparity:g} px or more; a larger --max_disparity scores them"
-    for kind, why in (("too_large", beyond), ("occluded", "occluded; --mask all scores them")):
-        if labels[kind]:
-            share = 100 * labels[kind] / labels["known"]
-            lines.append(f"{share:.3g} % of the labels are left out: they are {why}")
+    for why, share in scored["left_out"].items():
+        lines.append(f"{share:.3g} % of the labels are left out: they are {why}")
     if empty := pairs - scored["images"] - len(scored["unreadable"]):
         lines.append(f"{empty} of {pairs} pairs are left out: they have no label that counts")
     return lines
@@ -459,7 +459,7 @@ def main() -> None:
     if not dist.is_main():
         return
 
-    left_out = _about_labels(last, len(pairs), max_disparity)
+    left_out = _about_labels(last, len(pairs))
     if not last["images"]:
         fault = f"no pair with known disparities below {max_disparity:g} px"
         raise ValueError(f"{args.data}: {'; '.join([fault, *left_out[:1]])}")

@@ -383,6 +383,15 @@ def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypat
         evaluate(stereo.eval, data)
 
 
+def test_stereo_counts_negative_labels(evaluate, tmp_path, monkeypatch):
+    know_disparities(monkeypatch, Change())
+    data = invariances.write_pairs(tmp_path / "d", Change())
+    truth = np.load(data / "disparity/000.npy")
+    truth[:96] *= -1
+    np.save(data / "disparity/000.npy", truth)
+    assert "25 % of the labels are left out: they are negative" in evaluate(stereo.eval, data)[1]
+
+
 def infer_stereo(capsys, data, out, *options):
     capsys.readouterr()
     images = [data / side / "000.png" for side in ("left", "right")]
