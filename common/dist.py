@@ -322,7 +322,7 @@ def optional(tell_reason: Callable[[str], None]) -> Iterator[None]:
     try:
         try:
             yield
-        except (_GivenUp, Failure):
+        except _GivenUp:
             raise
         except Exception as error:
             gather(_GivenUp(reason_of(error)))

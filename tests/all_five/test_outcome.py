@@ -8,6 +8,7 @@ import pytest
 import runs
 from systems import NAMES, SYSTEMS, tiny_data
 
+from common import data, dist
 from common.progress import Result
 from common.weights import read_weights
 
@@ -38,6 +39,13 @@ def test_moge_trains_without_its_plot_of_the_ground_truth(tmp_path, tmp_path_fac
     monkeypatch.setattr("moge.draw.write_image", fail)
     output = runs.script(*validated("moge", tmp_path, tmp_path_factory, vis_every=1))
     assert output.count("WARNING: a plot is left out") == 1 and "last, step 1" in output
+
+
+def test_unreadable_data_ends_only_the_optional_block():
+    said = []
+    with dist.optional(said.append):
+        raise data.Unreadable("sample 3: 10 attempts failed")
+    assert len(said) == 1 and "10 attempts failed" in said[0]
 
 
 @pytest.mark.parametrize("name", TRAINERS)
