@@ -23,11 +23,11 @@ def recipe(path: Path, section: str, free: tuple[str, ...]) -> dict:
 def test_the_changed_keys_are_listed(name):
     free = getattr(import_module(f"{name}.train"), "FREE", ())
     configs = ROOT / name / "configs"
-    changed = set()
+    earlier = config.read(configs / "earlier.yaml") if (configs / "earlier.yaml").exists() else {}
     for section in ("none", *sections.INCLUDED):
         then = recipe(RELEASED / name / "own.yaml", section, free)
         now = recipe(configs / "own.yaml", section, free)
         keys = then.keys() | now.keys()
-        changed |= {key for key in keys if then.get(key, ...) != now.get(key, ...)}
-    earlier = config.read(configs / "earlier.yaml") if (configs / "earlier.yaml").exists() else {}
-    assert sorted(changed) == sorted(earlier.get("changed", {}).get(7, []))
+        changed = {key for key in keys if then.get(key, ...) != now.get(key, ...)}
+        listed = [key.removeprefix(f"{section}.") for key in earlier.get("changed", {}).get(7, [])]
+        assert changed == {key for key in listed if key.partition(".")[0] not in sections.INCLUDED}
