@@ -155,10 +155,11 @@ def _open_run_data(cfg, run: Run) -> RunData:
     log = run.log
     dataset = open_data(cfg, data.samples_a_step(cfg))
     held_out = open_held_out(cfg)
+    limit = dataset.max_disparity if run.first_format < 7 else math.inf  # see `_limit_disparities`
     for source in [*dataset.sets, *held_out]:
         log.text(str(source))
         if cfg.data.check and run.is_new:
-            log.text(source.check(math.inf))
+            log.text(source.check(limit))
     if any(height > width for width, height in cfg.data.image_sizes or []):
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
     sets = with_held_out(training_data(dataset, cfg), held_out)
