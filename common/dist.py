@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from . import system, versions, watch
 from .errors import Failure, reason_of, tell
 from .gpu import check_gpu, configure_allocator, named_device, set_tf32
-from .rendezvous import join
+from .rendezvous import group_options, join
 
 # Released versions had these here
 from .errors import ROOT, is_own, message_for, report  # noqa: F401
@@ -249,7 +249,7 @@ def machines(device: torch.device) -> DeviceMesh | None:
         return None
     ranks = torch.arange(world_size(), device="cpu").view(-1, row)
     # The groups of init_device_mesh would time out after 30 minutes, whatever `timeout` says
-    timeout = torch.distributed.group.WORLD._get_backend(device).options._timeout
+    timeout = group_options.get("timeout")
     across, _ = torch.distributed.new_subgroups_by_enumeration(ranks.T.tolist(), timeout)
     within, _ = torch.distributed.new_subgroups_by_enumeration(ranks.tolist(), timeout)
     names = ("machine", "rank")

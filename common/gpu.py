@@ -107,4 +107,4 @@ def without_tf32() -> Iterator[None]:
     try:
         yield
     finally:
-        matmul.allow_tf32, cudnn.allow_tf32 = before
+        matmul.allow_tf32, torch.backends.cudnn.allow_tf32 = before

@@ -17,6 +17,7 @@ from .errors import Failure
 
 ROUTES = "/proc/net/route"  # IPv4's; numbers are hexadecimal, with the first byte last
 _REMEDY = "see the output of the other nodes, and raise `timeout` if they are only slow to start"
+group_options: dict[str, timedelta] = {}  # the process group's "timeout", once `join` has made it
 
 
 def each_has_a_gpu(
@@ -66,6 +67,7 @@ def join(timeout: float) -> None:
     options = {"store": store, "rank": number, "world_size": world, "timeout": wait}
     with watch.waiting():
         torch.distributed.init_process_group(backend, **options)
+    group_options["timeout"] = wait
     watch.share(store, number, world, timeout)
 
 
