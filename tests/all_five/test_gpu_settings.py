@@ -99,7 +99,9 @@ def runtime(tmp_path, monkeypatch):
 
 INPUTS = {
     "lbm": ["demo/clip"],
+    "stereo": ["demo/left.jpg", "demo/right.jpg"],
     "moge": ["demo/cup.jpg"],
+    "pi3": ["demo/left.jpg", "demo/right.jpg"],
 }
 
 
