@@ -200,6 +200,8 @@ def without_hidden(out: dict, visible: np.ndarray) -> dict:
     out["mask"] = out["mask"] & visible
     for name in out.keys() & {"depth", "distance", "points"}:
         out[name][~visible] = np.inf
+    if "normal" in out:
+        out["normal"][~visible] = 0
     return out
 
 

@@ -22,9 +22,10 @@ from common import config, dist, settings
 from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
+from .eval import load_with_range
 from .model import FoundationStereo, padding
 from .nets.depth_anything import vit_input_size
-from .weights import file_of, load_model
+from .weights import file_of
 
 LIMITS = {"disparity": (1e-3, 0)}  # largest difference from PyTorch, pixels
 _SETTINGS = {"iters": 16}  # unless the weights store fewer: each one is a part of the file
@@ -93,9 +94,8 @@ def main() -> None:
     add("--iters", type=positive, help=words)
     add("--max_disp", type=positive, help="largest disparity; default: that of the weights")
     args = parser.parse_args()
-    changes = {"max_disp": args.max_disp} if args.max_disp else {}
     check_out(args.out, file_of(args.checkpoint))
-    model = load_model(args.checkpoint, **changes)
+    model = load_with_range(args.checkpoint, "cpu", args.max_disp)
     tell_weights(file_of(args.checkpoint))
     has_fewer = model.inference_settings.get("iters", 0) <= _SETTINGS["iters"]
     print(settings.fill_in(args, _SETTINGS, model.inference_settings if has_fewer else {}))
