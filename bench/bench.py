@@ -4,11 +4,13 @@ python bench/bench.py                            all of them
 python bench/bench.py lbm data.frames=8 stereo   some; what follows a name are options of train.py
 python bench/bench.py pi3-lowres --ranks 8       as one of eight processes
 python bench/bench.py moge-v2 compile=true --lines   compiled, and which lines launch the most
+python bench/bench.py stereo --estimate --lines  a closer estimate, and which lines take longest
 
 On a GPU the step is timed, as train.py runs it. Without one it runs on an imagined H100 (see
 imagined_gpu.py): memory, kernels and waits for the device are counted, and the time is the least
 that the card could need. Several processes are always imagined. With compile=true, the count is of
 the code that Inductor generates for that card (see generated.py), which takes minutes.
+--estimate also counts what the kernels' grids and layouts cost (see estimate.py).
 """
 
 import json
@@ -16,13 +18,16 @@ import os
 import sys
 import time
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
 import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from bench.estimate import narrow_kernels, seconds_by_line
 from bench.generated import Code, build, generating
 from bench.imagined_gpu import Probe, imagined, imagined_ranks, start, to_gpu
 from bench.recipes import RECIPES, configured_step, read_config, recipe_words
@@ -32,16 +37,20 @@ from common.state import TrainState
 from lbm.graphs import capture_step
 from lbm.nets.deform_attn import describe_kernel
 
+# Merely to enable cuDNN's attention would leave it behind the others on most cards
+_CUDNN_FIRST = [SDPBackend.CUDNN_ATTENTION, SDPBackend.FLASH_ATTENTION]
+_CUDNN_FIRST += [SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
+
 
 def imagine(
-    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None
+    system: str, cfg: Config, ranks: int = 1, lines: Counter | None = None, launches: bool = False
 ) -> tuple[Probe, TrainState]:
     """What an eager step needs on an imagined GPU, in the first of `ranks` processes, and what
-    trains. lines: see Probe.
+    trains. lines, launches: see Probe.
     """
     with imagined_ranks(ranks), imagined():
         step, state, _ = configured_step(system, cfg, "cuda", to_gpu)
-        return _probe_step(step, state, lines), state
+        return _probe_step(step, state, Probe(lines=lines, launches=launches)), state
 
 
 def imagine_compiled(
@@ -53,7 +62,7 @@ def imagine_compiled(
     with imagined_ranks(ranks), generating() as code:
         with imagined():
             step, state, _ = configured_step(system, cfg, "cuda", to_gpu, compiling=True)
-            probe = _probe_step(step, state, lines)
+            probe = _probe_step(step, state, Probe(lines=lines))
         if cubins:
             build(code)
     return probe, code
@@ -64,13 +73,12 @@ def asks_to_compile(cfg: Config) -> bool:
     return cfg.compile in (True, "on")
 
 
-def _probe_step(step, state: TrainState, lines: Counter | None) -> Probe:
+def _probe_step(step, state: TrainState, probe: Probe) -> Probe:
     for parameter in state.model.parameters():
         if parameter.requires_grad:
             parameter.grad = torch.zeros_like(parameter)
     state.optimizer.step()  # makes its state, as the first step of a run does
     state.optimizer.zero_grad()
-    probe = Probe(lines=lines)
     probe.hold(state.model.state_dict().values())
     for moments in state.optimizer.state.values():
         probe.hold(moments.values())
@@ -86,9 +94,9 @@ def _probe_step(step, state: TrainState, lines: Counter | None) -> Probe:
     return probe
 
 
-def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float], dict[str, int]]:
-    """The figures of a step on the imagined GPU, and its waits."""
-    lines = Counter() if args.lines else None
+def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float], dict[str, dict]]:
+    """The figures of a step on the imagined GPU; its waits and narrow kernels."""
+    lines = Counter() if args.lines and not args.estimate else None
     generated = {}
     if asks_to_compile(cfg):
         probe, code = imagine_compiled(system, cfg, ranks, lines, args.cubins)
@@ -97,14 +105,23 @@ def _count(system: str, cfg: Config, ranks: int, args) -> tuple[dict[str, float]
     else:
         if cfg.compile == "auto":
             print("counted without compile: add compile=true to count the compiled step")
-        probe, _ = imagine(system, cfg, ranks, lines)
+        probe, _ = imagine(system, cfg, ranks, lines, args.estimate)
     for line, launches in lines.most_common(40) if lines else []:
         print(f"{launches:8}  {line}")
     figures = probe.summary() | {"wait_count": sum(probe.waits.values())} | generated
-    return figures, {f"{line}: {what}": n for (what, line), n in probe.waits.items()}
+    found = {"waits": {f"{line}: {what}": n for (what, line), n in probe.waits.items()}}
+    if args.estimate:
+        seconds = seconds_by_line(probe)
+        figures["estimate_ms"] = 1e3 * sum(seconds.values())
+        for line, its_seconds in seconds.most_common(40) if args.lines else []:
+            print(f"{1e3 * its_seconds:8.1f} ms  {line}")
+        found["narrow"] = narrow_kernels(probe)
+        for kernel, count in found["narrow"].items():
+            print(f"narrow, {count} x  {kernel}")
+    return figures, found
 
 
-def measure(system: str, cfg: Config) -> dict[str, float]:
+def measure(system: str, cfg: Config, cudnn_attention: bool = False) -> dict[str, float]:
     """Seconds of a step on the GPU, and its peak memory, with all that train.py sets for speed."""
     torch.backends.cudnn.benchmark = system in ("lbm", "stereo", "mvdiff")
     step, state, batch = configured_step(system, cfg, "cuda", compiling=True)
@@ -116,16 +133,21 @@ def measure(system: str, cfg: Config) -> dict[str, float]:
     if system == "lbm" and cfg.cuda_graphs:
         sizes = cfg.batch_size, cfg.data.frames, cfg.data.points
         print(capture_step(state.model, *sizes, state.dtype), flush=True)
-    for _ in range(3):
-        step()
-    torch.cuda.synchronize()
-    torch.cuda.reset_peak_memory_stats()
-    begin = time.perf_counter()
-    for _ in range(10):
-        step()
-    torch.cuda.synchronize()
+    with sdpa_kernel(_CUDNN_FIRST, set_priority=True) if cudnn_attention else nullcontext():
+        for _ in range(3):
+            step()
+        torch.cuda.synchronize()
+        torch.cuda.reset_peak_memory_stats()
+        begin = time.perf_counter()
+        for _ in range(10):
+            step()
+        torch.cuda.synchronize()
     seconds = (time.perf_counter() - begin) / 10
     return {"peak_gib": torch.cuda.max_memory_allocated() / 2**30, "step_s": seconds}
+
+
+def _has_real_gpu() -> bool:
+    return "IMAGINED_CUDA" not in os.environ
 
 
 def main() -> None:
@@ -138,6 +160,10 @@ def main() -> None:
     parser.add_argument("--lines", action="store_true", help=words)
     words = "in a count with compile=true: compile every generated kernel for sm_90"
     parser.add_argument("--cubins", action="store_true", help=words)
+    words = "in an eager count: estimate an H100's time from the kernels' grids and layouts"
+    parser.add_argument("--estimate", action="store_true", help=words)
+    words = "on a GPU: time the step with cuDNN's attention, which train.py turns off"
+    parser.add_argument("--cudnn_attention", action="store_true", help=words)
     args = parser.parse_args()
     chosen = []  # recipes and their options
     for word in args.words or RECIPES:
@@ -147,8 +173,10 @@ def main() -> None:
             chosen[-1][1].append(word)
         else:
             parser.error(f"no recipe {word!r}, but {', '.join(RECIPES)}")
-    start()
-    real = "IMAGINED_CUDA" not in os.environ
+    start(always=args.estimate)
+    real = _has_real_gpu()
+    if args.cudnn_attention and (not real or args.ranks != [1]):
+        print("--cudnn_attention has no effect on a step that is counted, and not timed")
     if real:
         dist.start()  # allocator and attention as in training
     device = torch.cuda.get_device_name() if real else "an imagined H100"
@@ -159,14 +187,16 @@ def main() -> None:
         for ranks in args.ranks:
             print(f"{name} ...", end="\r", flush=True)
             cfg = read_config(system, [*recipe_words(name), *options], ranks)
-            waits = {}
+            if args.estimate and asks_to_compile(cfg):
+                raise ValueError("--estimate is for eager steps: leave out compile=true")
+            found = {"waits": {}}
             if real and ranks == 1:
-                figures = measure(system, cfg)
+                figures = measure(system, cfg, args.cudnn_attention)
             else:
-                figures, waits = _count(system, cfg, ranks, args)
+                figures, found = _count(system, cfg, ranks, args)
             text = "  ".join(f"{key} {value:.5g}" for key, value in figures.items())
             print(f"{name:14}{ranks} x  {text}", flush=True)
-            rows.append({"recipe": name, "ranks": ranks, **figures, "waits": waits})
+            rows.append({"recipe": name, "ranks": ranks, **figures, **found})
     if args.out:
         text = json.dumps({"device": device, "rows": rows}, indent=2)
         args.out.write_text(text + "\n", encoding="utf-8")

@@ -115,12 +115,13 @@ def run(parts: dict[str, Callable[[], dict]], file: Path) -> str:
 
 
 def table(results: dict[str, dict]) -> str:
-    lines = ["| part | measured | planned | minutes |", "|---|---|---|---|"]
+    lines = ["| part | measured | estimated | planned | minutes |", "|---|---|---|---|---|"]
     for name, result in results.items():
         measured = result.get("measured") or f"FAILED: {result['error']}"
         rows = measured if isinstance(measured, dict) else {name: measured}  # there may be several
+        beside = f"{result.get('estimated', '')} | {result.get('planned', '')}"
         for row, text in rows.items():
-            lines.append(f"| {row} | {text} | {result.get('planned', '')} | {result['minutes']} |")
+            lines.append(f"| {row} | {text} | {beside} | {result['minutes']} |")
     return "\n".join(lines)
 
 
@@ -137,6 +138,8 @@ def all_parts(device: str, seconds: float, small: bool) -> dict[str, Callable[[]
     parts["train"] = partial(train, list(TRAIN), seconds, small)
     for recipe in RECIPES:
         parts.setdefault(f"step {recipe}", step(recipe))
+        if RECIPES[recipe].system in ("pi3", "mvdiff"):  # much of their time is 16-bit attention
+            parts[f"step {recipe}, cuDNN attention"] = partial(step(recipe), ["--cudnn_attention"])
     for system in TRAIN:
         parts[f"train {system}"] = partial(train, [system], seconds, small)
     return parts
@@ -177,7 +180,7 @@ def gpu_tests() -> dict:
 
 
 def step_beside_plan(recipe: str, device: str, small: bool, options: Sequence[str] = ()) -> dict:
-    """Time and memory of a published step, and what bench/plan.py has estimated."""
+    """Time and memory of a published step, and what bench/plan.py has estimated and planned."""
     options = [*SMALL[recipe].split(), *options] if small else options
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "figures.json"
@@ -189,6 +192,8 @@ def step_beside_plan(recipe: str, device: str, small: bool, options: Sequence[st
         measured = f"nothing without a GPU; {figures['peak_gib']:.1f} GB counted"
     result = {"measured": measured, "figures": figures}
     plan = read_plans()[recipe]
+    if "estimate" in plan:
+        result["estimated"] = f"{plan['estimate']['kernels_s']:.2f} s of eager kernels on h100"
     card = card_of(device)
     way = plan["checkpointing"][plan["configured"]]
     seconds = way["step_s_on"][card]

@@ -16,7 +16,8 @@ one device runs no kernel (imagined/runtime.c) they run the same code as real on
 Errors of device, dtype and operator show. Live bytes are counted as by
 torch.cuda.max_memory_allocated; the allocator and workspaces of libraries take 10 to 30 % more. The
 time of a kernel is the largest of 2 us, its bytes at the memory's bandwidth, and its arithmetic at
-the peak.
+the peak. `Probe(launches=True)` also notes the kernels' grids (launches.py), for a closer estimate
+(estimate.py).
 """
 
 import contextlib
@@ -49,6 +50,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
+
+from bench.launches import Call, calls_of
 
 ROOT = Path(__file__).resolve().parents[1]
 SOURCES = Path(__file__).with_name("imagined")
@@ -86,9 +89,11 @@ GPUS = {
 REACHED = 0.8  # of the public flop/s, by large products
 
 
-def start() -> None:
-    """Start this script again with the imagined runtime, unless there is a GPU."""
-    if "IMAGINED_CUDA" in os.environ or torch.cuda.is_available():
+def start(always: bool = False) -> None:
+    """Start this script again with the imagined runtime, unless there is a GPU. always: even then,
+    as only that runtime notes launches.
+    """
+    if "IMAGINED_CUDA" in os.environ or (torch.cuda.is_available() and not always):
         return
     os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | runtime_environment())
 
@@ -115,6 +120,7 @@ def runtime_environment() -> dict[str, str]:
         "LD_PRELOAD": str(libraries / "libruntime.so"),
         "LD_LIBRARY_PATH": str(libraries),
         "OMP_NUM_THREADS": "1",
+        "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:False",  # they need a real driver
     }
 
 
@@ -266,7 +272,7 @@ def to_gpu(model: nn.Module, device="cuda", dtype: torch.dtype | None = None) ->
             for name, tensor in tensors.items():
                 if tensor is not None and id(tensor) not in moved:
                     kind = dtype if dtype and tensor.is_floating_point() else tensor.dtype
-                    new = torch.empty(tensor.shape, dtype=kind, device=device)
+                    new = torch.empty_like(tensor, dtype=kind, device=device)
                     if isinstance(tensor, nn.Parameter):
                         new = nn.Parameter(new, tensor.requires_grad)
                     moved[id(tensor)] = new
@@ -293,6 +299,24 @@ def least_seconds(gpu: GPU, moved: float, flops: float, precision: str) -> float
     return max(2e-6, moved / gpu.bandwidth, flops / (REACHED * getattr(gpu, precision)))
 
 
+def bytes_moved(name: str, sizes: list[int]) -> int:
+    """What an operator reads and writes of tensors with these numbers of bytes."""
+    moved = sum(sizes)
+    if name.startswith(READS_A_PART) and 2 * max(sizes) > moved:
+        return 2 * (moved - max(sizes))
+    return moved
+
+
+def flops_of(function, args, kwargs, out) -> int:
+    if function is aten.convolution_backward.default:  # PyTorch's count forgets the groups
+        gradient, images, weight, *_, transposed, _, _, wanted = args
+        positions = images if transposed else gradient
+        return 2 * weight.numel() * (positions.numel() // positions.shape[1]) * sum(wanted[:2])
+    if getattr(function, "overloadpacket", None) in flop_registry:
+        return flop_registry[function.overloadpacket](*args, **kwargs, out_val=out)
+    return 0
+
+
 def running_line() -> str:
     """The innermost line of the project that runs now, or the part of a backward pass."""
     for frame, number in traceback.walk_stack(None):
@@ -310,9 +334,10 @@ class Probe(TorchDispatchMode):
     see SHARES.
     """
 
-    def __init__(self, device: str = "cuda", lines: Counter | None = None):
+    def __init__(self, device: str = "cuda", lines: Counter | None = None, launches: bool = False):
         """device: type of the device whose tensors and operators count. lines: gets the number of
-        kernels that each line of the project launches.
+        kernels that each line of the project launches. launches: also fill `calls`, and raise
+        RuntimeError where a launch exceeds a limit of CUDA.
         """
         super().__init__()
         self.device = device
@@ -324,6 +349,8 @@ class Probe(TorchDispatchMode):
         self.work = []  # (bytes, flops, kind of flops) of each kernel
         self.waits = Counter()  # (what, line)
         self.lines = lines
+        self.launches = launches
+        self.calls: list[tuple[Call, str]] = []  # each with its line
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -423,19 +450,17 @@ class Probe(TorchDispatchMode):
             return
         # An expanded one is read once
         sizes = [min(one.nbytes, one.untyped_storage().nbytes()) for one in tensors.values()]
-        moved = sum(sizes)
-        if name.startswith(READS_A_PART) and 2 * max(sizes) > moved:
-            moved = 2 * (moved - max(sizes))
-        flops = 0
-        if getattr(function, "overloadpacket", None) in flop_registry:
-            flops = flop_registry[function.overloadpacket](*args, **kwargs, out_val=out)
+        flops = flops_of(function, args, kwargs, out)
         inputs = [value for value in tree_leaves(args) if isinstance(value, Tensor)]
         dtypes = [value.dtype for value in inputs if value.is_floating_point()]
         backend = torch.backends.cudnn if "conv" in name else torch.backends.cuda.matmul
         kind = "tf32" if backend.allow_tf32 else "single"
         if dtypes and dtypes[0] in (torch.bfloat16, torch.float16):
             kind = "half"
-        self.work.append((moved, flops, kind))
+        self.work.append((bytes_moved(name, sizes), flops, kind))
+        if self.launches:
+            line = running_line()
+            self.calls += [(it, line) for it in calls_of(function, args, kwargs, out, flops, kind)]
         if self.lines is not None:
             self.lines[running_line()] += 1
 

@@ -35,7 +35,6 @@ def environment(card: str) -> dict[str, str]:
     return runtime_environment() | {
         "IMAGINED_CARD": card,
         "CUDA_VISIBLE_DEVICES": "0",
-        "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:False",  # they need a real driver
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),  # for its sitecustomize.py
     }
 

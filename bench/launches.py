@@ -1,0 +1,232 @@
+"""Which kernels an operator launches on the imagined GPU, and on which grids.
+
+Fake tensors launch nothing. So an operator runs once more for each set of shapes and strides, on
+device memory that nobody touches: PyTorch's own CUDA host code checks its arguments and chooses its
+kernels, and imagined/runtime.c notes each launch. The kernels of cuBLAS and cuDNN stay unknown.
+"""
+
+import ctypes
+import math
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch._ops import OpOverload
+from torch.utils._python_dispatch import _disable_current_modes
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
+
+aten = torch.ops.aten
+
+# What CUDA allows a launch on an H100
+_GRID = (2**31 - 1, 65535, 65535)
+_THREADS = 1024
+_SHARED_BYTES = 227 * 1024
+
+# Operators that call cuBLAS, cuDNN or cuSOLVER, which need a real driver
+_IN_LIBRARIES = re.compile(r"(add|badd)?(b?mm|mv)|dot|.*cudnn.*|_?linalg_(?!vector_norm|cross).*")
+
+
+class Operand(NamedTuple):
+    """A tensor without its content. offset: in elements, from an aligned address."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+    dtype: torch.dtype
+    device: str
+
+    @property
+    def elements(self) -> int:
+        return math.prod(self.shape)
+
+    @property
+    def span(self) -> int:
+        """Elements of memory from its first one to its last."""
+        pairs = zip(self.shape, self.strides, strict=True)
+        return 1 + sum(max(side - 1, 0) * step for side, step in pairs)
+
+    @property
+    def size(self) -> int:
+        """In bytes; what is expanded counts once."""
+        pairs = zip(self.shape, self.strides, strict=True)
+        return math.prod(side for side, step in pairs if step or not side) * self.dtype.itemsize
+
+
+class Launch(NamedTuple):
+    """kernel: its name, without template arguments. threads: of each block."""
+
+    kernel: str
+    blocks: int
+    threads: int
+    is_copy: bool
+
+
+class Call(NamedTuple):
+    """An operator with its tensors on the GPU. precision: half, tf32 or single. cudnn: for one of
+    cuDNN's convolutions without groups, the layout of its tensors.
+    """
+
+    name: str
+    inputs: tuple[Operand, ...]
+    outputs: tuple[Operand, ...]
+    launches: tuple[Launch, ...] = ()
+    flops: int = 0
+    precision: str = "single"
+    cudnn: torch.memory_format | None = None
+
+
+# ------------------------------------------------------------------------------ the runtime
+
+
+class _Noted(ctypes.Structure):
+    """`Launch` in runtime.c."""
+
+    _fields_ = [
+        ("kernel", ctypes.c_void_p),
+        ("grid", ctypes.c_uint * 3),
+        ("block", ctypes.c_uint * 3),
+        ("shared", ctypes.c_size_t),
+    ]
+
+
+@cache
+def _runtime() -> ctypes.CDLL:
+    runtime = ctypes.CDLL(None)
+    if not hasattr(runtime, "imagined_name"):
+        raise RuntimeError("only the imagined GPU notes launches: call start(always=True) first")
+    runtime.imagined_name.argtypes = [ctypes.c_void_p]
+    runtime.imagined_name.restype = ctypes.c_char_p
+    return runtime
+
+
+@contextmanager
+def _noting() -> Iterator[None]:
+    """Inside, tensors are not fake, and launches are noted."""
+    ctypes.c_int.in_dll(_runtime(), "imagined_launched").value = 0
+    switch = ctypes.c_int.in_dll(_runtime(), "imagined_noting")
+    switch.value = 1
+    try:
+        with _disable_current_modes():
+            yield
+    finally:
+        switch.value = 0
+
+
+def _take_launches(operator: OpOverload) -> tuple[Launch, ...]:
+    """The launches since the last call. RuntimeError for one that exceeds a limit of CUDA."""
+    count = ctypes.c_int.in_dll(_runtime(), "imagined_launched")
+    noted = (_Noted * count.value).in_dll(_runtime(), "imagined_launches")
+    count.value = 0
+    launches = []
+    for it in noted:
+        name, is_copy = _name_of(it.kernel)
+        threads = math.prod(it.block)
+        fits = all(side <= most for side, most in zip(it.grid, _GRID, strict=True))
+        if not fits or threads > _THREADS or it.shared > _SHARED_BYTES:
+            asked = f"a grid of {tuple(it.grid)}, {threads} threads and {it.shared} shared bytes"
+            raise RuntimeError(f"{operator} exceeds a limit of CUDA: {name} asks for {asked}")
+        launches.append(Launch(name, math.prod(it.grid), threads, is_copy))
+    return tuple(launches)
+
+
+@cache
+def _name_of(kernel: int) -> tuple[str, bool]:
+    """A kernel's short name, and whether it only copies."""
+    symbol = _runtime().imagined_name(kernel).decode()
+    signature = torch._C._demangle(symbol).replace("(anonymous namespace)", "")
+    name = re.split("[<(]", signature)[0].split("::")[-1].split()[-1]
+    return name, "copy_kernel" in signature
+
+
+# ------------------------------------------------------------------------------ operators
+
+
+def calls_of(
+    operator: OpOverload, args: tuple, kwargs: dict, out: Any, flops: int, precision: str
+) -> list[Call]:
+    """What the GPU does for an operator that gave `out`: one call, or several for a convolution.
+    RuntimeError for what a GPU would refuse. `out` gets the strides of a GPU's result, from which
+    those of fake tensors can differ, as in the backward passes of norms.
+    """
+    leaves, structure = tree_flatten((args, kwargs))
+    leaves = tuple(_operand(it) if isinstance(it, Tensor) else it for it in leaves)
+    call = Call(operator._opname, _operands(leaves), _operands(out), (), flops, precision)
+    is_transfer = any(isinstance(it, Operand) and it.device != "cuda" and it.shape for it in leaves)
+    if operator.namespace != "aten" or is_transfer or _IN_LIBRARIES.fullmatch(call.name):
+        return [call]
+    if call.name in ("convolution", "convolution_backward"):
+        return _convolve(call, operator, structure, *leaves)
+    real = _run_again(operator, structure, *leaves)
+    results = [it for it in tree_leaves(out) if isinstance(it, Tensor) and it.is_cuda]
+    for fake, result in zip(results, real.outputs, strict=False):  # either may lack optional ones
+        is_dense = fake.shape == result.shape and result.span == result.elements
+        if is_dense and fake.stride() != result.strides and not operator._schema.is_mutable:
+            fake.as_strided_(result.shape, result.strides)
+    return [call._replace(launches=real.launches)]
+
+
+def _operand(tensor: Tensor) -> Operand:
+    offset = int(tensor.storage_offset()) % 16
+    return Operand(tuple(tensor.shape), tensor.stride(), offset, tensor.dtype, tensor.device.type)
+
+
+def _operands(values: Any) -> tuple[Operand, ...]:
+    """Those of the values that are tensors on the GPU."""
+    leaves = tree_leaves(values, is_leaf=lambda it: isinstance(it, Operand))
+    found = [_operand(it) if isinstance(it, Tensor) else it for it in leaves]
+    return tuple(it for it in found if isinstance(it, Operand) and it.device == "cuda")
+
+
+def _allocate(operand: Operand) -> Tensor:
+    if operand.device != "cuda":  # a single number
+        return torch.ones((), dtype=operand.dtype)
+    memory = torch.empty(operand.offset + operand.span, dtype=operand.dtype, device="cuda")
+    return memory.as_strided(operand.shape, operand.strides, operand.offset)
+
+
+def _arguments(structure: Any, leaves: tuple) -> tuple[tuple, dict]:
+    real = [_allocate(it) if isinstance(it, Operand) else it for it in leaves]
+    return tree_unflatten(real, structure)
+
+
+@cache
+@_noting()
+def _run_again(operator: OpOverload, structure: Any, *leaves: Any) -> Call:
+    args, kwargs = _arguments(structure, leaves)
+    return _run(operator, *args, **kwargs)
+
+
+def _run(operator: OpOverload, *args: Any, **kwargs: Any) -> Call:
+    out = operator(*args, **kwargs)
+    return Call(operator._opname, _operands(args), _operands(out), _take_launches(operator))
+
+
+@cache
+@_noting()
+def _convolve(call: Call, operator: OpOverload, structure: Any, *leaves: Any) -> list[Call]:
+    """PyTorch has its own depthwise kernels. Around cuDNN's it makes all tensors dense in one
+    layout, and adds the bias, or sums its gradient, in a kernel of its own (Convolution.cpp).
+    """
+    args, _ = _arguments(structure, leaves)
+    is_backward = call.name == "convolution_backward"
+    images, weight, bias, *options, groups = args[1:-1] if is_backward else args
+    select: Any = torch._C
+    backend = select._select_conv_backend(images, weight, None, *options, groups, None)
+    if "Depthwise" in backend.name:
+        return [call._replace(launches=_run(operator, *args).launches, precision="single")]
+    layout = select._conv_determine_backend_memory_format(images, weight, backend)
+    given = args[: 2 + is_backward]
+    loose = [tensor for tensor in given if not tensor.is_contiguous(memory_format=layout)]
+    calls = [_run(aten.clone.default, tensor, memory_format=layout) for tensor in loose]
+    calls.append(call._replace(cudnn=layout) if groups == 1 else call._replace(precision="single"))
+    if is_backward and args[-1][2]:
+        gradient = torch.empty_like(args[0], memory_format=layout)
+        calls.append(_run(aten.sum.dim_IntList, gradient, [0, *range(2, images.ndim)]))
+    if not is_backward and bias is not None:
+        bias = bias.view(-1, *[1] * (images.ndim - 2))
+        calls.append(_run(aten.add_.Tensor, _allocate(call.outputs[0]), bias))
+    return calls

@@ -1,0 +1,114 @@
+"""Programs for the imagined GPU: `python -m tests.bench.imagined_programs NAME` prints JSON."""
+
+import json
+import sys
+import traceback
+from functools import partial
+from unittest import mock
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+
+from bench.estimate import narrow_kernels, seconds_by_line
+from bench.imagined_gpu import GPUS, Probe, imagined, to_gpu
+
+PHOTO = (4000, 6000)
+empty = partial(torch.empty, device="cuda", dtype=torch.bfloat16)
+
+
+def observed(function, *args, **options) -> dict:
+    """What a function launches, or the error that it ends with."""
+    with Probe(launches=True) as probe:
+        try:
+            function(*args, **options)
+        except RuntimeError:
+            return {"error": traceback.format_exc()}
+    return {
+        "calls": [call.name for call, _ in probe.calls],
+        "blocks": [launch.blocks for call, _ in probe.calls for launch in call.launches],
+        "narrow": list(narrow_kernels(probe)),
+        "seconds": sum(seconds_by_line(probe).values()),
+        "flops": sum(flops for _, flops, _ in probe.work),
+    }
+
+
+def operators() -> dict:
+    found = {}
+    with imagined():
+        large = empty(4, 64, 512, 512)
+        last = empty(4, 64, 512, 512, memory_format=torch.channels_last)
+        found["addition"] = observed(torch.add, large, 1)
+        found["group norm"] = observed(F.group_norm, large, 1)
+        found["small group norm"] = observed(F.group_norm, empty(4, 64, 64, 64), 1)
+        found["moments"] = observed(torch.var_mean, large, (1, 2, 3))
+        weight = empty(64, 64, 1, 1)
+        found["channels first"] = observed(F.conv2d, large, weight)
+        found["channels last"] = observed(F.conv2d, last, weight)
+        found["bias"] = observed(F.conv2d, last, weight, empty(64))
+        maps = empty(2, 8, 16, 16, requires_grad=True)
+        filters = empty(8, 1, 3, 3, requires_grad=True)
+        out = F.conv2d(maps, filters, padding=1, groups=8)
+        found["depthwise"] = observed(torch.autograd.grad, out, (maps, filters), out.detach())
+        for count in (65535, 65536):
+            tokens = empty(count, 4, 8, 8)
+            found[f"attention {count}"] = observed(F.scaled_dot_product_attention, *[tokens] * 3)
+        photo = empty(1, 3, *PHOTO, dtype=torch.float32)
+        found["resize"] = observed(F.interpolate, photo, (40, 60), mode="bicubic", antialias=True)
+    return found
+
+
+# ------------------------------------------------------------------------------ 24 megapixels
+
+
+def lbm() -> dict:
+    from lbm.model import LBM
+
+    with imagined(), torch.autocast("cuda", torch.bfloat16):
+        video = empty(1, 2, 3, *PHOTO, dtype=torch.uint8)
+        queries = torch.zeros(1, 256, 3, device="cuda")
+        return {"published": observed(to_gpu(LBM()).eval().inference, video, queries)}
+
+
+def stereo() -> dict:
+    """At the largest scale that the largest card allows."""
+    from stereo.eval import fitting_scale
+    from stereo.model import FoundationStereo
+    from stereo.weights import load_model
+
+    found = {}
+    base = load_model("base")
+    with imagined(), mock.patch("stereo.eval.free_memory", lambda _: GPUS["h200"].memory * 2**30):
+        image = empty(3, *PHOTO, dtype=torch.uint8)
+        for name, model in {"base": base, "published": FoundationStereo()}.items():
+            options = {"iters": 1, "scale": fitting_scale(model, PHOTO), "dtype": torch.bfloat16}
+            found[name] = observed(to_gpu(model).infer, image, image, **options)
+    return found
+
+
+def moge() -> dict:
+    from common import config
+    from moge.weights import build, load_model
+
+    models = {"small": load_model("small")}
+    with imagined():
+        for name in ("v1", "v2"):
+            models[name] = build(config.read(f"moge/configs/{name}.json")["model"])
+        image = empty(3, *PHOTO, dtype=torch.uint8)
+        one = torch.ones(1, device="cuda")  # the search for the focal length would need values
+        with mock.patch("moge.model.recover_focal_shift", return_value=(one, one)):
+            return {name: observed(to_gpu(model).infer, image) for name, model in models.items()}
+
+
+def pi3() -> dict:
+    from pi3.model import Pi3
+
+    with imagined(), torch.no_grad(), torch.autocast("cuda", torch.bfloat16):
+        model = to_gpu(Pi3(enc_depth=1, dec_depth=2, head_depth=1)).eval()
+        _, batch = model.views_of([np.zeros((*PHOTO, 3), np.uint8)] * 2)
+        return {"published": observed(model, batch)}
+
+
+if __name__ == "__main__":
+    torch.backends.cuda.enable_cudnn_sdp(False)  # as in all scripts
+    print(json.dumps(globals()[sys.argv[1]]()))
