@@ -151,6 +151,8 @@ def convert_folder(
     lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)
     depths = [depth for _, _, depth in frames]
     scale = units_of(folder, depths, lens, depth_scale, max_depth)
+    has_scale = bool(depth_scale or lens.depth_scale)
+    scales = set()
     proof = proof or Proof("frames")
 
     def read(name: str, image: Path, depth: Path) -> tuple[bytes, np.ndarray, np.ndarray, bool]:
@@ -160,7 +162,9 @@ def convert_folder(
         photo, stored, K = read_frame(image, depth, lens)
         check_centre(folder, K, photo.shape, lens.size is not None)
         pixels, stored, K = without_skew(photo, stored, K)
-        metres = _in_metres(stored, scale, border, max_depth)
+        own_scale = scale if has_scale else _default_scale(stored)
+        scales.add(own_scale)
+        metres = _in_metres(stored, own_scale, border, max_depth)
         K = normalised(K, pixels.shape)
         if distance:
             metres = to_z(metres, K)
@@ -194,8 +198,14 @@ def convert_folder(
             raise ValueError(f"{folder}: no depth is left ({unknown})" if names else faults[0])
     if names:
         ends = [f"{end:.2f}" if end >= 0.01 else f"{end:.2g}" for end in (nearest, farthest)]
-        print(f"{folder}: depth in {unit(scale)}: {ends[0]} to {ends[1]} m")
+        units = " and ".join(map(unit, sorted(scales)))
+        print(f"{folder}: depth in {units}: {ends[0]} to {ends[1]} m")
     return names
+
+
+def _default_scale(stored: np.ndarray) -> float:
+    """Whole numbers are millimetres and floats metres. pi3's convert writes both to one folder."""
+    return 1000.0 if stored.dtype.kind in "ui" else 1.0
 
 
 def _in_metres(stored: np.ndarray, scale: float, border: int, max_depth: float) -> np.ndarray:
@@ -254,9 +264,10 @@ def units_of(
     if not given and all(map(is_stretched, stored)):
         reason = f"{STRETCHED}; --depth_scale confirms that they have one"
         raise ValueError(f"{folder}: depth covers the whole range of its type: {reason}")
-    maps = [without_marks(values) for values in stored]
+    default = _default_scale(stored[0])
+    maps = [without_marks(values) for values in stored if _default_scale(values) == default]
     whole = maps[0].dtype.kind in "ui"
-    scale = given or said or (1000.0 if whole else 1.0)
+    scale = given or said or default
     if whole or scale < 0:  # floats may be kilometres
         check_scale(scale)
     units = [number for number in map(agreement.kinect_units, maps if whole else []) if number]

@@ -146,6 +146,19 @@ def test_pi3_keeps_depth_of_any_size(unit, suffix, tmp_path):
     assert (tmp_path / f"out/s/depth/000000.{suffix}").exists()
 
 
+@pytest.mark.parametrize("near", ["000", "001"])
+def test_moge_reads_both_kinds_of_depth_that_pi3_writes(near, tmp_path):
+    """A frame with something nearer than half a metre gets floats, the others millimetres."""
+    source = sequence(tmp_path / "s", DEPTH)
+    np.save(source / "depth" / f"{near}.npy", DEPTH / 8)
+    assert pi3_tool.convert(source, tmp_path / "pi3", 800, 1, None, {}) == []
+    assert {path.suffix for path in (tmp_path / "pi3/s/depth").iterdir()} == {".npy", ".png"}
+    moge_tool.convert(tmp_path / "pi3/s", tmp_path / "out")
+    for name in ("000", "001"):
+        found = moge_readers.read_instance(tmp_path / f"out/s/000{name}")["depth"]
+        np.testing.assert_allclose(found, np.load(source / "depth" / f"{name}.npy"), rtol=2e-3)
+
+
 def test_moge_counts_each_reason(tmp_path, capsys):
     depth = np.full((48, 64), 2, np.float32)
     depth[:, 32:] = 9
