@@ -7,11 +7,14 @@ from .calibration import Section
 
 # A key that says what kind of camera or lens it is, and its value
 _DECLARED = re.compile(
-    r"(?:model|type|lens|projection)(?:_?name)?[\"']?[ \t]*[:= \t][ \t]*[\"']?([a-z][\w -]*)", re.I
+    r"(?:model|type|lens|projection|distortion)(?:_?name)?[\"']?"
+    r"(?:[ \t]*[:=]|[ \t](?![\w \t-]*[:=]))"  # in "Lens FOV: 87", a space is part of the key
+    r"[ \t]*[\"']?([a-z][\w -]*)",
+    re.I,
 )
 _WORDS = re.compile(
     "fish.?eye|equidist|equisolid|kannala|omnidir|double.?sphere|unified|scaramuzza|f.?theta"
-    "|stereographic|equirect|spherical|cylindrical|panoram|division",
+    "|stereographic|equirect|(?<!a)spherical|cylindrical|panoram|division",
     re.I,
 )
 # These count only as the whole value: a product may be called DS-2CD
@@ -44,7 +47,7 @@ def _lens_of(camera: Section, lenses: list[tuple[str, str]]) -> str:
 
 def _lenses_in(text: str, sections: Sequence[Section]) -> Iterator[tuple[str, str]]:
     """(place, model). A place is the start of a section's name; "" is the whole file."""
-    text = re.sub(r"(^|\s)#.*", "", text)
+    text = re.sub(r"(^|\s)(#|//).*", "", text)
     for value in dict.fromkeys(map(str.strip, _DECLARED.findall(text))):
         if (_WORDS.search(value) or _SHORT.fullmatch(value)) and not _CORRECTED.search(value):
             # A section's name ends with such values. Flat text does not say whose they are

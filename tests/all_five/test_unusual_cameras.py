@@ -61,6 +61,9 @@ FISHEYES = [
     ("KannalaBrandt8", 'Camera.type: "KannalaBrandt8"\nCamera.fx: 200\nCamera.cx: 320\n'),
     ("MEI", "model_type: MEI\nprojection_parameters:\n  gamma1: 900\n  u0: 320\n"),
     ("fisheye", "model = fisheye\n200 200 320 240\n"),
+    ("fisheye", f"Lens type: fisheye\ncamera_matrix: {K}\n"),
+    ("fisheye", "model fisheye\n200 200 320 240\n"),
+    ("Kannala Brandt4", f"K: {K}\nDistortion: Kannala Brandt4\nCoeffs: -0.007 0.04 0 0 0\n"),
     ("fisheye_model", f"fisheye_model: 1\ncamera_matrix: {K}\n"),
     ("unified, with xi", json.dumps(PINHOLE | {"xi": 1.7})),
     ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6})),
@@ -71,6 +74,8 @@ PINHOLES = [
     json.dumps(PINHOLE | {"model": "DS-2CD2143", "topic": "/fisheye1/image_rect"}),
     json.dumps(PINHOLE | {"type": "fisheye, undistorted"}),
     json.dumps({"camera_matrix": K, "alpha": 0.5}),
+    f"Lens FOV: 116\nlens: aspherical\ncamera_matrix: {K}\n",
+    f"// lens type: not a fisheye\ncamera_matrix: {K}\n",
     f"fisheye_model: 0\n# distortion_model: equidistant\ncamera_matrix: {K}\n",
 ]
 
