@@ -116,6 +116,7 @@ def check_scale(scale: float) -> None:
     """ValueError for metres per unit, as RealSense's SDK gives it: units per metre are wanted."""
     if scale < 1:
         meant = f"if a unit is {scale:g} metres, depth_scale is {1 / scale:g}"
+        meant += "; for units above a metre, store the depth as floats in metres"
         raise ValueError(f"depth_scale {scale:g} is not the number of units in a metre: {meant}")
 
 

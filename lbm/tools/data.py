@@ -192,6 +192,9 @@ def convert(
             clips.extend(names)
             inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
             _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
+            if starts and not (visible & inside)[:trained].any():
+                remedy = "check that tracks are pixels, and that `visible` does not mean hidden"
+                faults.append(f"{folder}: all visible points lie outside the images: {remedy}")
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
                 video, tracks, visible, known = (part[first:] for part in whole)

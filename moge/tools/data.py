@@ -114,7 +114,7 @@ def check_instance(instance: dict, name: str) -> None:
     for row, (side, centre) in centres.items():
         if abs(math.log(aspect)) > 0.1 and abs(centre - 0.5) < 0.02 and not is_confirmed:
             fault = f"the {row} row of the intrinsics is divided by the image's {side}"
-            raise ValueError(f"{name}: {fault}")
+            raise ValueError(f"{name}: {fault} ({CONFIRM_CAMERA})")
     pixel = K[1, 1] * height / (K[0, 0] * width)
     if abs(math.log(pixel)) > math.log(2) and not is_confirmed:
         fault = f"by the intrinsics a pixel is {pixel:.2g} times as wide as high"

@@ -308,7 +308,8 @@ def test_clips_begin_where_points_appear(tmp_path, capsys):
     assert "(25.0% in no clip, see --frames and --stride)" in capsys.readouterr().out
     clips, _ = lbm_tool.convert(video(tmp_path / "a", np.arange(60) % 12 > 0), out)
     assert clips == ["a_0001", "a_0013", "a_0025"] == list(list_sequences(out / "kubric"))
-    lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
+    _, (fault,) = lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
+    assert "a: all visible points lie outside the images" in fault
     assert "WARNING: 100.0% of the labels are left out (100.0% outside" in capsys.readouterr().out
 
 

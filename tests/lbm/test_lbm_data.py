@@ -799,7 +799,7 @@ def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
         write_image(tmp_path / "in" / "frames" / f"{t}.png", frame)
     names = [f"{t}.png" for t in range(len(frames))]
     np.savez(tmp_path / "in/tracks.npz", frames=names, tracks=tracks, visible=~visible)
-    assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--frames", 20) == 0
+    assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--frames", 20) == 1
     assert "visible and hidden are exchanged" in capsys.readouterr().out
     coords, hidden, _ = load_tracks(tmp_path / "out/kubric/in_0000")
     assert np.array_equal(hidden.T, visible)

@@ -258,7 +258,8 @@ def test_check_lists_faults_and_draws_the_others(root, tmp_path, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("median depth ") and "0 degrees apart" in lines[0]
     assert lines[1] == "1: image and depth have different aspect ratios"
-    assert lines[2] == "2: the second row of the intrinsics is divided by the image's width"
+    fault = "2: the second row of the intrinsics is divided by the image's width"
+    assert lines[2] == f"{fault} ({readers.CONFIRM_CAMERA})"
     assert "4/image.jpg" in lines[3]
     assert lines[4] == "5 instances, 3 problems"
     assert read_image(tmp_path / "sheet.png").shape[0] == 240

@@ -247,7 +247,7 @@ def test_depth_that_is_smaller_than_the_photographs(tmp_path):
 
 def test_metres_a_unit_are_not_units_a_metre(tmp_path):
     write_small(tmp_path, ["a"])
-    with pytest.raises(ValueError, match=r"if a unit is 0\.001 metres, depth_scale is 1000"):
+    with pytest.raises(ValueError, match=r"is 0\.001 metres, depth_scale is 1000; .*floats"):
         RGBDFolder(tmp_path, depth_scale=0.001)
 
 
