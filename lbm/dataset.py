@@ -53,6 +53,7 @@ class KubricDataset(EpochDataset):
 
     root: a folder of sequences, or FILE.py:NAME, see clips.py. size: (height, width) of the crops.
     channels: the model's `in_channels`. The other options are described in configs/default.yaml.
+    late_points None: with `resize`, they only fill places that would be padding.
     """
 
     _class_clips: ClassClips | None = None  # where `root` names a class
@@ -76,7 +77,7 @@ class KubricDataset(EpochDataset):
         channels: int = 3,
         max_stride: int = 1,
         whole_frame: bool = True,
-        late_points: bool = False,
+        late_points: bool | None = None,
     ):
         if is_class(root):
             self._class_clips = ClassClips(root, channels)
@@ -198,11 +199,11 @@ class KubricDataset(EpochDataset):
         """The points of a sample, by visible (T, P). With `late_points`, those that appear in the
         last two frames, and so have hardly any track, only fill free places.
         """
-        early = visible[0] | (self.late_points & visible[:-2].any(0))
+        early = visible[0] | (bool(self.late_points) & visible[:-2].any(0))
         chosen = np.flatnonzero(early)
         if self.augment:
             chosen = rng.permutation(chosen)
-        if self.late_points:
+        if self.late_points or (self.late_points is None and self.resize):
             chosen = np.append(chosen, np.flatnonzero(visible.any(0) & ~early))
         return chosen[: self.points]
 
