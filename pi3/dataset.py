@@ -132,8 +132,8 @@ class Mixture(EpochDataset):
         if self.shapes:
             step = data.rng(self.seed, position // STEP_STRIDE, -4)  # a stream that no sample has
             size = inference_size(self.shapes[step.integers(len(self.shapes))], width * height)
-        if self.whole_frame and len(set(self.shapes)) > 1:
-            item = _sequence_for(size, width * height, reader, item, rng)
+        if self.whole_frame:
+            item = _sequence_for(size, width * height, self.shapes, reader, item, rng)
         sample = self.sample(reader, item, views, size, rng)
         frames = " ".join(map(str, sorted(set(sample["frames"]))))
         sample["path"] = f"{address_of(reader.sequences[item])} (frames {frames})"
@@ -225,11 +225,16 @@ def _shapes_of(readers: list[Reader], weights: list[float]) -> list[Size]:
     return shapes
 
 
-def _sequence_for(size: Size, pixels: int, reader: Reader, item: int, rng: Generator) -> int:
-    """This sequence if inference would give it `size`, else probably one for which it would."""
-    for _ in range(_REDRAWS):
+def _sequence_for(
+    size: Size, pixels: int, shapes: Sequence[Size], reader: Reader, item: int, rng: Generator
+) -> int:
+    """This sequence, unless steps of another of the `shapes` suit it: then probably one that
+    inference would give `size`. A sequence that no step suits is kept, or it would never be drawn.
+    """
+    others = {inference_size(shape, pixels) for shape in shapes} - {size}
+    for _ in range(_REDRAWS if others else 0):
         shape = _shape_of(reader, item)
-        if shape is None or inference_size(shape, pixels) == size:
+        if shape is None or inference_size(shape, pixels) not in others:
             break
         item = int(rng.integers(len(reader)))
     return item

@@ -13,6 +13,7 @@ from runs import ROOT
 
 from common.files.cameras import normalised
 from lbm import plain as lbm_plain
+from lbm.dataset import KubricDataset
 from moge import plain as moge_plain
 from moge.dataset import MoGeDataset
 from moge.nets.geometry import depth_to_points
@@ -158,6 +159,16 @@ def test_mixed_shapes(system, tmp_path):
     np.testing.assert_equal(again, found[:2])
 
 
+def test_pi3_trains_on_a_shape_that_no_step_has(tmp_path):
+    """The steps take their shapes from the sequences with even numbers, of two resolutions."""
+    items = [LANDSCAPE, PORTRAIT, (60, 45), LANDSCAPE] * 8
+    cfg, dataset = opened("pi3", tmp_path, items, "init=small")
+    assert set(dataset.shapes) == {LANDSCAPE, (60, 45)}
+    paths = [sample["path"] for sample in samples_of("pi3", cfg, dataset, 40)]
+    portraits = [path for path in paths if any(f"Set[{n}]" in path for n in range(1, 32, 4))]
+    assert len(portraits) > 0.15 * len(paths)
+
+
 def test_pi3_shows_both_sides_of_a_principal_point_off_centre(tmp_path):
     cfg, dataset = opened("pi3", tmp_path, [(*LANDSCAPE, 0.3)], "init=small")
     assert len(cells_of(samples_of("pi3", cfg, dataset, 3))) == 100
@@ -193,6 +204,16 @@ def points_of(dataset, count: int) -> dict[int, set[int]]:
 def test_lbm_trains_every_point(shape, init, tmp_path):
     _, dataset = opened("lbm", tmp_path, [shape], f"init={init}")
     assert len(points_of(dataset, 20)) == 100
+
+
+@pytest.mark.parametrize("resize", [False, True])
+def test_lbm_in_python_fills_free_places_with_late_points(resize, tmp_path):
+    (tmp_path / "mine.py").write_text(f"{CLASSES}\nSet = [lbm(64, 48, [0, 2])]\n")
+    options = {"size": (48, 64), "frames": 6, "points": 100, "augment": False}
+    dataset = KubricDataset(f"{tmp_path}/mine.py:Set", resize=resize, **options)
+    assert len(points_of(dataset, 1)) == (100 if resize else 50)
+    dataset.points = 50
+    assert sorted(points_of(dataset, 1)) == list(range(1, 101, 2))
 
 
 def test_the_published_recipe_of_lbm_keeps_its_crop_and_its_points(tmp_path):
