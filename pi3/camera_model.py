@@ -9,7 +9,7 @@ import numpy as np
 from tqdm import tqdm
 
 from .bundle import DEPTH_ERROR, FOCAL_ERROR, OTHER_FOCAL_ERROR, PIXEL_ERROR, Cameras, Sights
-from .bundle import errors_of, fit, join_views, parallax, places_of_points
+from .bundle import errors_of, fit, join_views, places_of_points
 from .lenses import aspect_of, medians, plain_lenses
 
 # Beyond this ratio of fx and fy, neither is reliable. `base` predicts up to 1.25 for images of
@@ -19,7 +19,7 @@ _KNOWN_FOCAL_ERROR = 1e-6
 # The largest error of a confirmed prediction, as a share of how far points move between the images.
 # Sensor depth and poses of a real room have 0.03; `base` has 0.3 to 1.4.
 _ACCURATE = 0.1
-_LEAST_DEPTH_ERROR = 0.02
+_DEPTH_ERROR_PER_PIXEL = 0.03  # of a confirmed prediction's reprojection error
 _ZOOM = 1.2  # a ratio of focal lengths within one camera that is reported
 _STRETCH = 1.3  # a ratio of fx and fy that is tried
 # Another model is reported if it leaves less than this share of the cost. On three real scenes
@@ -71,12 +71,11 @@ def _reprojection_error(cameras: Cameras, sights: Sights) -> float:
     return float(np.median(np.linalg.norm(errors, axis=1)))
 
 
-def confirmed_depth_error(cameras: Cameras, sights: Sights, error: float) -> float:
-    """The relative error of depth that a `confirmed_error` suggests. For sensor depth of a real
-    room, it lowers the refined `point_error` from 0.042 to 0.030 or less.
+def confirmed_depth_error(error: float) -> float:
+    """The expected relative error of depth, from a `confirmed_error`. Depth that is free to move
+    absorbs the noise of the matches: cameras that only turn then get a motion and a wrong lens.
     """
-    usual = max(float(np.median(parallax(cameras, sights))), 1e-9)
-    return float(np.clip(max(error, PIXEL_ERROR) / usual, _LEAST_DEPTH_ERROR, DEPTH_ERROR))
+    return min(DEPTH_ERROR, _DEPTH_ERROR_PER_PIXEL * max(error, PIXEL_ERROR))
 
 
 def misfits(cameras: Cameras, points: np.ndarray, sights: Sights, is_rough: bool) -> list[str]:

@@ -105,8 +105,7 @@ def refine(
         tolerance = NOISE * np.median(misfit) + 2 * error / np.median(own[:, :2])
         lenses = simplest(own, plain, camera.tolist(), size, tolerance)
         lenses[is_known] = own[is_known]
-        depth_error = camera_model.confirmed_depth_error(first.with_lenses(lenses), sights, error)
-        first = first._replace(depth_error=depth_error)
+        first = first._replace(depth_error=camera_model.confirmed_depth_error(error))
     if lenses is not plain:  # verifying with those has rejected correct matches
         again = find_sights(features, size, depth, lenses, is_calibrated)
         sights = again if len(again.view) else sights

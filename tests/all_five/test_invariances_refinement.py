@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 
+import cv2
 import invariances
 import numpy as np
 import pycolmap
@@ -163,12 +164,38 @@ def test_known_intrinsics_of_some_views_determine_the_others():
     np.testing.assert_allclose(found["intrinsics"], K, rtol=0.02)
 
 
-def test_a_tripod_keeps_its_depth_when_the_poses_are_rough():
-    frames = film("tripod")
+def pan_across_a_wall() -> list[invariances.View]:
+    """A camera that only turns. On a plane, the matches also allow a motion with another depth."""
+    rng = np.random.default_rng(0)
+    wall = cv2.resize(
+        rng.integers(0, 255, (60, 120, 3), np.uint8), (800, 400), interpolation=cv2.INTER_CUBIC
+    )
+    K = np.array([[220, 0, 127.5], [0, 220, 95.5], [0, 0, 1]])
+    frames = []
+    for angle in np.linspace(-12, 12, 6):
+        pose = np.eye(4)
+        pose[:3, :3] = Rotation.from_euler("y", angle, degrees=True).as_matrix()
+        rays = invariances.unproject(np.ones((192, 256)), K) @ pose[:3, :3].T
+        places = np.float32(300 * rays[..., :2] / rays[..., 2:] + (400, 200))
+        image = cv2.remap(wall, places, None, cv2.INTER_LINEAR)
+        frames.append(invariances.View(image, np.float32(3 / rays[..., 2]), K, pose))
+    return frames
+
+
+def test_a_pan_across_a_wall_stays_exact():
+    frames = pan_across_a_wall()
+    truth, K = exact(frames)
+    found = refine([frame.image for frame in frames], truth)
+    assert point_error(found, truth) < 0.005
+    np.testing.assert_allclose(found["intrinsics"], K, rtol=0.005)
+
+
+def test_depth_is_not_bent_without_parallax():
+    frames = pan_across_a_wall()
     truth, K = exact(frames)
     found = refine([frame.image for frame in frames], rough(truth, K))
-    assert np.log(found["local_points"][..., 2] / truth["local_points"][..., 2]).std() < 0.01
-    assert rotation_error(found, truth) < 0.3
+    factors = found["local_points"][..., 2] / truth["local_points"][..., 2]
+    assert np.log(factors).std((1, 2)).max() < 0.002
 
 
 def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np.ndarray]:
