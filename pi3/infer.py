@@ -216,7 +216,7 @@ def _check_memory(count: int, pixel_limit: int) -> None:
     needed, free = KEPT_BYTES * count * pixel_limit, free_memory()
     if needed > free:
         sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
-        remedy = "use a larger --interval or a smaller --pixel_limit"
+        remedy = "use a larger --interval or a smaller --pixel_limit, which costs accuracy"
         raise ValueError(f"the results of {count} images {sizes}: {remedy}")
 
 
@@ -277,7 +277,7 @@ def _predict(
         if not is_exhausted(error):
             raise
         together = f"{min(count, chunk)} images together"
-        remedy = "lower --chunk or --pixel_limit"
+        remedy = "lower --chunk or --pixel_limit; the latter costs accuracy"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
     known = known_intrinsics(scene.given)
     if settings.refines(model.inference_settings, args, count):
@@ -305,10 +305,11 @@ def _choose_chunk(
         return args.chunk
     short = f"{min(count, args.chunk)} images together may not fit into memory"
     if args.chunk != _CHUNK or count <= args.overlap + 1:
-        print(f"WARNING: {short}: lower --chunk or --pixel_limit")
+        print(f"WARNING: {short}: lower --chunk or --pixel_limit; the latter costs accuracy")
         return args.chunk
     if fitting < args.overlap + 1:
-        raise ValueError(f"{short}, nor may {args.overlap + 1}: lower --pixel_limit")
+        remedy = "lower --pixel_limit, which costs accuracy"
+        raise ValueError(f"{short}, nor may {args.overlap + 1}: {remedy}")
     print(f"{short}: using parts of {int(fitting)}, which --chunk sets")
     return int(fitting)
 
