@@ -37,8 +37,8 @@ from common.zoo.pretrained import start_lines  # noqa: F401
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
     "small": "works on generated scenes, and fails on real images",
-    "base": "finds cameras of images that overlap, and depth that is 10 to 17 % off, once"
-    " OpenCV has refined them; without (--no-refine) hardly any camera is right, and depth is 14 to"
+    "base": "finds cameras of images that overlap, and depth that is 10 to 18 % off, once"
+    " OpenCV has refined them; without (--no-refine) hardly any camera is right, and depth is 12 to"
     " 21 % off",
 }
 NETWORKS = [
