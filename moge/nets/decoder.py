@@ -26,9 +26,9 @@ class BorderConv(nn.Conv2d):
     """A convolution with replication padding that keeps a GPU's maps channels-last."""
 
     def forward(self, input: Tensor) -> Tensor:
-        if self.padding_mode != "replicate" or not _is_channels_last_on_gpu(input):
-            return super().forward(input)
-        x = _repeat_border(input, *self.padding)
+        if self.padding_mode != "replicate":
+            return self._conv_forward(input, self.weight, self.bias)
+        x = _repeat_border(input, self.padding[0], self.padding[1])
         return F.conv2d(x, self.weight, self.bias, self.stride, 0, self.dilation, self.groups)
 
 
@@ -36,16 +36,18 @@ def _is_channels_last_on_gpu(x: Tensor) -> bool:
     """CUDA's padding and pixel shuffle would return such maps channels-first, and cuDNN would
     transpose them again: an estimated 6 % of a step of MoGe-2 on an H100.
     """
+    if not isinstance(x, Tensor):  # torch.fx passes no tensor
+        return False
     return x.is_cuda and x.ndim == 4 and x.stride(1) == 1
 
 
 def _repeat_border(x: Tensor, rows: int, columns: int) -> Tensor:
     """Replication padding of maps (B, C, h, w), in their own layout."""
-    pads = columns, columns, rows, rows
     if not _is_channels_last_on_gpu(x):
-        return F.pad(x, pads, mode="replicate")
+        return F.pad(x, [columns, columns, rows, rows], mode="replicate")
     volume = x.movedim(1, -1).unsqueeze(1)  # (B, 1, h, w, C)
-    return F.pad(volume, (0, 0, *pads), mode="replicate").squeeze(1).movedim(-1, 1)
+    volume = F.pad(volume, [0, 0, columns, columns, rows, rows], mode="replicate")
+    return volume.squeeze(1).movedim(-1, 1)
 
 
 def _pixel_shuffle(x: Tensor) -> Tensor:

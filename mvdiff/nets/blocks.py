@@ -95,9 +95,11 @@ class Upsample(nn.Module):
 
     def forward(self, x: Tensor, size: tuple[int, int] | None = None) -> Tensor:
         doubled = (2 * x.shape[2], 2 * x.shape[3])
-        size = doubled if size is None else tuple(size)
-        if not x.is_cuda or size != doubled:
+        if size is None:
+            size = doubled
+        is_on_gpu = isinstance(x, Tensor) and x.is_cuda  # torch.fx passes no tensor
+        if not is_on_gpu or list(size) != list(doubled):
             return self.conv(F.interpolate(x, size=size, mode="nearest"))
         # The same without autocast's float32 copy, and with a backward pass on all multiprocessors
         cells = x[:, :, :, None, :, None].expand(-1, -1, -1, 2, -1, 2)
-        return self.conv(cells.reshape(*x.shape[:2], *size))
+        return self.conv(cells.flatten(4).flatten(2, 3))

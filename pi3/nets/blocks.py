@@ -21,12 +21,14 @@ class HeadNorm(nn.LayerNorm):
     """
 
     def forward(self, input: Tensor) -> Tensor:
-        is_promoted = input.is_cuda and torch.is_autocast_enabled("cuda")
-        if not is_promoted or input.element_size() > 2:
-            return super().forward(input)
-        weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
-        with torch.autocast("cuda", enabled=False):
-            return F.layer_norm(input.contiguous(), self.normalized_shape, weight, bias, self.eps)
+        shape = self.normalized_shape
+        if not torch.jit.is_scripting():
+            is_on_gpu = isinstance(input, Tensor) and input.is_cuda  # torch.fx passes no tensor
+            if is_on_gpu and input.element_size() == 2 and torch.is_autocast_enabled("cuda"):
+                weight, bias = self.weight.to(input.dtype), self.bias.to(input.dtype)
+                with torch.autocast("cuda", enabled=False):
+                    return F.layer_norm(input.contiguous(), shape, weight, bias, self.eps)
+        return F.layer_norm(input, shape, self.weight, self.bias, self.eps)
 
 
 class Attention(nn.Module):
@@ -36,8 +38,8 @@ class Attention(nn.Module):
         super().__init__()
         self.num_heads = num_heads
         self.qkv = nn.Linear(dim, 3 * dim)
-        self.q_norm = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
-        self.k_norm = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
+        self.q_norm: nn.Module = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
+        self.k_norm: nn.Module = HeadNorm(dim // num_heads) if qk_norm else nn.Identity()
         self.proj = nn.Linear(dim, dim)
 
     def forward(self, x: Tensor, rope: Rope) -> Tensor:

@@ -16,10 +16,17 @@ class GroupNorm(nn.GroupNorm):
     """For maps (B, C, h, w). A CPU, a compiler and 16-bit weights get PyTorch's own operator."""
 
     def forward(self, input: Tensor) -> Tensor:
-        is_float32 = self.affine and self.weight.dtype == torch.float32
-        if not (input.is_cuda and is_float32) or torch.compiler.is_compiling():
-            return super().forward(input)
-        x = input.float().contiguous()  # as autocast and the kernel do
+        if not torch.jit.is_scripting():  # noqa: SIM102 (TorchScript skips only this form)
+            if self._takes_own_moments(input):
+                return self._normalize(input.float().contiguous())  # as autocast and the kernel do
+        return F.group_norm(input, self.num_groups, self.weight, self.bias, self.eps)
+
+    def _takes_own_moments(self, x: Tensor) -> bool:
+        if not isinstance(x, Tensor) or torch.compiler.is_compiling():  # torch.fx passes no tensor
+            return False
+        return x.is_cuda and self.affine and self.weight.dtype == torch.float32
+
+    def _normalize(self, x: Tensor) -> Tensor:
         groups = x.detach().unflatten(1, (self.num_groups, -1)).flatten(2)
         variance, mean = torch.var_mean(groups, 2, correction=0)
         factor = (variance + self.eps).rsqrt()

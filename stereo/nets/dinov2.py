@@ -38,9 +38,8 @@ class Attention(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         batch, tokens, dim = x.shape
         qkv = self.qkv(x).view(batch, tokens, 3, self.num_heads, dim // self.num_heads)
-        # Each (B, heads, T, D / heads). Transposing first would cost a copy in the backward pass.
-        q, k, v = (part.transpose(1, 2) for part in qkv.unbind(2))
-        x = F.scaled_dot_product_attention(q, k, v)
+        q, k, v = qkv.unbind(2)  # transposing first would cost a copy in the backward pass
+        x = F.scaled_dot_product_attention(q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2))
         return self.proj(x.transpose(1, 2).reshape(batch, tokens, dim))
 
 

@@ -1,5 +1,6 @@
 """Units of convolution, norm and activation that several parts of the network share."""
 
+import copy
 from collections import OrderedDict
 
 import torch
@@ -29,6 +30,12 @@ class VolumeNorm(nn.BatchNorm3d):
 
     def _check_input_dim(self, input: Tensor) -> None:
         """`forward` has checked the volume."""
+
+    def __prepare_scriptable__(self) -> nn.Module:
+        """What torch.jit.script compiles: PyTorch's norm, with the same tensors."""
+        plain = copy.copy(self)
+        plain.__class__ = nn.BatchNorm3d
+        return plain
 
 
 class DisparityConv(nn.Conv3d):
