@@ -286,7 +286,7 @@ NO_KERNEL = ("empty", "new_empty", "_unsafe_view", "detach", "_local_scalar", "l
 NO_KERNEL += ("resize",)
 NOTHING = ("device", "dim", "size", "stride", "numel", "sym_", "is_")
 READS_A_PART = ("index", "gather", "embedding", "_embedding_bag", "grid_sampler", "_index_put")
-READS_A_PART += ("scatter",)
+READS_A_PART += ("scatter", "nll_loss_forward", "batch_norm_gather_stats")
 # The host reads a solver's status. linalg.inv, solve and cholesky do so by the last of these
 CHECKED_ON_THE_HOST = ("_linalg_svd", "_linalg_eigh", "linalg_eig", "_linalg_check_errors")
 # {function: the share of a mask that its `nonzero` finds set}. Means of moge's alignments on

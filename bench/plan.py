@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path[0] = str(ROOT)  # the repository root instead of bench/
 
 from bench.bench import asks_to_compile, imagine, imagine_compiled
+from bench.estimate import seconds_by_line
 from bench.imagined_gpu import GPUS, least_seconds, start
 from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config, dist
@@ -62,7 +63,7 @@ def main() -> None:
     args, words = parser.parse_known_args()
     if args.system is None and args.table is None:
         parser.error(f"which system? One of {', '.join(names)}")
-    start()
+    start(always=args.table is not None)
     if args.table is not None:
         write_plans(args.table or list(RECIPES))
         return
@@ -325,6 +326,7 @@ def write_plans(names: list[str]) -> None:
         words = [*recipe_words(name), *recipe.paper]
         result = plan(recipe.system, words, "h100", recipe.gpus)
         result["with_compile"] = _count_compiled(recipe.system, words, recipe.gpus)
+        result["estimate"] = _estimate(name)
         plans = read_plans() | {name: result}  # another process may count other recipes
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
@@ -340,6 +342,16 @@ def _count_compiled(system: str, words: list[str], gpus: int) -> dict[str, float
     counted = count(system, words, gpus, checkpointing, size, compiled=True)
     launches = round(counted["launches"])
     return {"launches": launches, "graphs": counted["graphs"], "kernels_s": counted["h100"]}
+
+
+def _estimate(name: str) -> dict[str, float]:
+    """Seconds of an H100's kernels in the eager step that `bench.py NAME` times: the lower bound,
+    and the estimate of estimate.py.
+    """
+    system = RECIPES[name].system
+    probe, _ = imagine(system, read_config(system, recipe_words(name)), launches=True)
+    least = probe.summary()["device_ms"] / 1000
+    return {"least_s": least, "kernels_s": sum(seconds_by_line(probe).values())}
 
 
 def read_plans() -> dict[str, dict]:
@@ -364,6 +376,10 @@ def document(plans: dict[str, dict]) -> str:
         cells = [name, f"{way['launches']:,}", f"{result['with_compile']['launches']:,}"]
         cells += [str(way["waits"]), f"{way['kernels_s']:.2f}"]
         table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
+    table += f"\n| kernels, s | {' | '.join(plans)} |\n|---|{'---|' * len(plans)}\n"
+    for title, key in (("lower bound", "least_s"), ("estimate", "kernels_s")):
+        cells = [f"{result['estimate'][key]:.2f}" for result in plans.values()]
+        table += f"| {title} | {' | '.join(cells)} |\n"
     return f"{before}{BEGIN}\n{table}{END}{rest.split(END)[1]}"
 
 

@@ -53,6 +53,8 @@ def operators() -> dict:
         for count in (65535, 65536):
             tokens = empty(count, 4, 8, 8)
             found[f"attention {count}"] = observed(F.scaled_dot_product_attention, *[tokens] * 3)
+        scores, labels = empty(1024, 12288), empty(1024, dtype=torch.int64)
+        found["lookup"] = observed(F.nll_loss, scores, labels, reduction="none")
         photo = empty(1, 3, *PHOTO, dtype=torch.float32)
         found["resize"] = observed(F.interpolate, photo, (40, 60), mode="bicubic", antialias=True)
     return found

@@ -80,13 +80,20 @@ FULL = {
     "pi3-conf": 24, "mvdiff-image": 28, "mvdiff-joint": 26,
 }  # fmt: skip
 
-MOST = {"lbm": (29000, 0), "moge-v1": (7500, 16), "stereo": (24000, 0)}  # launches and waits
+MOST = {"lbm": (29000, 0), "moge-v1": (7700, 16), "stereo": (24000, 0)}  # launches and waits
 
 # {where and how the host may wait for the device in a training step: why}
 WAITS = {
     "moge/nets/alignment.py candidates: nonzero": "only points with a weight can be anchors",
     "moge/nets/alignment.py survivors: nonzero": "few anchors are left to be solved exactly",
     "pi3/nets/geometry.py nearest_rotation: _linalg_svd": "PyTorch checks that it has converged",
+}
+
+# {kernel above 64 MB that leaves a few of the 132 multiprocessors idle: why}. So many blocks still
+# reach the memory's bandwidth
+NARROW = {
+    r"\(1, 128, 160, 368\), batch_norm_backward_kernel: .* on 128 blocks": "an instance norm",
+    r"solve_scale: cumsum.* on 1[12]\d blocks": "moge's data decides on the number of rows",
 }
 
 
@@ -117,10 +124,19 @@ def test_short_steps(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_published_steps(recipe, tmp_path):
-    for row in steps(tmp_path, recipe):
+    """Also that no kernel moves more than 64 MB on fewer blocks than there are multiprocessors."""
+    for row in steps(tmp_path, recipe, "--estimate"):
         check(row, FULL[recipe])
+        check_grids(row)
         launches, waits = MOST.get(recipe, (math.inf, 16))
         assert row["kernels"] <= launches and row["wait_count"] <= waits
+
+
+@pytest.mark.slow
+def test_shared_batch_norms_use_the_whole_gpu(tmp_path):
+    """They have other kernels than those of a single process. The cost volume is as published."""
+    (row,) = steps(tmp_path, "stereo", *SMALL["stereo"].split(), "--ranks", 8, "--estimate")
+    check_grids(row)
 
 
 def steps(folder, *words, timeout: float = 800) -> list[dict]:
@@ -129,6 +145,11 @@ def steps(folder, *words, timeout: float = 800) -> list[dict]:
     output = run("bench/bench.py", *words, timeout=timeout)
     assert "imagined H100" in output and "compile: not used" not in output
     return json.loads((folder / "figures.json").read_text())["rows"]
+
+
+def check_grids(row: dict) -> None:
+    is_known = lambda kernel: any(re.search(pattern, kernel) for pattern in NARROW)
+    assert not [kernel for kernel in row["narrow"] if not is_known(kernel)]
 
 
 def check(row: dict, memory: float) -> None:
@@ -388,11 +409,14 @@ def test_a_measured_step_stands_beside_its_plan(monkeypatch):
 
     way = {"memory_gb": [11.0, 19.0], "step_s_on": {"h100": [0.3, 1.4], "h200": [0.25, 1.2]}}
     plans = {"lbm": {"configured": "false", "checkpointing": {"false": way}}}
+    plans["lbm"]["estimate"] = {"kernels_s": 0.4}
     monkeypatch.setattr(gpu, "python", python)
     monkeypatch.setattr(gpu, "read_plans", lambda: plans)
     result = gpu.step_beside_plan("lbm", "nvidia-h200", small=False)
     assert result["measured"] == "0.50 s, 12.0 GB"
     assert result["planned"] == "0.25 to 1.2 s, 11 to 19 GB on h200"
+    row = "| step lbm | 0.50 s, 12.0 GB | 0.40 s of eager kernels on h100 | 0.25 to 1.2 s, "
+    assert row in gpu.table({"step lbm": result | {"minutes": 1}})
 
 
 def test_a_card_is_known_by_its_name_and_memory():

@@ -39,6 +39,10 @@ def test_a_large_kernel_on_few_blocks_is_found(operators):
     assert not operators["small group norm"]["narrow"] and not operators["moments"]["narrow"]
 
 
+def test_a_lookup_on_one_block_does_not_read_its_whole_tensor(operators):
+    assert operators["lookup"]["seconds"] < 1e-5
+
+
 def test_a_convolution_pays_for_its_layout_and_its_bias(operators):
     assert operators["channels last"]["seconds"] == pytest.approx(ONE_PASS, rel=0.05)
     assert operators["channels first"]["seconds"] == pytest.approx(3 * ONE_PASS, rel=0.05)
