@@ -24,6 +24,8 @@ class GroupNorm(nn.GroupNorm):
     def _takes_own_moments(self, x: Tensor) -> bool:
         if not isinstance(x, Tensor) or torch.compiler.is_compiling():  # torch.fx passes no tensor
             return False
+        if torch.jit.is_tracing():  # a trace with a Python function cannot be saved
+            return False
         return x.is_cuda and self.affine and self.weight.dtype == torch.float32
 
     def _normalize(self, x: Tensor) -> Tensor:
@@ -54,6 +56,16 @@ class _Normalize(torch.autograd.Function):
     def setup_context(ctx: Any, inputs: tuple, output: Tensor) -> None:
         *tensors, ctx.eps = inputs
         ctx.save_for_backward(*tensors)
+        ctx.save_for_forward(*tensors)
+
+    @staticmethod
+    def jvp(ctx: Any, *tangents: Tensor) -> Tensor:
+        x, weight, _, mean, _ = ctx.saved_tensors
+        of_x, of_weight, of_bias = tangents[:3]
+        plain = lambda x: F.group_norm(x, mean.shape[1], eps=ctx.eps)
+        y, pull_back = torch.func.vjp(plain, x)[:2]
+        (of_y,) = pull_back(of_x)  # the Jacobian is symmetric
+        return of_y * weight[:, None, None] + y * of_weight[:, None, None] + of_bias[:, None, None]
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:

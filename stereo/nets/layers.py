@@ -2,6 +2,7 @@
 
 import copy
 from collections import OrderedDict
+from typing import cast
 
 import torch
 import torch.nn.functional as F
@@ -21,8 +22,12 @@ class VolumeNorm(nn.BatchNorm3d):
     """
 
     def forward(self, input: Tensor) -> Tensor:
+        if isinstance(input, torch.fx.Proxy):  # stay one node of the graph, as PyTorch's norms do
+            tracer = cast(torch.fx.Tracer, input.tracer)
+            node = tracer.create_proxy("call_module", tracer.path_of_module(self), (input,), {})
+            return cast(Tensor, node)
         super()._check_input_dim(input)
-        if not input.is_cuda:
+        if not input.is_cuda or torch.jit.is_tracing():  # its ONNX export has no `_unsafe_view`
             return super().forward(input)
         maps = super().forward(input.flatten(3))
         # After `view`, an activation in place would cost three copies in the backward pass.

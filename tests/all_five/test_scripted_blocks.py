@@ -20,8 +20,8 @@ BLOCKS = {  # how to build it, the shapes of its inputs, and the tools that take
     "pi3x": (lambda: ResidualConv(16), [MAPS], "script fx"),
     "resnet": (lambda: ResnetBlock(16, 16, 2, 1e-5, 8), [MAPS, (2, 8)], "script fx"),
     "upsample": (lambda: Upsample(16), [MAPS], "script"),
-    "residual3d": (lambda: Residual3d(4), [VOLUME], "script"),
-    "axial": (lambda: AxialPlanarConv(4), [VOLUME], "script"),
+    "residual3d": (lambda: Residual3d(4), [VOLUME], "script fx"),
+    "axial": (lambda: AxialPlanarConv(4), [VOLUME], "script fx"),
     "disparities": (lambda: TransformerLayer(16, 2, 0.0, False), [TOKENS], "fx"),
 }
 
