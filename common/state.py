@@ -90,6 +90,8 @@ class StepGuard:
             torch._foreach_copy_(self.statistics, self.good_statistics.split(sizes))
         if optimizer.defaults.get("fused"):
             optimizer.found_inf = self.bad  # read on the device
+            if torch.__version__ < "2.6":
+                _match_strides(optimizer)
         elif self.bad:  # waits for the device
             optimizer.zero_grad()  # what has no gradient is left alone
 
@@ -174,6 +176,16 @@ class TrainState:
         optional = {"inference": self.inference, "trained_whole": whole}
         optional["provenance"] = self.provenance
         return {"config": self.config} | {key: value for key, value in optional.items() if value}
+
+
+def _match_strides(optimizer: torch.optim.Optimizer) -> None:
+    """Give each gradient the strides of its parameter. After a channels-last 1x1 or depthwise
+    convolution they differ on axes of length 1, which PyTorch 2.4's fused CUDA optimizers refuse.
+    """
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None and parameter.grad.stride() != parameter.stride():
+                parameter.grad = torch.empty_like(parameter).copy_(parameter.grad)
 
 
 def new_state(

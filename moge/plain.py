@@ -31,6 +31,7 @@ import json
 import math
 import os
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -173,6 +174,7 @@ def main() -> tuple[nn.Module, torch.optim.AdamW]:
             scaler.load_state_dict(saved["scaler"])
     had_loss = saved.get("had_loss", bool(saved))  # in some step, a loss other than 0
     del saved
+    warnings.filterwarnings("ignore", "Grad strides do not match")  # DDP, of 1x1 convolutions
     net = DistributedDataParallel(model, gradient_as_bucket_view=True) if world_size > 1 else model
     stream = _stream_batches(samples, recipe, start, rank, device)
 
@@ -238,6 +240,10 @@ def train_step(
         dist.all_reduce(loss)
         loss /= dist.get_world_size()
 
+    if torch.__version__ < "2.6":  # fused AdamW in 2.4 refuses channels-last 1x1 gradients
+        for weight in net.parameters():
+            if weight.grad is not None and weight.grad.stride() != weight.stride():
+                weight.grad = torch.empty_like(weight).copy_(weight.grad)
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks

@@ -213,6 +213,10 @@ def train_step(
         dist.all_reduce(loss)
         loss /= dist.get_world_size()
 
+    if torch.__version__ < "2.6":  # fused AdamW in 2.4 refuses channels-last 1x1 gradients
+        for weight in net.parameters():
+            if weight.grad is not None and weight.grad.stride() != weight.stride():
+                weight.grad = torch.empty_like(weight).copy_(weight.grad)
     scaler.unscale_(optimizer)
     grad_norm = nn.utils.clip_grad_norm_(net.parameters(), recipe["grad_clip"])
     skipped = ~(loss + grad_norm).isfinite()  # the same on all ranks
