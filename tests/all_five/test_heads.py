@@ -60,7 +60,8 @@ def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
     assert "own: the depth has no unit" in output and "metric_scale is preserved" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
-    assert "depth in metres" not in output
+    assert "depth in metres, 1 own" not in output
+    assert "undefined for this data or network: error of the depth in metres" in output
 
 
 def test_the_losses_follow_the_heads_and_keep_what_was_typed():

@@ -519,7 +519,7 @@ def test_views_of_pi3_are_as_far_apart_as_in_train(layout, choose, tmp_path):
     samples = PLAIN["pi3"].Samples(tmp_path, (28, 28))
     samples.files = [[Path(layout, str(number)) for number in range(1600)]]
     samples.accepts = lambda file: True
-    samples.read = lambda folder, file, zoom: {"number": int(file.name)}
+    samples.read = lambda folder, file, zoom: {"number": int(file.name), "poses": np.eye(4)}
     rng = np.random.default_rng(0)
     ours = [np.ptp(samples.load(0, rng, 8)["number"].numpy()) for _ in range(300)]
     theirs = [np.ptp(choose(rng, 1600, 8)) for _ in range(300)]

@@ -162,6 +162,7 @@ def train(home: Path, options: dict, gpus: int = 1, kill_after: int | None = Non
         "world_size": lambda: gpus,
         "gather": lambda value: [value] * gpus,
         "first": lambda work: work(),
+        "from_first": lambda tensors: tensors,
         "check_drift": lambda *_: None,
         "communication": str,
     }

@@ -115,7 +115,7 @@ def test_every_command_runs(place):
         start = next(i for i, word in enumerate(words) if word == "-m" or word.endswith(".py"))
         script(*words[start:], *extra)
     released = torch.load(place / "released.pt", weights_only=True)
-    assert set(released) == {"model", "config", "inference"}
+    assert set(released) == {"model", "config", "inference", "provenance"}
     assert (
         (place / "check.png").exists()
         and (place / "packed").is_dir()

@@ -115,7 +115,7 @@ def test_a_run_with_a_teacher_resumes_without_its_init(init, lidar, tmp_path):
     rows = metrics(tmp_path / "whole")
     for name in ALL:
         assert rows[1][f"loss/preserve_{name}"] < 1e-12 < rows[3][f"loss/preserve_{name}"]
-    fine_tune(init, lidar, tmp_path / "parts", *words, "max_steps=1")
+    fine_tune(init, lidar, tmp_path / "parts", *words, "max_steps=2")  # the first loss is 0
     init.unlink()
     fine_tune(init, lidar, tmp_path / "parts", *words)
     same_end(tmp_path / "whole", tmp_path / "parts", 3)

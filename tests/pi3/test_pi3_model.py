@@ -379,7 +379,7 @@ def test_vggt_blocks_take_turns(tmp_path):
 def test_vggt_is_fetched_unless_a_file_is_given(tmp_path, monkeypatch, capsys):
     model = tiny()
     torch.save(vggt_weights(model), tmp_path / "vggt.pt")
-    monkeypatch.setattr(hub, "download", lambda name: tmp_path / "vggt.pt")
+    monkeypatch.setattr(hub, "download", lambda *_: tmp_path / "vggt.pt")
     cfg = config.parse(["workspace=none"], "", DEFAULTS)
     assert missing_weights(cfg) == []
     assert "from VGGT, facebook/VGGT-1B" in initial_weights(model, cfg)[0]
