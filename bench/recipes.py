@@ -21,11 +21,11 @@ from bench.imagined_gpu import imagined_ranks
 from common import data, dist, optim
 from common.config import Config
 from common.log import Logger
+from common.runtime.system import stop_signals
 from common.state import TrainState
-from common.system import stop_signals
 from common.zoo.lora import add_lora, frozen_layers
-from lbm.nets.deform_attn import describe_kernel
 from lbm.model import LBM
+from lbm.nets.deform_attn import describe_kernel
 from moge.preserve import has_output
 from moge.weights import build_model as build_moge
 from mvdiff.model import Frozen

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from .versions import check_at_import
+from .runtime.versions import check_at_import
 
 check_at_import()
 

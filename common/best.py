@@ -3,9 +3,10 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import aside, dist
+from . import dist
 from .checkpoint import Checkpoints, file_name, load_file, snapshot, write_file
-from .progress import Progress
+from .resume import backups
+from .scoring.history import Progress
 
 
 @dataclass
@@ -68,8 +69,8 @@ def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
     if not dist.is_main() or (progress.best is not None and progress.best == files.in_best):
         return
     if path.exists():
-        earlier = aside.next_folder(checkpoints.folder.parent)
-        aside.move([path], earlier)
+        earlier = backups.next_folder(checkpoints.folder.parent)
+        backups.move([path], earlier)
         checkpoints.say(f"best.pt no longer holds the best weights, and was moved to {earlier}")
     if progress.best is not None:
         source = load_file(files.paths[progress.best], verify=True)

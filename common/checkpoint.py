@@ -1,9 +1,9 @@
 """Checkpoints that survive kill -9, full disks and rot: atomic, verified, written in the
 background.
 
-{step:08d}.pt            weights, the arguments of the model, and how it is to be run (settings.py)
+{step:08d}.pt            weights, the arguments of the model, and how it is to be run (options/settings.py)
 {step:08d}_ema.pt        averaged weights, where there are any
-{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record (record.py)
+{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record (resume/record.py)
 latest.pt                the last step, and which files belong to each one
 best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained
@@ -26,14 +26,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from . import aside, dist, forks, system, watch  # pyright: ignore - forks.py is in compat/
-from .errors import reason_of
+from . import dist, forks  # pyright: ignore - forks.py is in compat/
 from .files.disk import is_full, tell_once
 from .files.mapped import load_torch
-from .migrate import migrate
 from .optim import load_optimizer, optimizer_state
-from .record import FORMAT, Record
-from .saved import Saved
+from .resume import backups
+from .resume.migrate import migrate
+from .resume.record import FORMAT, Record
+from .resume.saved import Saved
+from .runtime import system, watch
+from .runtime.errors import reason_of
 from .state import TrainState
 from .weights import fit_weights, read_weights
 from .zoo.find import find_checkpoint
@@ -158,16 +160,16 @@ class Checkpoints:
         if all(path in steps and not path.stem.isdigit() for path in later):
             return None
 
-        earlier = aside.next_folder(self.folder.parent)
+        earlier = backups.next_folder(self.folder.parent)
         if step is None:
             later.append(latest)
         else:
             later += [path for path in best if _step_in(path) > step]
             shared = [path for path in [*steps, *best, *others, latest] if path not in later]
-            aside.copy(shared, earlier)
+            backups.copy(shared, earlier)
             kept = {old: files for old, files in self.record()["steps"].items() if old <= step}
             write_file(latest, {"format": FORMAT, "step": step, "steps": kept, "interim": False})
-        aside.move(later, earlier)
+        backups.move(later, earlier)
         self.say(f"the earlier run is kept in {earlier}")
         return earlier
 

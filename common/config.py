@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from . import hints, sections
 from .files.disk import decode_text, read_file, write_whole
+from .options import hints, presets
 
 
 @dataclass(frozen=True, eq=False)
@@ -254,7 +254,7 @@ def parse(
     `doc` and the defaults file. Names that the options have elsewhere stand in aliases.yaml beside
     it; null there means that the option has no meaning here, and a "?" behind the option that null
     in a file leaves it as it is. A file's sections `small` and `base` apply to some initial
-    weights only: see sections.py. nullable: patterns of the numbers that may
+    weights only: see options/presets.py. nullable: patterns of the numbers that may
     be null. counts: numbers that must be at least 1, as `batch_size` and `accumulation` must.
     ValueError names what is wrong.
     """
@@ -335,11 +335,11 @@ def _choose_section(
     words: list[tuple[str, str]],
     aliases: dict,
     shared: Shared | None,
-) -> tuple[str | None, sections.Resumed | None]:
+) -> tuple[str | None, presets.Resumed | None]:
     """The section of the config files that applies, and the run that the command continues. Both
     are None if the files have no sections.
     """
-    if not any(name in tree for tree in files.values() for name in sections.NAMES):
+    if not any(name in tree for tree in files.values() for name in presets.NAMES):
         return None, None
     options = dict(defaults)
     for tree in files.values():
@@ -348,19 +348,19 @@ def _choose_section(
             if aliases.get(name) and value is not None:
                 options[aliases[name]] = value
     options |= {key: wrap(value_of(text, "")) for key, text in words}
-    resumed = sections.resumed_run(options, read)
-    return sections.section_of(options, resumed, shared.ancestor_of if shared else None), resumed
+    resumed = presets.resumed_run(options, read)
+    return presets.section_of(options, resumed, shared.ancestor_of if shared else None), resumed
 
 
 def _recipe(tree: Config, section: str, free: tuple) -> dict[str, Any]:
     """{dotted key: value} of a file, with those of a section in their place."""
     tree = Config(tree)
-    special = sections.take(tree, section)
+    special = presets.take(tree, section)
     return flatten(tree, free) | flatten(special, free)
 
 
 def _own_recipe(
-    tree: Config, section: str, run: sections.Resumed | None, defaults_file: Path, free: tuple
+    tree: Config, section: str, run: presets.Resumed | None, defaults_file: Path, free: tuple
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
     """`_recipe` of the folder's own.yaml, and the keys in which a resumed run departs from it."""
     file = defaults_file.with_name("earlier.yaml")
@@ -370,9 +370,9 @@ def _own_recipe(
     if run is None:
         return recipe, ()
     keys = [key for number in changed if number > run.first_format for key in changed[number]]
-    applied = "base" if section == sections.EARLIER_BASE else section
+    applied = "base" if section == presets.EARLIER_BASE else section
     keys = [key.removeprefix(f"{applied}.") for key in keys]  # base.loss: only in that section
-    if section == sections.EARLIER_BASE and section not in tree:
+    if section == presets.EARLIER_BASE and section not in tree:
         keys += flatten(earlier.get(section, {}), free)
     today = _recipe(tree, section, free)
     for key in keys:

@@ -23,11 +23,12 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
-from . import dist, system, watch
-from .errors import reason_of
+from . import dist
 from .files import storage
 from .files.disk import tell_once
 from .files.packed import use_cache
+from .runtime import system, watch
+from .runtime.errors import reason_of
 from .sets.user_code import prepare_workers
 
 _AHEAD = 2  # steps that all ranks still make after one of them has asked to stop

@@ -24,15 +24,15 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
-from . import system, versions, watch
-from .errors import Failure, reason_of, tell
-from .gpu import check_gpu, configure_allocator, named_device, set_tf32
-from .rendezvous import group_options, join
+from .runtime import system, versions, watch
+from .runtime.errors import Failure, reason_of, tell
+from .runtime.gpu import check_gpu, configure_allocator, named_device, set_tf32
+from .runtime.rendezvous import group_options, join
 
 # Released versions had these here
-from .errors import ROOT, is_own, message_for, report  # noqa: F401
-from .gpu import DRIVER  # noqa: F401
-from .rendezvous import own_store  # noqa: F401
+from .runtime.errors import ROOT, is_own, message_for, report  # noqa: F401
+from .runtime.gpu import DRIVER  # noqa: F401
+from .runtime.rendezvous import own_store  # noqa: F401
 
 CALLS = itertools.count()  # of `first`, the same on all ranks
 _OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
@@ -136,7 +136,7 @@ def start(
     timeout: float = 7200, deterministic: bool = False, chosen: str | None = None
 ) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
-    seconds in which no rank makes progress, see watch.py; 0: any number. Evaluations keep the
+    seconds in which no rank makes progress, see runtime/watch.py; 0: any number. Evaluations keep the
     default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a fixed
     order.
     chosen: the device that the user has named, such as cpu, cuda:1 or mps.

@@ -11,9 +11,9 @@ import cv2
 import numpy as np
 import torch
 
-from . import system
 from .files.images import read_image
 from .files.outputs import Item, Outputs
+from .runtime import system
 
 MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
 HEIGHT = 400  # of a picture, at least

@@ -12,8 +12,8 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from . import system
 from .files.outputs import InTheWay, check_file, replacing
+from .runtime import system
 
 OPSET = 18
 _IR_VERSION = 8  # all that this opset needs; onnxruntime 1.16 and 1.17 refuse PyTorch's 10

@@ -25,16 +25,17 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from . import config, data, dist, forks, system  # pyright: ignore - forks.py is in compat/
+from . import config, data, dist, forks  # pyright: ignore - forks.py is in compat/
 from .draw import show_points
-from .errors import reason_of
 from .files.disk import write_whole
 from .files.images import write_image
+from .runtime import system
+from .runtime.errors import reason_of
 
 # Released versions had these here
-from .aside import keep_config  # noqa: F401
 from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
 from .forks import decide_by_config  # noqa: F401
+from .resume.backups import keep_config  # noqa: F401
 
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
 _MAX_LOSSES = 2**16  # that wait on the device for a log line; a longer window is read in parts

@@ -6,7 +6,7 @@
     run.compare(model, sets)                     stops ranks that differ in weights or data
     run.start(state, last_step)                  the first call that writes to the workspace
 
-This file reads and writes; the rules are in decision.py.
+This file reads and writes; the rules are in resume/decision.py.
 """
 
 import hashlib
@@ -24,21 +24,25 @@ from typing import Any
 
 from torch import nn
 
-from . import aside, config, data, dist, launch, ranks, source, watch
+from . import config, data, dist, source
 from .checkpoint import Checkpoints
 from .command_line import section_lines, warnings_of
-from .decision import Change, Decision, Source, Start, decide, reasons_to_start_over
 from .files import pickled
 from .log import Logger
-from .origin import with_digests
-from .parts import Parts, describe_parts, origins_of
-from .progress import is_out_of_patience
-from .record import FORMAT, OptionKinds, Record, command_of, training_options
-from .saved import Saved
+from .resume import backups
+from .resume.decision import Change, Decision, Source, Start, decide, reasons_to_start_over
+from .resume.record import FORMAT, OptionKinds, Record, command_of, training_options
+from .resume.saved import Saved
+from .resume.weights_digest import with_digests
+from .runtime import watch
+from .scoring.history import is_out_of_patience
 from .sets.user_set import set_run_mode, source_files
 from .state import TrainState
+from .training import launch_log, rank_check
+from .training.parameter_table import Parts, describe_parts
 from .zoo import provenance
 from .zoo.find import find_checkpoint
+from .zoo.origins import origins_of
 
 
 class Run:
@@ -53,7 +57,7 @@ class Run:
         self.cfg = cfg
         self.kinds = kinds
         self._code = source.of_scripts(_scripts())
-        self._hosts = ranks.compare_commands(cfg, kinds, self._code)
+        self._hosts = rank_check.compare_commands(cfg, kinds, self._code)
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
         for line in [*section_lines(cfg), *warnings_of(cfg)]:
@@ -291,7 +295,7 @@ class Run:
             state.inference = {}
         return self.checkpoints.restore(saved, state)
 
-    def compare(self, model: nn.Module, sets: Mapping[str, ranks.Names]) -> None:
+    def compare(self, model: nn.Module, sets: Mapping[str, rank_check.Names]) -> None:
         """End all ranks with one line if they differ in data or initial weights. No sample is read,
         and a single process does nothing.
 
@@ -306,7 +310,7 @@ class Run:
         may be in anything that has a length and can be iterated twice, such as `UserSet.names`.
         """
         weights = self.saved.weights if self.saved else model.state_dict()
-        ranks.compare_inputs(self.cfg, self.kinds, source.of_data(source_files()), sets, weights)
+        rank_check.compare_inputs(self.cfg, self.kinds, source.of_data(source_files()), sets, weights)
 
     def data_steps(self, last_step: int) -> tuple[int, int]:
         """The first and the last step for `data.plan`, which counts a step's samples as they are
@@ -324,7 +328,7 @@ class Run:
         """
         code = self._code | source.of_data(source_files())
         if dist.is_main():
-            self.log.early_lines[:0] = launch.describe(self._hosts)
+            self.log.early_lines[:0] = launch_log.describe(self._hosts)
             self._tell_changed_code(code)
         if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
             self.log.text(f"workspace: {self.log.folder.resolve()}")
@@ -339,7 +343,7 @@ class Run:
         samples = data.samples_a_step(self.cfg)
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
         entry = self._keep_code(code, last_step) if dist.is_main() else None
-        warning = ranks.check_workspace(self.log.folder, entry, self._hosts)
+        warning = rank_check.check_workspace(self.log.folder, entry, self._hosts)
         if warning:
             self.log.text(warning)
         if self.cfg.get("compile") not in (None, False, "off"):
@@ -369,22 +373,22 @@ class Run:
         if self._read_listing() != self._listing:
             fault = f"another run has saved a checkpoint in {workspace} while this one was starting"
             raise ValueError(f"{fault}: run the command again")
-        self.is_first = self.is_new and not aside.has_run(workspace)
+        self.is_first = self.is_new and not backups.has_run(workspace)
         last_kept = None if self.is_new else self._step
         self.earlier = self.checkpoints.set_aside_after(last_kept)
         has_logs = (workspace / "metrics.jsonl").exists()
         if self.is_new and self._step and has_logs:  # they would pass for this run's first steps
-            self.earlier = self.earlier or aside.next_folder(workspace)
+            self.earlier = self.earlier or backups.next_folder(workspace)
         if self.earlier:
-            aside.move_logs(self.earlier, last_kept)
-        aside.move_foreign(workspace, self.is_first, self.log.text)
+            backups.move_logs(self.earlier, last_kept)
+        backups.move_foreign(workspace, self.is_first, self.log.text)
 
         path = workspace / "config.yaml"
         if self._keeps_config and path.exists():
             self.log.text(f"the run is finished: {path} stays as it is")
             return
         if self.decision.changes_options:
-            aside.keep_config(path, self._step)
+            backups.keep_config(path, self._step)
         config.save(self.cfg, path)
 
     def _read_listing(self) -> bytes | None:

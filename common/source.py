@@ -29,9 +29,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __package__ = Path(__file__).resolve().parent.name
     __spec__ = spec_from_file_location(f"{__package__}.source", __file__)
 
-from . import config, system
-from .errors import ROOT, tell
+from . import config
 from .files.disk import tell_once, write_whole
+from .runtime import system
+from .runtime.errors import ROOT, tell
 
 Code = dict[str, bytes]  # the content of source files, by names such as lbm/loss.py
 LAUNCHES = "source/launches.jsonl"  # in a workspace

@@ -9,10 +9,12 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 
-from . import aside, dist, system
-from .gpu import name_of, set_tf32
+from . import dist
 from .log import Logger
-from .parts import origins_of
+from .resume import backups
+from .runtime import system
+from .runtime.gpu import name_of, set_tf32
+from .zoo.origins import origins_of
 
 HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
 
@@ -163,9 +165,9 @@ class TrainState:
     ema: nn.Module | None  # averaged weights
     dtype: torch.dtype | None  # for torch.autocast; None: float32
     config: dict  # the arguments of the model, which evaluation needs
-    inference: dict = field(default_factory=dict)  # how the weights are to be run, see settings.py
+    inference: dict = field(default_factory=dict)  # how the weights are to be run, see options/settings.py
     teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
-    run_region: Callable | None = None  # runs compiled losses, see a folder's compiling.py
+    run_region: Callable | None = None  # runs compiled losses, see a folder's training/compiling.py
     protected: Sequence[str] = ()  # see `Record.protected`
     provenance: dict = field(default_factory=dict)  # of the initial weights, see zoo/provenance.py
 
@@ -227,7 +229,7 @@ class NoValidation:
 
     def start(self, step: int, last_step: int) -> None:
         if step < last_step and dist.is_main():  # nothing will compare them with later weights
-            aside.move_scores(self.log.folder / "checkpoint", self.log.text)
+            backups.move_scores(self.log.folder / "checkpoint", self.log.text)
             self.log.best(step, {})
         if step == 0 and begins_trained(self.cfg):
             self.log.text(

@@ -25,18 +25,19 @@ import torch
 import torch.distributed
 from torch import Tensor, nn
 
-from . import aside, dist
+from . import dist
 from .best import find_files, match_best, match_settings
 from .checkpoint import Checkpoints, snapshot, write_file
 from .draw import GAP, sample_sheet
 from .files.disk import write_whole
 from .files.images import read_image
-from .gpu import without_tf32
 from .log import Logger, due
-from .progress import Measure, Progress, Result, aligned, label, names_digest
-from .refinement import Comparison, Refinement, means_of
-from .replay import Open, reference_set
+from .resume import backups
+from .runtime.gpu import without_tf32
+from .scoring.history import Measure, Progress, Result, aligned, label, names_digest
+from .scoring.refinement_ablation import Comparison, Refinement, means_of
 from .state import HELD_OUT, NoValidation, TrainState, begins_trained
+from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
 from .zoo.lora import A
 
@@ -235,9 +236,9 @@ class Validation:
         is_same = any(self._is_same(*found) for found in results.items())
         has_changed = bool(progress.scores) and not is_same
         if has_changed:
-            earlier = aside.next_folder(self.log.folder)
+            earlier = backups.next_folder(self.log.folder)
             if dist.is_main():
-                aside.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
+                backups.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
             self.log.text(
                 "the stored scores do not match today's validation samples: the first and the best"
                 f" weights are scored again, and the earlier scores are kept in {earlier}"

@@ -22,9 +22,9 @@ import torch
 from torch import Tensor, nn
 
 from .dist import split_like
-from .errors import misfit
 from .files import pickled
 from .files.mapped import load_safetensors, read_metadata, save_safetensors
+from .runtime.errors import misfit
 from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
@@ -206,7 +206,7 @@ def write_small(
     name: str | Path, path: str | Path, encoder: str | None = None, inference: dict | None = None
 ) -> None:
     """Write a model in 16 bits as safetensors. encoder: prefix of pretrained weights to omit.
-    inference: settings in place of the stored ones, see settings.py.
+    inference: settings in place of the stored ones, see options/settings.py.
     """
     weights, about = read_weights(name)
     if inference is not None:

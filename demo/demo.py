@@ -23,7 +23,8 @@ sys.path[0] = str(ROOT)  # the repository root instead of demo/
 import numpy as np
 from PIL import Image
 
-from common import config, system
+from common import config
+from common.runtime import system
 from lbm.draw import draw_tracks
 
 # The parts, and roughly how many seconds each takes on two cores, to estimate the time left

@@ -3,10 +3,11 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from common import config, sections
+from common import config
 from common.command_line import beside, check_steps, inside, is_overridden, number_of, put
 from common.command_line import Idle, put_default
 from common.config import Config, Given
+from common.options import presets
 from common.zoo.ancestry import ancestor_of
 
 _CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name their folders
@@ -89,7 +90,7 @@ def _set_frozen(cfg: Config, freeze: Given) -> None:
 
 def _resumes_frozen(cfg: Config) -> bool:
     """Whether the command continues a run in which version 0.11 has left the ResNet frozen."""
-    run = sections.resumed_run(cfg, config.read)
+    run = presets.resumed_run(cfg, config.read)
     return run is not None and run.first_format < 7 and run.options.get("trained_stages") == 0
 
 

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import cast
 
-from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
+from common.training.compiling import can_compile, report_failures
 
 from .model import LBM, compile_step
 

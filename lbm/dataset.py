@@ -15,14 +15,15 @@ from pathlib import Path
 
 import numpy as np
 
-from common import data, replay
-from common.epochs import EpochDataset, as_tensors
+from common import data
 from common.files.packed import address_of
 from common.log import Logger
 from common.sets import survey, verdict
-from common.sets.further import with_all_keys
+from common.sets.dataloader import EpochDataset, as_tensors
+from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
+from common.training import replay
 
 from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, is_out_of_reach, move_tracks

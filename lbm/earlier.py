@@ -6,7 +6,7 @@ from typing import Any
 
 from common import config
 from common.log import Logger
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.zoo.find import find_checkpoint
 
 from .weights import RESNET_WIDTH

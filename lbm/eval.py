@@ -23,12 +23,14 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from common import config, dist, settings, watch
-from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common import config, dist
 from common.files import storage
 from common.files.results import check_results
-from common.gpu import DEVICES
-from common.progress import Result
+from common.options import settings
+from common.runtime import watch
+from common.runtime.gpu import DEVICES
+from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.history import Result
 from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
 

@@ -20,8 +20,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from common import config, dist, settings
+from common import config, dist
 from common.export import OnnxFile, check_out, export
+from common.options import settings
 from common.zoo.messages import NAMES, tell_weights
 
 from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode

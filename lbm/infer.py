@@ -24,15 +24,16 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 import torch
 
-from common import config, dist, settings
+from common import config, dist
 from common.files.disk import blame
 from common.files.faults import in_one_line
 from common.files.npy import load_npy
 from common.files.outputs import add_overwrite, naming_earlier
 from common.files.tables import read_table
 from common.inference import digest_of, interruptible, progress, tell_unused, unused_amp
-from common.memory import free_memory, is_exhausted
-from common.overlap import ahead
+from common.options import settings
+from common.runtime.io_threads import ahead
+from common.runtime.memory import free_memory, is_exhausted
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise

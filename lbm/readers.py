@@ -32,12 +32,12 @@ import numpy as np
 from PIL import Image
 
 from common import images as files
-from common import watch
-from common.errors import Failure
 from common.files import npy, storage
 from common.files.disk import tell_once
 from common.files.frames import list_frames
 from common.files.index import listed
+from common.runtime import watch
+from common.runtime.errors import Failure
 
 
 def list_sequences(root: str | Path) -> Sequence[str]:

@@ -1,11 +1,11 @@
-"""Scores a run's tracker with and without Lucas-Kanade: see common/refinement.py."""
+"""Scores a run's tracker with and without Lucas-Kanade: see common/scoring/refinement_ablation.py."""
 
 from functools import partial
 
 from common.config import Config
-from common.progress import Result
-from common.refinement import Refinement
-from common.settings import Settings
+from common.options.settings import Settings
+from common.scoring.history import Result
+from common.scoring.refinement_ablation import Refinement
 
 from .eval import score, tracker
 from .model import LBM, MEMORY

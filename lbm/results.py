@@ -17,7 +17,7 @@ from common.files.outputs import Item, Outputs, unstaged
 from common.files.video import Mp4Writer
 from common.images import write_image
 from common.inference import progress
-from common.overlap import ahead, in_threads
+from common.runtime.io_threads import ahead, in_threads
 
 from .draw import Drawing, colours
 from .labels import write_labels

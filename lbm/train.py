@@ -23,15 +23,16 @@ from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due, warn_if_short
-from common.parts import Parts, new_parameters, start_lora, train_whole
-from common.progress import Measure
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
+from common.resume.saved import Saved
 from common.run import Run
-from common.saved import Saved
+from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.unused import UnusedHeads
+from common.training.parameter_table import Parts
+from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome, warn_if_shared
+from common.zoo.origins import new_parameters, start_lora, train_whole
 
 from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
@@ -50,11 +51,11 @@ from .weights import DEFAULTS, file_of, initial_weights, read_network, read_trai
 from .weights import INPUT_LAYER, PARTS, settings_of_run
 
 # Released versions had these here
-from common.zoo.lora import add_lora  # noqa: F401
 from common.sets.user_set import is_class  # noqa: F401
 from common.state import begins_trained  # noqa: F401
+from common.training.replay import named  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import reference_source, with_replay, without_replay  # noqa: F401
-from common.replay import named  # noqa: F401
 from .readers import find_files, list_videos  # noqa: F401
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")

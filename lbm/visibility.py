@@ -13,7 +13,7 @@ import numpy as np
 
 from common.config import Config
 from common.log import Logger
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.state import TrainState
 
 from .dataset import KubricDataset, clips_of

@@ -9,11 +9,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from common.parts import WIDENED, origins_of
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
+from common.zoo.origins import WIDENED, origins_of
 from common.zoo.pretrained import fitting
 
 from .dataset import KubricDataset
@@ -69,7 +69,7 @@ def round_weights(model: LBM, dtype: torch.dtype) -> LBM:
 
 
 def stored_settings(name: str | Path) -> dict:
-    """How weights are to be run, see common/settings.py; {} where they do not say."""
+    """How weights are to be run, see common/options/settings.py; {} where they do not say."""
     return dict(read_network(name)[1].get("inference", {}))
 
 

@@ -6,12 +6,13 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from common import config, optim, sections
+from common import config, optim
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
 from common.command_line import Idle
 from common.config import Config, Given
 from common.files import storage
+from common.options import presets
 from common.sets.opened import RunData
 from common.zoo.ancestry import ancestor_of
 
@@ -136,7 +137,7 @@ def _group_of_resumed_run(cfg: Config, rate: float) -> int | None:
     """The group that has this `encoder_lr` in the run to resume; versions 0.10 and 0.11 chose it by
     other rules. None for a new run, and where that does not show.
     """
-    run = sections.resumed_run(cfg, config.read)
+    run = presets.resumed_run(cfg, config.read)
     stored = config.find(run.options, "optimizer.params") if run else None
     if run is None or run.first_format > 6 or not isinstance(stored, list):
         return None

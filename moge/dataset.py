@@ -18,14 +18,15 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from common import config, data, hints
-from common.epochs import EpochDataset, as_tensors
+from common import config, data
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
-from common.precedence import yield_to
+from common.options import hints
+from common.options.precedence import yield_to
 from common.sets import verdict, visits
-from common.sets.further import with_all_keys
+from common.sets.dataloader import EpochDataset, as_tensors
+from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
 from common.sets.user_set import UserSet, is_class
@@ -36,9 +37,9 @@ from .instances import Instances, open_instances
 from .readers import read_index, read_instance, read_meta, unit_of
 
 # Released versions had these here
-from common import replay  # noqa: F401
 from common.files.disk import safe_join  # noqa: F401
 from common.files.packed import address_of  # noqa: F401
+from common.training import replay  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`

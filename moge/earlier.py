@@ -6,7 +6,7 @@ from torch import nn
 
 from common import config
 from common.log import Logger
-from common.saved import Saved
+from common.resume.saved import Saved
 
 _ZOOM = "fov_range_relative"
 _CHANGED = ("MegaDepth", "Waymo")  # entries of v1.json that had no such range up to 6f41629

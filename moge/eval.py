@@ -29,20 +29,22 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist, replay, watch
-from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common import config, data, dist
 from common.draw import contact_sheet, sheet_item
 from common.files import storage
 from common.files.disk import blame, safe_join
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.results import check_results
-from common.gpu import DEVICES
 from common.images import write_image
 from common.log import Logger
-from common.progress import Measure, Result
+from common.runtime import watch
+from common.runtime.gpu import DEVICES
+from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.history import Measure, Result
 from common.sets.opened import Opened, RunData
 from common.sets.user_set import is_class
 from common.state import TrainState
+from common.training import replay
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included

@@ -47,8 +47,8 @@ from common.files.ply import masked
 from common.files.video import VideoReader, is_video
 from common.inference import about_unfinished, digest_of, interruptible, job_of, progress
 from common.inference import remaining, tell_unused, unused_amp
-from common.memory import free_memory
-from common.overlap import in_threads
+from common.runtime.io_threads import in_threads
+from common.runtime.memory import free_memory
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from common.checkpoint import Checkpoints
 from common.config import Config
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.sets.opened import RunData
 from common.state import TrainState
 from common.validation import write_weights

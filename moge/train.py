@@ -28,15 +28,16 @@ from common import config, data, dist, optim, schedule
 from common.checkpoint import Checkpoints
 from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due, warn_if_short
-from common.parts import Parts, start_lora
-from common.progress import Measure
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
 from common.run import Run
+from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.unused import UnusedHeads
+from common.training.parameter_table import Parts
+from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
+from common.zoo.origins import start_lora
 
 from . import earlier, official, preserve
 from .baselines import constant_plane
@@ -56,9 +57,9 @@ from .preserve import has_output, losses_in_use, open_teacher, preserved_heads
 from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 # Released versions had these here
-from common.zoo.lora import add_lora  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import completed, further_keys, with_replay  # noqa: F401
 from .eval import reference_source  # noqa: F401
 from .preserve import choose_preserved  # noqa: F401

@@ -16,7 +16,7 @@ import numpy as np
 from common.draw import colorize
 from common.files.video import Frame, Mp4Writer, VideoReader
 from common.inference import progress
-from common.overlap import ahead, in_threads
+from common.runtime.io_threads import ahead, in_threads
 
 from .draw import disparity_limits
 

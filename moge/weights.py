@@ -9,13 +9,14 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from common import config, dist, settings
-from common.parts import origins_of
-from common.saved import Saved
+from common import config, dist
+from common.options import settings
+from common.resume.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
+from common.zoo.origins import origins_of
 from common.zoo.pretrained import fitting, published_names
 
 from .model import MoGe, MoGeV2, kind_and_arguments

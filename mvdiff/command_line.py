@@ -7,7 +7,7 @@ from typing import Any
 from common import config
 from common.command_line import Idle, put
 from common.config import Config
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.sets.user_set import is_class
 from common.zoo.ancestry import ancestor_of
 

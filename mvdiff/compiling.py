@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
+from common.training.compiling import can_compile, report_failures
 
 
 def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:

@@ -20,15 +20,16 @@ from PIL import Image
 from torch import Tensor
 from torch.utils.data import Subset
 
-from common import data, replay
-from common.epochs import EpochDataset
+from common import data
 from common.files.packed import address_of
 from common.log import Logger
 from common.sets import verdict
-from common.sets.further import with_all_keys
+from common.sets.dataloader import EpochDataset
+from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
+from common.training import replay
 
 from . import agreement
 from .augment import background_color, compose

@@ -27,17 +27,18 @@ from PIL import Image
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist, watch
-from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common import config, data, dist
 from common.draw import sample_sheet, sheet_item, with_captions
 from common.files import storage
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
-from common.gpu import DEVICES
 from common.images import write_image
-from common.progress import Result
+from common.options.settings import fill_in
+from common.runtime import watch
+from common.runtime.gpu import DEVICES
+from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.history import Result
 from common.sets.user_set import is_class
-from common.settings import fill_in
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 
@@ -52,7 +53,7 @@ from .readers import frame_object, list_objects
 from .weights import Networks, folder_of, load_model, round_weights
 
 # Released versions had these here
-from common.settings import choose, describe  # noqa: F401
+from common.options.settings import choose, describe  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`

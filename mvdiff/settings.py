@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from common import system
 from common.log import Logger
+from common.runtime import system
 
 from .dataset import PRED_TYPES, MultiViewDataset
 from .model import UNet

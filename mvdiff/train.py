@@ -21,16 +21,17 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 from torch import nn
 
-from common import aside, config, data, dist, optim
+from common import config, data, dist, optim
 from common.checkpoint import Checkpoints
 from common.command_line import warn_of_idle
 from common.log import Logger, due, warn_if_short
-from common.progress import Measure
-from common.record import OptionKinds
+from common.resume import backups
+from common.resume.record import OptionKinds
 from common.run import Run
+from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.unused import UnusedHeads
+from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.weights import fit_weights, read_tensors
 from common.zoo import provenance
@@ -60,7 +61,7 @@ from .weights import (
 )
 
 # Released versions had these here
-from common.replay import named  # noqa: F401
+from common.training.replay import named  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
 from .weights import tell_start  # noqa: F401
@@ -245,11 +246,11 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
     has written is copied, as this run may start from it.
     """
     if run.earlier and pipeline.is_dir():
-        aside.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
-        aside.copy([pipeline], run.earlier)
+        backups.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
+        backups.copy([pipeline], run.earlier)
     elif run.is_first and pipeline.is_dir():
-        earlier = aside.next_folder(pipeline.parent)
-        aside.copy([pipeline], earlier)
+        earlier = backups.next_folder(pipeline.parent)
+        backups.copy([pipeline], earlier)
         run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
 
 

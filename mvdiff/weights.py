@@ -27,14 +27,15 @@ from common import data
 from common.files.mapped import load_safetensors, read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
 from common.log import Logger
-from common.parts import WIDENED, Parts, origins_of, start_lora
-from common.saved import Saved
-from common.settings import choose
+from common.options.settings import choose
+from common.resume.saved import Saved
+from common.training.parameter_table import Parts
 from common.weights import fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
+from common.zoo.origins import WIDENED, origins_of, start_lora
 from common.zoo.pretrained import fitting, start_lines
 from common.zoo.provenance import Provenance, as_metadata
 

@@ -6,9 +6,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
+from common.training.compiling import can_compile, report_failures
 
 from .nets import blocks, dinov2
 

@@ -23,16 +23,17 @@ import torch
 from numpy.random import Generator
 from torch import Tensor
 
-from common import data, dist, replay
-from common.epochs import EpochDataset
+from common import data, dist
 from common.files import storage
 from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
-from common.precedence import yield_to
-from common.sets import further, user_code
+from common.options.precedence import yield_to
+from common.sets import extra_keys, user_code
+from common.sets.dataloader import EpochDataset
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
+from common.training import replay
 
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop, plan_crop_at
 from .augment import shown_share
@@ -479,8 +480,8 @@ def _sizes_of(sample: dict) -> dict[str, int]:
 def with_all_keys(
     read: Callable[..., dict], sources: list[object], warn: Callable[[str], None]
 ) -> Callable[..., dict]:
-    """`read`, whose samples have the extra keys of all sources: see common/sets/further.py."""
-    return further.with_all_keys(read, sources, _sizes_of, warn, lead=("N",))
+    """`read`, whose samples have the extra keys of all sources: see common/sets/extra_keys.py."""
+    return extra_keys.with_all_keys(read, sources, _sizes_of, warn, lead=("N",))
 
 
 def held_out_read(samples: Mixture, sources: list[object]) -> Callable[..., dict]:
@@ -491,7 +492,7 @@ def held_out_read(samples: Mixture, sources: list[object]) -> Callable[..., dict
     own = user_set_of(reader)
     read = with_all_keys(samples.read, [*sources, own], lambda line: None)
     optional = {"valid_mask", "is_metric"}
-    for key in sorted(further.keys_of(sources) - further.keys_of([own]) - optional):
+    for key in sorted(extra_keys.keys_of(sources) - extra_keys.keys_of([own]) - optional):
         if dist.is_main():
             tell_once(f"WARNING: {reader.root} has no '{key}': in validation 'has_{key}' is false")
     return read if own else partial(storage.read_patiently, reader.root, read)

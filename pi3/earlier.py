@@ -4,7 +4,7 @@ from pathlib import Path
 
 from common import config
 from common.log import Logger
-from common.saved import Saved
+from common.resume.saved import Saved
 
 _FILE = "ckpts/Pi3/model.safetensors"  # `init` of own.yaml up to 6f41629
 

@@ -35,9 +35,7 @@ from PIL import Image
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist, watch
-from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.gpu import DEVICES
+from common import config, data, dist
 from common.draw import contact_sheet, sheet_item
 from common.files.depth import in_metres
 from common.files.disk import tell_once
@@ -46,7 +44,10 @@ from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.images import write_image
 from common.inference import tell_unused
-from common.progress import Measure, Result
+from common.runtime import watch
+from common.runtime.gpu import DEVICES
+from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.history import Measure, Result
 from common.sets.user_set import is_class
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
@@ -61,17 +62,17 @@ from .formats.folder import AXES, DIRECTIONS
 from .formats.public import CO3D
 from .formats.user_class import LostPose
 from .model import Pi3, Pi3X, as_arrays
-from .nets.given import Given, known_views, resize_depth
 from .nets.geometry import inference_size, transform, window
+from .nets.given import Given, known_views, resize_depth
 from .readers import KINDS, Reader, depth_flags, open_reader
 from .refine import MOST_VIEWS, refine
 from .weights import file_of, load_model, round_weights
 from .x.loss import total_loss
 
 # Released versions had these here
+from common.files import storage  # noqa: F401
 from .augment import nearest  # noqa: F401
 from .refine import is_wanted  # noqa: F401
-from common.files import storage  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views

@@ -25,10 +25,10 @@ from common import config, dist
 from common.draw import write_points
 from common.files.faults import in_one_line
 from common.files.outputs import Item, Outputs, add_overwrite, naming_earlier, unstaged
-from common.gpu import DEVICES
 from common.inference import interruptible, progress, tell_unused, unused_amp
-from common.memory import free_memory, is_exhausted
-from common.overlap import ahead
+from common.runtime.gpu import DEVICES
+from common.runtime.io_threads import ahead
+from common.runtime.memory import free_memory, is_exhausted
 from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included

@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from PIL import Image
 
 from common import dist
-from common.benchmarks import Benchmark
 from common.files import storage
 from common.files.tables import read_names
+from common.scoring.benchmarks import Benchmark
 
 from .dataset import to_float32
 from .formats.listed import without_depth

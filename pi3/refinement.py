@@ -1,4 +1,4 @@
-"""Scores a run's network with and without bundle adjustment: see common/refinement.py."""
+"""Scores a run's network with and without bundle adjustment: see common/scoring/refinement_ablation.py."""
 
 import inspect
 import math
@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from common import watch
 from common.config import Config
 from common.files.faults import noting
-from common.progress import Result
-from common.refinement import Refinement
-from common.settings import Settings
+from common.options.settings import Settings
+from common.runtime import watch
+from common.scoring.history import Result
+from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 
 from .dataset import Mixture

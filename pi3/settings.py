@@ -1,14 +1,15 @@
 """How weights are to be run, and how their training has scored them. They store both under the key
-"inference": see common/settings.py.
+"inference": see common/options/settings.py.
 """
 
 import hashlib
 from argparse import Namespace
 from typing import Any
 
-from common import dist, settings
+from common import dist
 from common.config import Config
-from common.saved import Saved
+from common.options import settings
+from common.resume.saved import Saved
 from common.weights import read_tensors
 from common.zoo.find import find_weights
 

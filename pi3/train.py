@@ -28,14 +28,15 @@ from common import config, data, dist
 from common.checkpoint import Checkpoints
 from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due
-from common.parts import Parts, start_lora
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
 from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.unused import UnusedHeads
+from common.training.parameter_table import Parts
+from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
+from common.zoo.origins import start_lora
 
 from . import agreement, earlier, preserve, settings
 from .command_line import SHARED, idle_options
@@ -54,11 +55,11 @@ from .x.conditions import with_conditions
 from .x.loss import total_loss
 
 # Released versions had these here
-from common.zoo.lora import add_lora  # noqa: F401
+from common.scoring.history import Measure  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
 from .dataset import with_all_keys, with_replay  # noqa: F401
-from common.progress import Measure  # noqa: F401
 from .nets import blocks, dinov2  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"

@@ -16,8 +16,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from common.parts import COPY, origins_of
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.weights import fit_weights, matches, read_named, read_weights, round_layers
 from common.weights import unused_weights
 from common.zoo import hub
@@ -25,6 +24,7 @@ from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.messages import config_of_run
+from common.zoo.origins import COPY, origins_of
 from common.zoo.pretrained import fitting
 
 from .model import Pi3, Pi3X, freeze

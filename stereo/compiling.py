@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from common.compiling import can_compile, report_failures
 from common.config import Config
 from common.state import TrainState
+from common.training.compiling import can_compile, report_failures
 
 from .model import refine
 from .nets.cost_volume import CostLookup, interpolate_planes, plane_index

@@ -16,13 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
-from common import config, data, replay
-from common.epochs import EpochDataset, as_tensors
+from common import config, data
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import Logger, set_of
 from common.sets import verdict
+from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
+from common.training import replay
 
 from . import augment, further
 from .disparity_range import limit_of
@@ -32,9 +33,9 @@ from .readers import left_images, read_further, read_truth, read_views, spread
 
 # Released versions had these here
 from common import dist  # noqa: F401
-from common.sets.further import with_all_keys  # noqa: F401
-from common.state import begins_trained  # noqa: F401
 from common.files.packed import address_of  # noqa: F401
+from common.sets.extra_keys import with_all_keys  # noqa: F401
+from common.state import begins_trained  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (

@@ -3,7 +3,7 @@
 from common import config
 from common.checkpoint import Checkpoints
 from common.log import Logger
-from common.saved import Saved
+from common.resume.saved import Saved
 
 from .weights import fetches_cnn, started_from_weights
 

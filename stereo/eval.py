@@ -25,14 +25,16 @@ import numpy as np
 import torch
 from tqdm import tqdm
 
-from common import config, data, dist, settings, watch
-from common.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common import config, data, dist
 from common.files import storage
 from common.files.outputs import add_overwrite
 from common.files.results import check_results
-from common.gpu import DEVICES
-from common.memory import free_memory
-from common.progress import Result
+from common.options import settings
+from common.runtime import watch
+from common.runtime.gpu import DEVICES
+from common.runtime.memory import free_memory
+from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
+from common.scoring.history import Result
 from common.sets import check_files
 from common.sets.proof import Proof, note_left_out
 from common.sets.user_set import is_class
@@ -43,10 +45,10 @@ from . import baselines
 from .dataset import StereoSet
 from .disparity_range import limit_of
 from .draw import draw_disparity, draw_error
-from .metrics import metrics, summary
-from .model import FoundationStereo, match
 from .formats.agreement import find_points
 from .formats.layouts import FORMATS, Pair
+from .metrics import metrics, summary
+from .model import FoundationStereo, match
 from .nets.inputs import further_inputs
 from .readers import check_pairs, check_size, list_pairs
 from .readers import read_further, read_seen, read_truth, read_views

@@ -38,7 +38,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import list_photographs
 from common.inference import about_unfinished, interruptible, job_of, progress, remaining
 from common.inference import tell_unused, unused_amp
-from common.overlap import in_threads
+from common.runtime.io_threads import in_threads
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import NAMES, advise, tell_weights

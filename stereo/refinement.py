@@ -1,12 +1,12 @@
-"""Scores a run's network with and without SGBM: see common/refinement.py."""
+"""Scores a run's network with and without SGBM: see common/scoring/refinement_ablation.py."""
 
 from functools import partial
 from typing import Any
 
 from common.config import Config
-from common.progress import Result
-from common.refinement import Refinement
-from common.settings import Settings
+from common.options.settings import Settings
+from common.scoring.history import Result
+from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 
 from .dataset import StereoSet

@@ -27,13 +27,13 @@ from common.checkpoint import Checkpoints
 from common.command_line import warn_if_frozen, warn_of_idle
 from common.draw import sample_sheet
 from common.log import Logger, due, warn_if_short
-from common.parts import Parts
-from common.progress import Measure
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
 from common.run import Run
+from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.unused import UnusedHeads
+from common.training.parameter_table import Parts
+from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 
 from . import earlier

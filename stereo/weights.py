@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from common import config, dist
 from common.files.mapped import load_torch, read_metadata
 from common.log import Logger
-from common.parts import origins_of, start_lora
-from common.saved import Saved
+from common.resume.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import frozen_layers
+from common.zoo.origins import origins_of, start_lora
 from common.zoo.pretrained import fitting
 
 from .model import FoundationStereo

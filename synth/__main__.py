@@ -7,7 +7,7 @@ import argparse
 import importlib
 from pathlib import Path
 
-from common import system
+from common.runtime import system
 
 WRITERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "rooms")
 

@@ -17,8 +17,8 @@ import cv2
 import numpy as np
 from tqdm import tqdm
 
-from common import system
 from common.files.disk import write_whole
+from common.runtime import system
 from synth.scene import RENDERER
 
 JPEG = (cv2.IMWRITE_JPEG_QUALITY, 96)

@@ -17,8 +17,9 @@ from pathlib import Path
 
 import torch
 
-from common import checkpoint, data, dist, state, watch
+from common import checkpoint, data, dist, state
 from common.files import storage
+from common.runtime import watch
 
 
 def inject(faults: dict) -> None:

@@ -88,7 +88,7 @@ def script(*words, code: int = 0) -> str:
     """As `run`, but in this process, which saves the 0.1 s of a fork: run a file, or with -m a
     module, from its first line to its end and return its output.
     """
-    from common import system, watch
+    from common.runtime import system, watch
 
     signals = {number: signal.getsignal(number) for number in system.stop_signals()}
     argv, first, folder = sys.argv, sys.path[0], os.getcwd()

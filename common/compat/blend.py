@@ -1,1 +1,5 @@
-from .validation import *
+import sys
+
+from . import validation
+
+sys.modules[__name__] = validation

@@ -1,6 +1,6 @@
-"""How 5285555 recognised the command that began a run. Today common/decision.py does.
+"""How 5285555 recognised the command that began a run. Today common/resume/decision.py does.
 
-Apart from forks.py, which imports record.py, because record.py offers this name.
+Apart from forks.py, which imports resume/record.py, because resume/record.py offers this name.
 """
 
 from typing import Any

@@ -1,1 +1,5 @@
-from .files.depth import *
+import sys
+
+from .files import depth
+
+sys.modules[__name__] = depth

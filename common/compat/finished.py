@@ -1,11 +1,11 @@
-"""What 6f41629 had here. Today common/decision.py compares a command with its workspace."""
+"""What 6f41629 had here. Today common/resume/decision.py compares a command with its workspace."""
 
 import json
 from pathlib import Path
 
-from .aside import keep_config
+from .resume.backups import keep_config
 from .forks import decide_by_config
-from .record import FREE, training_options
+from .resume.record import FREE, training_options
 from . import config
 
 

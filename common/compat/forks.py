@@ -12,12 +12,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from . import aside, config, dist
+from .resume import backups
+from . import config, dist
 from .commands import began_with
-from .decision import Decision, Start, decide
-from .progress import is_out_of_patience
-from .record import Command, Record, command_of, record_in_folder, training_options
-from .saved import Saved
+from .resume.decision import Decision, Start, decide
+from .scoring.history import is_out_of_patience
+from .resume.record import Command, Record, command_of, record_in_folder, training_options
+from .resume.saved import Saved
 from .zoo.find import find_checkpoint
 
 # ------------------------------------------------------------------------------ Checkpoints
@@ -66,7 +67,7 @@ def make_room(self: Any) -> Path | None:
 def set_best_aside(self: Any) -> None:
     """Move the best weights and the scores to earlier_N, so that the last weights are used."""
     if dist.is_main():
-        aside.move_scores(self.folder, self.say)
+        backups.move_scores(self.folder, self.say)
 
 
 def started_from(self: Any) -> str:
@@ -95,7 +96,7 @@ def _take_workspace(log: Any, cfg: dict, step: int, last_step: int) -> bool:
     """Lock it and write config.yaml. Returns whether the file was left as it is instead."""
     decision, keeps_config = decide_by_config(log.folder, cfg, step, last_step)
     log.take_folder()
-    aside.move_foreign(log.folder, False, log.text)
+    backups.move_foreign(log.folder, False, log.text)
     path = log.folder / "config.yaml"
     if keeps_config and path.exists():
         log.text(f"the run is finished: {path} stays as it is")
@@ -103,7 +104,7 @@ def _take_workspace(log: Any, cfg: dict, step: int, last_step: int) -> bool:
     for line in config.diff(config.read(path), cfg) if path.exists() else []:
         log.text(f"config changed: {line}")
     if decision.changes_options:
-        aside.keep_config(path, step)
+        backups.keep_config(path, step)
     config.save(cfg, path)
     return False
 

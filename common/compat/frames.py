@@ -1,1 +1,5 @@
-from .files.frames import *
+import sys
+
+from .files import frames
+
+sys.modules[__name__] = frames

@@ -1,1 +1,5 @@
-from .state import *
+import sys
+
+from . import state
+
+sys.modules[__name__] = state

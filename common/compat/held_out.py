@@ -1,1 +1,5 @@
-from .sets.held_out import *
+import sys
+
+from .sets import held_out
+
+sys.modules[__name__] = held_out

@@ -1,1 +1,5 @@
-from .files.index import *
+import sys
+
+from .files import index
+
+sys.modules[__name__] = index

@@ -1,1 +1,5 @@
-from .images import *
+import sys
+
+from . import images
+
+sys.modules[__name__] = images

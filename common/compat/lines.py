@@ -1,1 +1,5 @@
-from .files.lines import *
+import sys
+
+from .files import lines
+
+sys.modules[__name__] = lines

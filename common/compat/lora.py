@@ -1,1 +1,5 @@
-from .zoo.lora import *
+import sys
+
+from .zoo import lora
+
+sys.modules[__name__] = lora

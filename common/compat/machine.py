@@ -1,3 +1,3 @@
 from .dist import *
-from .gpu import *
-from .rendezvous import *
+from .runtime.gpu import *
+from .runtime.rendezvous import *

@@ -1,1 +1,5 @@
-from .files.results import *
+import sys
+
+from .files import results
+
+sys.modules[__name__] = results

@@ -1,1 +1,5 @@
-from .files.rgbd import *
+import sys
+
+from .files import rgbd
+
+sys.modules[__name__] = rgbd

@@ -1,1 +1,5 @@
-from .files.shards import *
+import sys
+
+from .files import shards
+
+sys.modules[__name__] = shards

@@ -1,1 +1,5 @@
-from .files.storage import *
+import sys
+
+from .files import storage
+
+sys.modules[__name__] = storage

@@ -1,1 +1,5 @@
-from .files.tables import *
+import sys
+
+from .files import tables
+
+sys.modules[__name__] = tables

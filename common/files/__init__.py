@@ -1,4 +1,6 @@
-"""Reading and writing files: storage at the bottom, one module for each format above it."""
+"""Reading and writing files: storage at the bottom, one module for each format above it.
+Of the other subfolders, it imports runtime/.
+"""
 
 from pathlib import Path
 

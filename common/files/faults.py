@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from ..memory import is_exhausted
+from ..runtime.memory import is_exhausted
 from .disk import is_full
 
 _LISTED = 5  # faults in a one-line error

@@ -12,8 +12,8 @@ import cv2
 import numpy as np
 from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
-from .. import system
-from ..versions import is_older
+from ..runtime import system
+from ..runtime.versions import is_older
 from . import storage
 from .disk import tell_once, write_bytes
 

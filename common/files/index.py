@@ -15,7 +15,8 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
-from .. import dist, system, watch
+from .. import dist
+from ..runtime import system, watch
 from .disk import tell_once, write_whole
 from .lines import Lines, home
 from .packed import packed_at

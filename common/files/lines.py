@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .. import system
+from ..runtime import system
 from .mapped import load_bytes
 
 _PIECE = 2**20  # bytes that are read at a time

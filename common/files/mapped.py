@@ -11,7 +11,7 @@ import numpy as np
 import safetensors.torch
 from torch import Tensor
 
-from .. import system
+from ..runtime import system
 from . import pickled
 from .disk import blame, tell_once
 from .outputs import replacing

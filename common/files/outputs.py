@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from tqdm import tqdm
 
-from .. import system
+from ..runtime import system
 from .disk import DiskFull, is_full, safe_join, write_whole
 
 RECORDS = ".written"

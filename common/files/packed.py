@@ -19,7 +19,8 @@ from bisect import bisect_left
 from contextlib import suppress
 from pathlib import Path
 
-from .. import dist, system
+from .. import dist
+from ..runtime import system
 from .disk import write_whole
 from .lines import Lines, home
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from .. import dist, system
+from .. import dist
+from ..runtime import system
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 

@@ -16,7 +16,7 @@ from typing import TypeVar
 import numpy as np
 from tqdm import tqdm
 
-from .. import watch
+from ..runtime import watch
 from .disk import blame, decode_text, read_file
 from .mapped import load_numpy
 from .outputs import Item, Outputs, add_overwrite

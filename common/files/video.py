@@ -23,7 +23,7 @@ import cv2
 import numpy as np
 from PIL import Image
 
-from ..versions import is_older
+from ..runtime.versions import is_older
 from .disk import DiskFull, blame, is_full, tell_once
 from .images import HEIF, IMAGES, REMEDY, UNREAD, VIDEOS
 

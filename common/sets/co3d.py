@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 from tqdm import tqdm
 
-from .. import watch
 from ..files import storage
 from ..files.depth import read_depth
 from ..files.disk import safe_join
 from ..files.images import read_image
 from ..files.index import Listing
 from ..files.storage import list_files, list_folders
+from ..runtime import watch
 from .rgbd import Frame, Reader, line_of
 
 _FRAMES = "frame_annotations.jgz"  # in the folder of a category: its cameras

@@ -19,12 +19,12 @@ from typing import Any, Literal, NamedTuple
 
 from .. import config, dist
 from ..log import Logger
-from ..ranks import Names
-from ..replay import Open, with_named_replay
 from ..state import begins_trained
+from ..training.rank_check import Names
+from ..training.replay import Open, with_named_replay
 from ..validation import warn_if_shared
 from . import user_code, visits
-from .further import Read, keys_of, with_all_keys
+from .extra_keys import Read, keys_of, with_all_keys
 from .user_checks import OverlapCheck, RepeatCheck
 from .user_set import UserSet
 

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from tqdm import tqdm
 
-from .. import watch
 from ..files import storage
 from ..files.depth import in_metres
 from ..files.index import InScenes, Listing, listed
+from ..runtime import watch
 
 
 class Frame(NamedTuple):

@@ -18,7 +18,7 @@ from tqdm import tqdm
 from .. import config
 from ..files.storage import tell_once
 from ..files.tables import read_names
-from ..system import CAN_FORK
+from ..runtime.system import CAN_FORK
 from . import verdict
 from .verdict import Examine, Finding
 

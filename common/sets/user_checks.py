@@ -16,8 +16,8 @@ import numpy as np
 
 from .. import dist
 from ..log import Logger
-from ..ranks import Names
 from ..state import HELD_OUT
+from ..training.rank_check import Names
 from . import visits
 from .item import Item
 from .user_set import UserSet

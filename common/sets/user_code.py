@@ -25,8 +25,8 @@ import torch
 from torch.utils.data import get_worker_info
 from tqdm import TMonitor
 
-from .. import system
-from ..errors import ROOT
+from ..runtime import system
+from ..runtime.errors import ROOT
 from .generators import generator_states
 from .user_imports import import_folders, import_package, name_clash, project_root
 

@@ -8,8 +8,8 @@ from importlib.util import find_spec, module_from_spec
 from pathlib import Path
 from types import ModuleType
 
-from ..errors import ROOT
 from ..files.disk import tell_once
+from ..runtime.errors import ROOT
 
 _OURS = ("common", "synth", "lbm", "stereo", "moge", "pi3", "mvdiff")
 

@@ -1,1 +1,3 @@
-"""Pretrained weights: finding, downloading, describing and adapting them."""
+"""Pretrained weights: finding, downloading, describing and adapting them.
+Of the other subfolders, it imports runtime/, files/ and options/.
+"""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from ..files import pickled
-from ..sections import INCLUDED
+from ..options.presets import INCLUDED
 from ..weights import read_tensors
 from . import hub, lora
 from .find import find_weights

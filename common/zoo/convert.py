@@ -14,7 +14,7 @@ from torch import Tensor
 from ..config import parser
 from ..files.mapped import save_safetensors
 from ..files.outputs import Item, Outputs, add_overwrite, check_file
-from ..system import command_line
+from ..runtime.system import command_line
 from ..weights import read_tensors, read_weights
 from . import card, hub, lora, provenance
 from .find import find_best, find_checkpoint, find_weights

@@ -3,8 +3,9 @@
 import sys
 from pathlib import Path
 
-from .. import config, dist, system
+from .. import config, dist
 from ..files.mapped import load_torch
+from ..runtime import system
 from . import hub
 from .find import find_checkpoint, find_weights, scores_of
 

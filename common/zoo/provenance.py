@@ -21,11 +21,11 @@ from typing import Any
 from torch import nn
 
 from ..files.mapped import load_torch, read_metadata
-from ..parts import COPY, NEW, WIDENED, origins_of
-from ..sections import INCLUDED
+from ..options.presets import INCLUDED
 from . import hub, licences
 from .find import find_weights
 from .licences import UNKNOWN, Origin
+from .origins import COPY, NEW, WIDENED, origins_of
 from .pretrained import ENCODER
 
 Provenance = dict[str, Any]

@@ -1,1 +1,5 @@
-from .nets.deform_attn import *
+import sys
+
+from .nets import deform_attn
+
+sys.modules[__name__] = deform_attn

@@ -1,1 +1,5 @@
-from .nets.msda_triton import *
+import sys
+
+from .nets import msda_triton
+
+sys.modules[__name__] = msda_triton

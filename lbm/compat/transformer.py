@@ -1,1 +1,5 @@
-from .nets.transformer import *
+import sys
+
+from .nets import transformer
+
+sys.modules[__name__] = transformer

@@ -1,4 +1,4 @@
-# The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys.
+# The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys.
 # Videos are reduced to 256 x 256, and scores are means over videos, in per cent.
 shared:
   unit: videos

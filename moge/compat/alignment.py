@@ -1,1 +1,5 @@
-from .nets.alignment import *
+import sys
+
+from .nets import alignment
+
+sys.modules[__name__] = alignment

@@ -1,1 +1,5 @@
-from common.schedule import *
+import sys
+
+from common import schedule
+
+sys.modules[__name__] = schedule

@@ -1,1 +1,5 @@
-from .readers import *
+import sys
+
+from . import readers
+
+sys.modules[__name__] = readers

@@ -1,1 +1,5 @@
-from .nets.panorama import *
+import sys
+
+from .nets import panorama
+
+sys.modules[__name__] = panorama

@@ -1,1 +1,5 @@
-from .nets.camera import *
+import sys
+
+from .nets import camera
+
+sys.modules[__name__] = camera

@@ -1,1 +1,5 @@
-from .nets.clip import *
+import sys
+
+from .nets import clip
+
+sys.modules[__name__] = clip

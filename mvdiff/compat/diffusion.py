@@ -1,1 +1,5 @@
-from .nets.diffusion import *
+import sys
+
+from .nets import diffusion
+
+sys.modules[__name__] = diffusion

@@ -1,1 +1,5 @@
-from .nets.blocks import *
+import sys
+
+from .nets import blocks
+
+sys.modules[__name__] = blocks

@@ -1,1 +1,5 @@
-from .nets.vae import *
+import sys
+
+from .nets import vae
+
+sys.modules[__name__] = vae

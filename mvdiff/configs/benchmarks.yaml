@@ -1,4 +1,4 @@
-# The protocol of `eval.py --benchmark gso`. common/benchmarks.py explains the keys.
+# The protocol of `eval.py --benchmark gso`. common/scoring/benchmarks.py explains the keys.
 # Wonder3D's own protocol is not published. This one samples as its code does, and scores as
 # SyncDreamer's: views on white, the input view included; means over views, then over objects.
 shared:

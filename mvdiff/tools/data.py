@@ -28,15 +28,16 @@ import numpy as np
 from PIL import Image
 from tqdm import tqdm
 
-from common import config, data, dist, system, watch
+from common import config, data, dist
 from common.files import index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import MAP_NAME
-from common.gpu import set_tf32
 from common.images import read_image, write_image
+from common.runtime import system, watch
+from common.runtime.gpu import set_tf32
 from common.sets import check_files, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.user_set import is_class

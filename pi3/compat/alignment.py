@@ -1,1 +1,5 @@
-from .metrics import *
+import sys
+
+from . import metrics
+
+sys.modules[__name__] = metrics

@@ -1,1 +1,5 @@
-from .nets.heads import *
+import sys
+
+from .nets import heads
+
+sys.modules[__name__] = heads

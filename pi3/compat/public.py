@@ -1,1 +1,5 @@
-from .formats.public import *
+import sys
+
+from .formats import public
+
+sys.modules[__name__] = public

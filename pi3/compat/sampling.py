@@ -1,1 +1,5 @@
-from .formats.sampling import *
+import sys
+
+from .formats import sampling
+
+sys.modules[__name__] = sampling

@@ -1,2 +1,7 @@
-from .nets.segformer import *
+import sys
+
+from .nets import segformer
 from .weights import load_segformer
+
+segformer.load_segformer = load_segformer
+sys.modules[__name__] = segformer

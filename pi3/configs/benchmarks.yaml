@@ -1,4 +1,4 @@
-# The protocols of `eval.py --benchmark NAME`. common/benchmarks.py explains the keys, except for
+# The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys, except for
 #   reader       extra arguments of the reader of `kind`
 #   sequences    regular expression for the names of the sequences' folders
 #   list         file in --data that names the sequences, in the order in which views are sampled

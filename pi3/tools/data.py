@@ -26,7 +26,7 @@ import cv2
 import numpy as np
 from tqdm import tqdm
 
-from common import config, data, dist, system
+from common import config, data, dist
 from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.depth import fit_depth, in_metres, unit
@@ -37,6 +37,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
+from common.runtime import system
 from common.sets import check_files, survey, verdict
 from common.sets.folders import without_skew
 from common.sets.proof import PRECISION, Proof, compare

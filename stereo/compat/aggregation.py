@@ -1,1 +1,5 @@
-from .nets.hourglass import *
+import sys
+
+from .nets import hourglass
+
+sys.modules[__name__] = hourglass

@@ -1,1 +1,5 @@
-from .formats.agreement import *
+import sys
+
+from .formats import agreement
+
+sys.modules[__name__] = agreement

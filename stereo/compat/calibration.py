@@ -1,1 +1,5 @@
-from .formats.calibration import *
+import sys
+
+from .formats import calibration
+
+sys.modules[__name__] = calibration

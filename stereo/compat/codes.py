@@ -1,1 +1,5 @@
-from .formats.codes import *
+import sys
+
+from .formats import codes
+
+sys.modules[__name__] = codes

@@ -1,1 +1,5 @@
-from .nets.context import *
+import sys
+
+from .nets import context
+
+sys.modules[__name__] = context

@@ -1,1 +1,5 @@
-from .nets.cost_volume import *
+import sys
+
+from .nets import cost_volume
+
+sys.modules[__name__] = cost_volume

@@ -1,1 +1,5 @@
-from .nets.depth_anything import *
+import sys
+
+from .nets import depth_anything
+
+sys.modules[__name__] = depth_anything

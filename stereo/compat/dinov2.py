@@ -1,1 +1,5 @@
-from .nets.dinov2 import *
+import sys
+
+from .nets import dinov2
+
+sys.modules[__name__] = dinov2

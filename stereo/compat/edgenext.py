@@ -1,1 +1,5 @@
-from .nets.edgenext import *
+import sys
+
+from .nets import edgenext
+
+sys.modules[__name__] = edgenext

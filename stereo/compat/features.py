@@ -1,1 +1,5 @@
-from .nets.features import *
+import sys
+
+from .nets import features
+
+sys.modules[__name__] = features

@@ -1,1 +1,5 @@
-from .nets.gru import *
+import sys
+
+from .nets import gru
+
+sys.modules[__name__] = gru

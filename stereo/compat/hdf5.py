@@ -1,1 +1,5 @@
-from .formats.hdf5 import *
+import sys
+
+from .formats import hdf5
+
+sys.modules[__name__] = hdf5

@@ -1,1 +1,5 @@
-from .formats.layouts import *
+import sys
+
+from .formats import layouts
+
+sys.modules[__name__] = layouts

@@ -1,1 +1,5 @@
-from .augment import *
+import sys
+
+from . import augment
+
+sys.modules[__name__] = augment

@@ -1,1 +1,5 @@
-from .loss import *
+import sys
+
+from . import loss
+
+sys.modules[__name__] = loss

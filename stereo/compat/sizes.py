@@ -1,1 +1,5 @@
-from .eval import *
+import sys
+
+from . import eval
+
+sys.modules[__name__] = eval

@@ -18,8 +18,8 @@ from runs import ROOT, call, readme_commands, run, run_small
 from stereo_trees import put
 
 from common import config
-from common.benchmarks import Benchmark, read_protocols
 from common.images import write_image
+from common.scoring.benchmarks import Benchmark, read_protocols
 from lbm import eval as lbm
 from lbm.readers import load_pickle
 from moge import eval as moge

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from common import config, optim, sections
+from common import config, optim
+from common.options import presets
 from common.zoo.lora import add_lora
 from lbm import command_line as lbm_options
 from lbm import train as lbm_train
@@ -25,8 +26,8 @@ def resume(monkeypatch):
     """A function that lets commands continue a run of 0.11 or earlier with these options."""
 
     def stored(options: dict) -> None:
-        run = sections.Resumed(None, {"init": "base", "init_section": "base"} | options, 6)
-        monkeypatch.setattr(sections, "resumed_run", lambda *_: run)
+        run = presets.Resumed(None, {"init": "base", "init_section": "base"} | options, 6)
+        monkeypatch.setattr(presets, "resumed_run", lambda *_: run)
 
     return stored
 

@@ -11,7 +11,7 @@ import pytest
 from runs import checkpoint, generated, script
 from systems import NAMES
 
-from common.record import training_options
+from common.resume.record import training_options
 
 COMMON = "init=small val=null steps=2 workers=0 data.check=false data.replay=0"
 SHORT = {

@@ -21,9 +21,10 @@ from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_common_data import batches
 
-from common import checkpoint, data, dist, watch
+from common import checkpoint, data, dist
 from common.checkpoint import Checkpoints
 from common.files import storage
+from common.runtime import watch
 from lbm.readers import load_pickle
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -11,7 +11,7 @@ from tensorboard.plugins.hparams.metadata import parse_session_start_info_plugin
 from common import config
 from common.finished import keeps_options
 from common.log import rates
-from common.progress import Measure, Progress, Result
+from common.scoring.history import Measure, Progress, Result
 
 RATE = "optimizer.params.0.lr"
 

@@ -9,8 +9,9 @@ import torch
 from runs import run
 from test_common_validation import Run
 
-from common import dist, gpu
+from common import dist
 from common.export import OnnxFile
+from common.runtime import gpu
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from common.files.png import write_png16
 from common.images import write_image
-from common.unused import STEPS, UnusedHeads
+from common.training.unused_heads import STEPS, UnusedHeads
 from moge import metrics as moge_metrics, train
 from moge.loss_table import losses_for
 from moge.nets.geometry import depth_to_points

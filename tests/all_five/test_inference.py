@@ -28,7 +28,7 @@ from common.files import storage
 from common.files.faults import in_one_line
 from common.files.video import VideoReader
 from common.images import read_image, read_video, write_image
-from common.overlap import ahead, in_threads
+from common.runtime.io_threads import ahead, in_threads
 from lbm.draw import Drawing, colours
 from lbm.model import LBM, Tracks
 from moge.model import MoGe
@@ -397,7 +397,7 @@ def test_a_long_list_of_faults_is_cut_short(capsys):
 def test_a_job_that_does_not_fit_into_memory_is_refused(
     name, free, options, words, home, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("common.memory.free_memory", lambda *_: free)
+    monkeypatch.setattr("common.runtime.memory.free_memory", lambda *_: free)
     assert words in script(*command(name, home, tmp_path), *options.split(), code=2)
     assert not results_in(tmp_path)
 
@@ -409,7 +409,7 @@ def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
     words = [*command("pi3", home, tmp_path), "--overlap", 2]
     script(*words, "--chunk", 5)
     expected = np.load(tmp_path / "cameras.npz")["camera_to_world"]
-    monkeypatch.setattr("common.memory.free_memory", lambda *_: 5.5e9)
+    monkeypatch.setattr("common.runtime.memory.free_memory", lambda *_: 5.5e9)
     monkeypatch.setattr(parts, "memory_of", lambda *_: 1e9)
     assert "using parts of 5, which --chunk sets" in script(*words)
     assert np.array_equal(np.load(tmp_path / "cameras.npz")["camera_to_world"], expected)

@@ -17,8 +17,9 @@ import torch
 from runs import QUICK_START, ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import data, dist, memory, system
+from common import data, dist
 from common.files.photographs import result_names
+from common.runtime import memory, system
 from moge import eval as moge_eval
 from moge.baselines import constant_plane
 
@@ -41,7 +42,7 @@ for script in sys.argv[1:]:
         runpy.run_path(script, run_name="__main__")
     except SystemExit as end:
         assert not end.code, script
-print("can fork:", sys.modules["common.system"].CAN_FORK)
+print("can fork:", sys.modules["common.runtime.system"].CAN_FORK)
 """
 
 
@@ -62,7 +63,7 @@ def test_only_one_module_asks_for_the_system():
     """But for plain.py, which stands alone."""
     asks = re.compile(r"sys\.platform|os\.name\b|import (fcntl|resource|msvcrt)|cv2\.imread\(")
     found = [path.relative_to(ROOT).as_posix() for path in SOURCES if asks.search(text_of(path))]
-    assert [name for name in found if not name.endswith("plain.py")] == ["common/system.py"]
+    assert [name for name in found if not name.endswith("plain.py")] == ["common/runtime/system.py"]
 
 
 def test_text_files_are_opened_with_an_encoding():

@@ -85,7 +85,7 @@ def forwarders() -> set[str]:
 
 def test_imports_form_no_circle():
     graph = {module: own_imports(module, tree) for module, tree in modules().items()}
-    assert "common.errors" in graph["common.dist"] and "lbm.model" in graph["lbm.train"]
+    assert "common.runtime.errors" in graph["common.dist"] and "lbm.model" in graph["lbm.train"]
     order = list(graphlib.TopologicalSorter(graph).static_order())  # CycleError names a circle
     assert order.index("common.files.disk") < order.index("common.files.storage")
 
@@ -103,7 +103,7 @@ def test_forwarding_files_are_only_for_old_programs():
     assert {"common.files.hub", "common.finetune.lora", "pi3.sampling"} <= forwarders()
     assert not forwarders() & set(modules())
     # Where a released name must stay in a module or a class of today
-    allowed = {"common.__init__": {"common.former"}, "common.record": {"common.commands"}}
+    allowed = {"common.__init__": {"common.former"}, "common.resume.record": {"common.commands"}}
     allowed |= {"common.checkpoint": {"common.forks"}, "common.log": {"common.forks"}}
     for module, tree in modules().items():
         assert own_imports(module, tree) & forwarders() == allowed.get(module, set()), module
@@ -301,11 +301,11 @@ def test_a_folder_without_common_leaves_the_process_alone(name, tmp_path):
 ADDED = """
 import common.config
 import common.config as same
-import os, common.errors
+import os, common.runtime.errors
 from common import config
 
 assert common.config is same is config and not hasattr(config, "MINE")
-assert common.errors.__name__ == "experiments.common.errors"
+assert common.runtime.errors.__name__ == "experiments.common.runtime.errors"
 """
 
 

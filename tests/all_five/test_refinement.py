@@ -8,8 +8,8 @@ import torch
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
-from common.progress import Measure
-from common.refinement import Comparison
+from common.scoring.history import Measure
+from common.scoring.refinement_ablation import Comparison
 from common.weights import read_weights
 
 ERROR = Measure("epe", "error", "px")

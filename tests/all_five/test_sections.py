@@ -10,7 +10,7 @@ from systems import NAMES, tiny_data
 
 from common import config
 from common.command_line import section_lines
-from common.record import training_options
+from common.resume.record import training_options
 from common.weights import read_tensors
 
 

@@ -17,11 +17,11 @@ import pi3.earlier
 import pi3.train
 import stereo.train
 from common import config, optim
-from common.parts import origins_of
-from common.progress import Measure
+from common.resume.saved import Saved
+from common.scoring.history import Measure
 from common.weights import read_weights
-from common.saved import Saved
 from common.zoo import hub
+from common.zoo.origins import origins_of
 from stereo.model import FoundationStereo
 from stereo.weights import BRANCHES, build_model
 

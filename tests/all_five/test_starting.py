@@ -4,8 +4,8 @@ import pytest
 import runs
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import watch
 from common.log import Logger
+from common.runtime import watch
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -18,7 +18,8 @@ from test_finished import hparams
 
 import moge.loss
 import mvdiff.loss
-from common import aside, config, log
+from common import config, log
+from common.resume import backups
 from common.state import NoValidation
 from stereo.readers import list_pairs, read_truth
 
@@ -75,7 +76,7 @@ def test_going_back_takes_an_event_file_that_is_cut_short(tmp_path):
     logger.finish()
     file = max((tmp_path / "tb").iterdir())
     file.write_bytes(file.read_bytes()[:-7])
-    aside.move_logs(tmp_path / "earlier_1", 1)
+    backups.move_logs(tmp_path / "earlier_1", 1)
     assert logged(tmp_path, "loss") == [(1, 1)]
 
 

@@ -25,10 +25,11 @@ from runs import ENV, ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 from test_common_checkpoint import holds, parts, saved
 
-from common import data, dist, gpu, log, rendezvous, watch
+from common import data, dist, log
 from common.checkpoint import Checkpoints
 from common.files import disk, storage
 from common.files.lines import Lines
+from common.runtime import gpu, rendezvous, watch
 from common.state import StepGuard
 from common.weights import read_weights
 from common.zoo import hub

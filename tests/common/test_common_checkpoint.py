@@ -18,7 +18,7 @@ from runs import ROOT
 from common import checkpoint, config
 from common.checkpoint import Checkpoints
 from common.log import Logger
-from common.migrate import check_moments
+from common.resume.migrate import check_moments
 from common.state import new_state
 from common.validation import write_weights
 from common.weights import fit_weights, read_weights

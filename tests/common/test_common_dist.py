@@ -10,7 +10,8 @@ import forks
 import pytest
 import torch
 
-from common import dist, errors, watch
+from common import dist
+from common.runtime import errors, watch
 
 
 def write_script(tmp_path, script: str) -> None:

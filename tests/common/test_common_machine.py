@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from common import gpu, rendezvous
+from common.runtime import gpu, rendezvous
 
 NEWEST = ["sm_75", "sm_80", "sm_86", "sm_90a", "sm_120", "compute_120"]
 

@@ -7,7 +7,7 @@ import pytest
 from common import schedule
 from common.log import Logger, warn_if_short
 from common.optim import ema_decay
-from common.progress import Measure, Progress, Result, aligned
+from common.scoring.history import Measure, Progress, Result, aligned
 from common.validation import warn_if_shared
 
 ERROR = Measure("rel", "error", "%", 100)

@@ -6,7 +6,7 @@ import pytest
 
 from common import config
 from common.log import Logger
-from common.replay import reference_set, with_replay
+from common.training.replay import reference_set, with_replay
 
 
 def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
@@ -24,7 +24,7 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     assert found() == (str(tmp_path / "generated"), True)
     assert (tmp_path / "generated" / ".val.txt").read_text() == "val/0000\n"
     assert log.early_lines[-1].endswith("which takes a while")
-    monkeypatch.setattr("common.replay.util.find_spec", lambda name: None)
+    monkeypatch.setattr("common.training.replay.util.find_spec", lambda name: None)
     assert found() is None
     assert "no scenes to score: there is no `synth`" in log.early_lines[-1]
 

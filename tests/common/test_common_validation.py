@@ -12,7 +12,7 @@ from common import config
 from common.checkpoint import Checkpoints
 from common.images import read_image
 from common.log import Logger
-from common.progress import Measure, Result
+from common.scoring.history import Measure, Result
 from common.state import new_state
 from common.validation import Validation, chosen
 

@@ -8,7 +8,8 @@ import pytest
 import runs
 from test_common_log import board
 
-from common import aside, draw
+from common import draw
+from common.resume import backups
 
 START = """
 import os, resource, sys
@@ -73,7 +74,7 @@ def test_copies_of_read_only_files_follow_the_umask(tmp_path):
     (tmp_path / "pipeline" / "vae").chmod(0o500)
     before = os.umask(0o002)
     try:
-        aside.copy([tmp_path / "config.yaml", tmp_path / "pipeline"], tmp_path / "earlier_1")
+        backups.copy([tmp_path / "config.yaml", tmp_path / "pipeline"], tmp_path / "earlier_1")
     finally:
         os.umask(before)
     copies = [tmp_path / "earlier_1" / name for name in [*files, "pipeline/vae"]]

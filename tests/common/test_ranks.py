@@ -15,15 +15,16 @@ import trivial
 from runs import ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
-from common import config, dist, ranks
-from common.record import OptionKinds
+from common import config, dist
+from common.resume.record import OptionKinds
+from common.training import rank_check
 
 NODE = """
 import json, os, socket, sys
 from pathlib import Path
 import numpy as np, torch
 from common import config, dist
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
 from common.run import Run
 from common.sets.user_set import UserSet
 from common.state import new_state
@@ -235,7 +236,7 @@ def test_a_rank_of_a_released_version_is_named(monkeypatch):
     monkeypatch.setattr(dist, "world_size", lambda: 3)
     monkeypatch.setattr(dist, "gather", lambda value: [value, value, -1])
     with pytest.raises(ValueError, match="rank 2 runs an earlier version than"):
-        ranks.compare_commands(config.Config(), OptionKinds(), {})
+        rank_check.compare_commands(config.Config(), OptionKinds(), {})
 
 
 def test_ranks_that_agree_exchange_one_small_digest(monkeypatch):
@@ -243,5 +244,5 @@ def test_ranks_that_agree_exchange_one_small_digest(monkeypatch):
     monkeypatch.setattr(dist, "world_size", lambda: 2)
     monkeypatch.setattr(dist, "gather", lambda value: sent.append(value) or [value, value])
     sets = {"data.root": [str(number) for number in range(10**4)]}
-    ranks.compare_inputs(config.Config({"lr": 1}), OptionKinds(), {"a.py": b"a"}, sets, {})
+    rank_check.compare_inputs(config.Config({"lr": 1}), OptionKinds(), {"a.py": b"a"}, sets, {})
     assert len(sent) == 1 and len(repr(sent)) < 500

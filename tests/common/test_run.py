@@ -14,9 +14,10 @@ import trivial
 from systems import NAMES, SYSTEMS, tiny_data
 from test_run_sequences import files_in, prepare, weight_in
 
-from common import config, data, dist, watch
-from common.origin import weights_digest
+from common import config, data, dist
+from common.resume.weights_digest import weights_digest
 from common.run import Run
+from common.runtime import watch
 
 
 @pytest.fixture

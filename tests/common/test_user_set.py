@@ -13,9 +13,10 @@ import pytest
 import torch
 from PIL import Image
 
-from common import data, settings
-from common.errors import message_for
-from common.sets.further import with_all_keys
+from common import data
+from common.options import settings
+from common.runtime.errors import message_for
+from common.sets.extra_keys import with_all_keys
 from common.sets.item import Item, Mistake
 from common.sets.user_set import UserSet, is_class, source_files
 

@@ -22,12 +22,13 @@ from systems import SYSTEMS, tiny_data
 from torch.torch_version import TorchVersion
 from videos import make_video
 
-from common import gpu, rendezvous, versions, weights
-from common.compiling import can_compile
+from common import weights
 from common.files import pickled
 from common.files.disk import tell_once
 from common.files.video import VideoReader
 from common.images import read_image
+from common.runtime import gpu, rendezvous, versions
+from common.training.compiling import can_compile
 from common.zoo import hub
 from moge.nets import pretrained
 from stereo.formats.hdf5 import decode_hdf5

@@ -15,9 +15,9 @@ import torch.utils.tensorboard
 
 from common import config, data, dist
 from common.log import due
-from common.progress import Measure, Result
-from common.record import OptionKinds
+from common.resume.record import OptionKinds
 from common.run import Run
+from common.scoring.history import Measure, Result
 from common.state import NoValidation, new_state
 from common.validation import Validation
 from common.weights import fit_weights, read_weights

@@ -5,7 +5,7 @@ import re
 import pytest
 from runs import ROOT
 
-from common.benchmarks import read_protocols
+from common.scoring.benchmarks import read_protocols
 
 PAGE = ROOT / "docs" / "benchmarks.md"
 SYSTEMS = [path.parents[1].name for path in sorted(ROOT.glob("*/configs/benchmarks.yaml"))]

@@ -23,9 +23,10 @@ from runs import (
     script,
 )
 
-from common import config, dist, schedule, watch
+from common import config, dist, schedule
 from common.files.images import read_png16
 from common.images import read_image, write_image
+from common.runtime import watch
 from moge import eval, infer, train
 from moge.draw import comparison, depth_picture, normal_picture
 from moge.loss import check_table

@@ -14,7 +14,7 @@ from runs import call, once, run
 from scipy.spatial.transform import Rotation
 
 from common import config
-from common.benchmarks import read_protocols
+from common.scoring.benchmarks import read_protocols
 from pi3 import eval as evaluation
 from pi3 import metrics, protocol
 from pi3.dataset import open_data

@@ -11,14 +11,14 @@ from bench.imagined_gpu import Probe
 from common import config
 from common.weights import read_weights
 from common.zoo import hub
-from common.parts import origins_of
+from common.zoo.origins import origins_of
 from pi3.eval import predict
 from pi3.loss import total_loss
 from pi3.model import Pi3, Pi3X, freeze
 from pi3.nets.dinov2 import DINOv2
 from pi3.nets.feature_store import FeatureStore
-from pi3.nets.given import known_views
 from pi3.nets.geometry import make_poses, nearest_rotation
+from pi3.nets.given import known_views
 from pi3.nets.matches import Matches, displacements
 from pi3.nets.rope import rope_tables, rotate, token_positions
 from pi3.nets.segformer import SegFormer

@@ -13,18 +13,19 @@ import torch
 import runs
 from runs import ROOT, call, checkpoint, generated, metrics, run
 
-from common import config, dist, optim, watch
+from common import config, dist, optim
 from common.checkpoint import Checkpoints
 from common.config import read
 from common.images import read_image, write_image
 from common.log import Logger
+from common.runtime import watch
 from common.state import new_state
 from stereo import baselines, eval, infer, train
-from stereo.model import FoundationStereo
+from stereo import weights as stereo_weights
 from stereo.codes import encode_pfm
 from stereo.draw import unproject
+from stereo.model import FoundationStereo
 from stereo.readers import list_pairs, read_truth, read_views
-from stereo import weights as stereo_weights
 from stereo.tools.data import textured_pair
 from stereo.weights import LOOKUP_KERNEL, PATCH_KERNEL, load_model
 

@@ -5,10 +5,11 @@ import sys
 import threading
 from pathlib import Path
 
-from common import checkpoint, log, memory, system
+from common import checkpoint, log
 from common.files import storage
 from common.files.disk import safe_join
 from common.files.photographs import result_names
+from common.runtime import memory, system
 
 folder = Path("traits")
 held = log.lock(folder)

@@ -1,1 +1,5 @@
-from ..migrate import *
+import sys
+
+from ..resume import migrate
+
+sys.modules[__name__] = migrate

@@ -1,1 +1,5 @@
-from ..zoo.convert import *
+import sys
+
+from ..zoo import convert
+
+sys.modules[__name__] = convert

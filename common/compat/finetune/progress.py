@@ -1,1 +1,5 @@
-from ..progress import *
+import sys
+
+from ..scoring import history
+
+sys.modules[__name__] = history

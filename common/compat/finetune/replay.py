@@ -1,1 +1,5 @@
-from ..replay import *
+import sys
+
+from ..training import replay
+
+sys.modules[__name__] = replay

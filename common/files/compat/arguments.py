@@ -1,1 +1,5 @@
-from ..config import *
+import sys
+
+from .. import config
+
+sys.modules[__name__] = config

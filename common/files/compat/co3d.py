@@ -1,1 +1,5 @@
-from ..sets.co3d import *
+import sys
+
+from ..sets import co3d
+
+sys.modules[__name__] = co3d

@@ -1,1 +1,5 @@
-from ..export import *
+import sys
+
+from .. import export
+
+sys.modules[__name__] = export

@@ -1,1 +1,5 @@
-from .depth import *
+import sys
+
+from . import depth
+
+sys.modules[__name__] = depth

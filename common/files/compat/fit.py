@@ -1,1 +1,5 @@
-from ..sets.consistency import *
+import sys
+
+from ..sets import consistency
+
+sys.modules[__name__] = consistency

@@ -1,1 +1,5 @@
-from ..sets.folders import *
+import sys
+
+from ..sets import folders
+
+sys.modules[__name__] = folders

@@ -1,1 +1,5 @@
-from ..zoo.hub import *
+import sys
+
+from ..zoo import hub
+
+sys.modules[__name__] = hub

@@ -1,1 +1,5 @@
-from ..memory import *
+import sys
+
+from ..runtime import memory
+
+sys.modules[__name__] = memory

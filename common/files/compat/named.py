@@ -1,1 +1,5 @@
-from ..weights import *
+import sys
+
+from .. import weights
+
+sys.modules[__name__] = weights

@@ -1,1 +1,5 @@
-from ..sets.collage import *
+import sys
+
+from ..sets import collage
+
+sys.modules[__name__] = collage

@@ -1,1 +1,5 @@
-from ..draw import *
+import sys
+
+from .. import draw
+
+sys.modules[__name__] = draw

@@ -1,1 +1,5 @@
-from ..zoo.pretrained import *
+import sys
+
+from ..zoo import pretrained
+
+sys.modules[__name__] = pretrained

@@ -1,1 +1,5 @@
-from ..sets.scannet import *
+import sys
+
+from ..sets import scannet
+
+sys.modules[__name__] = scannet

@@ -1,1 +1,5 @@
-from ..sets.scenes import *
+import sys
+
+from ..sets import scenes
+
+sys.modules[__name__] = scenes

@@ -2,7 +2,7 @@
 
 from fnmatch import fnmatchcase
 
-from .config import Config, assign
+from ..config import Config, assign
 
 
 def yield_to(cfg: Config, switch: str, *keys: str) -> None:

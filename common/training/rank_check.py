@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from . import __version__, config, dist, source
-from .decision import PATHS
-from .record import OptionKinds
-from .weights import matches
+from .. import __version__, config, dist, source
+from ..resume.decision import PATHS
+from ..resume.record import OptionKinds
+from ..weights import matches
 
 Names = Collection[str] | Collection[bytes]  # of the samples of a data set
 

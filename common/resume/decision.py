@@ -8,8 +8,8 @@ import os
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
+from ..weights import matches
 from .record import FORMAT, LENGTH, Command, Record
-from .weights import matches
 
 BY_NAME = "name:"  # before a digest that is only a name, as there is no file to read
 # Where a run starts: at no checkpoint, the workspace's newest, an earlier one, or another run's

@@ -30,7 +30,7 @@ def check_at_import() -> None:
     fault = too_old()
     if not fault:
         return
-    if Path(__file__).resolve().parents[1] in Path(sys.argv[0]).resolve().parent.parents:
+    if Path(__file__).resolve().parents[2] in Path(sys.argv[0]).resolve().parent.parents:
         print(f"error: {fault}", file=sys.stderr)
         sys.exit(2)
     warnings.warn(fault, stacklevel=2)

@@ -1,91 +1,29 @@
-"""Where a network's weights came from, and the table that says what a run trains."""
+"""The table that a run logs at its start: each part's size, learning rate and initial weights."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from itertools import accumulate
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .progress import aligned
-from .saved import Saved
-from .weights import matches
-from .zoo.lora import add_lora
+from ..scoring.history import aligned
+from ..weights import matches
+from ..zoo.origins import UNTRAINED, origins_of
 
-NEW = "new"
-WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
-COPY = "new, a copy of another part"
-_UNTRAINED = (NEW, WIDENED, COPY)
+# Released versions had these here
+from ..resume.saved import Saved  # noqa: F401
+from ..zoo.lora import add_lora  # noqa: F401
+from ..zoo.origins import COPY, NEW, WIDENED, Origins  # noqa: F401
+from ..zoo.origins import new_parameters, start_lora, train_whole  # noqa: F401
+
 _FACTORS = "LoRA factors"
 # Where frozen, these affect no output: most exist only so that the published files load
 _UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
 _UNUSED += ("cnet.down", "cnet.norm")
 _Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
-
-
-@dataclass
-class Origins:
-    """sources: {name of a parameter or module, "" for all: where it was loaded from}; the others
-    are new. trained_whole: new parameters that train although their surroundings are frozen.
-    """
-
-    sources: Mapping[str, object] = field(default_factory=dict)
-    trained_whole: list[str] = field(default_factory=list)
-
-    def of(self, name: str) -> str:
-        paths = reversed(["", *accumulate(name.split("."), "{}.{}".format)])  # a.b.c, a.b, a, ""
-        return str(next((self.sources[path] for path in paths if path in self.sources), NEW))
-
-
-# Not an attribute of the model, which may be pickled, or a user's own class
-_origins: WeakKeyDictionary[nn.Module, Origins] = WeakKeyDictionary()
-
-
-def origins_of(model: nn.Module) -> Origins:
-    """The record that the code which loads a model's weights fills in."""
-    return _origins.setdefault(model, Origins())
-
-
-def new_parameters(model: nn.Module, saved: Saved | None) -> list[str]:
-    """The trainable parameters that the initial weights lack; none if nothing was loaded. For a
-    resumed run, those that it has passed to `train_whole`.
-    """
-    if saved:
-        return saved.about.get("trained_whole", [])
-    origins = origins_of(model)
-    names = [name for name, weight in model.named_parameters() if weight.requires_grad]
-    return [name for name in names if origins.sources and origins.of(name) in _UNTRAINED]
-
-
-def train_whole(model: nn.Module, names: Sequence[str]) -> None:
-    """Unfreeze new parameters. Checkpoints list them, for resuming and for `--lora_only`."""
-    origins = origins_of(model)
-    origins.trained_whole = sorted({*origins.trained_whole, *names})
-    for name in names:
-        model.get_parameter(name).requires_grad_(True)
-
-
-def start_lora(
-    model: nn.Module,
-    cfg: Any,
-    saved: Saved | None,
-    warn: Callable[[str], None],
-    unused: Sequence[nn.Module] = (),
-    batch_statistics: bool = False,
-) -> None:
-    """`add_lora` by a config. New parameters have nothing to adapt, so they train in full."""
-    new = new_parameters(model, saved)
-    _, *warnings = add_lora(model, cfg.lora, cfg.lora_layers, unused, batch_statistics).splitlines()
-    train_whole(model, new)
-    for line in warnings:
-        warn(line)
-
-
-# ------------------------------------------------------------------------------ the table
 
 
 @dataclass(frozen=True)
@@ -126,7 +64,7 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
     titles = [*parts.titles, *(title for title, _, _ in counts)]
     idle = []
     for title, origin, rate in sorted(counts, key=lambda row: titles.index(row[0])):
-        is_new = origin in _UNTRAINED
+        is_new = origin in UNTRAINED
         source = origin if is_new else f"loaded from {origin}"
         rows.append([title, f"{counts[title, origin, rate]:,}", rate, source])
         if is_new and rate in ("frozen", "0"):

@@ -15,7 +15,7 @@ from . import watch
 
 # What gloo and NCCL say in the middle of a step where another process is gone
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
-ROOT = Path(__file__).resolve().parents[1]  # of the repository, or of the installed package
+ROOT = Path(__file__).resolve().parents[2]  # of the repository, or of the installed package
 
 
 class Failure(RuntimeError):

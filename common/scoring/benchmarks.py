@@ -21,8 +21,8 @@ from typing import Any
 
 import torch
 
-from . import config, dist
-from .files.results import write_results
+from .. import config, dist
+from ..files.results import write_results
 
 Scores = dict[str, dict[str, float]]  # {column of the table: {metric: value}}
 

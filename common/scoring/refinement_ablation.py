@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from .progress import NOTICEABLE, Measure, Result, label
-from .settings import Settings
+from ..options.settings import Settings
+from .history import NOTICEABLE, Measure, Result, label
 
 _Means = dict[str, float]
 WAYS = ("alone", "refined")

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from . import config, dist
-from .weights import matches
+from .. import config, dist
+from ..weights import matches
 
 # Released versions had this here
-from .commands import began_with  # noqa: F401 - in compat/
+from ..commands import began_with  # noqa: F401 - in compat/
 
 FORMAT = 7  # of checkpoints; docs/contributing.md says what the earlier ones lack
 # Options of all five trainers that do not change the trained weights
@@ -68,12 +68,12 @@ class Record:
     # How a user's data set class is read. "varied": with new random choices for each sample;
     # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
     class_mode: str = "0.10"
-    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see settings.py
+    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see options/settings.py
     # Outputs that each sample trains only as far as its labels go: see moge/preserve.py and
     # lbm/visibility.py
     protected: list[str] = field(default_factory=list)
     first_format: int = 6  # of the run's first checkpoint; 6 also stands for all earlier ones
-    init_section: str | None = None  # of its config files, see sections.py
+    init_section: str | None = None  # of its config files, see options/presets.py
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, get_worker_info
 
-from . import data
+from .. import data
 
 STREAM = -3  # of random numbers, which train.py does not use
 _NO_EPOCH = (

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from . import dist
+from .. import dist
 
 STEPS = 5  # a single batch may lack the ground truth for a head
 _COUNTED = 20  # first steps, of which most must have a gradient

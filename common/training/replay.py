@@ -9,11 +9,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from . import data, dist
-from .log import Logger
+from .. import data, dist
+from ..log import Logger
 
 # In the folder above: `synth` in a checkout, `trainers3d.synth` in the installed package
-SYNTH = __name__.removesuffix("common.replay") + "synth"
+SYNTH = __name__.removesuffix("common.training.replay") + "synth"
 STREAM = -2  # of random numbers, which no sample has
 Open = Callable[[Path, bool], Any]  # opens a folder, given whether its scenes are generated
 

@@ -9,9 +9,10 @@ from subprocess import DEVNULL
 
 import torch
 
-from . import __version__, system
-from .errors import ROOT
-from .source import is_library
+from .. import __version__
+from ..runtime import system
+from ..runtime.errors import ROOT
+from ..source import is_library
 
 _GIT_WAIT = 20  # seconds
 

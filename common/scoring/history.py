@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .config import flatten
+from ..config import flatten
 
 NOTICEABLE = 0.01  # share by which a score must change to count as changed
 FEW = 10  # samples: what fewer say is mostly chance

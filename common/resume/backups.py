@@ -10,8 +10,8 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from . import config, source
-from .files.disk import write_whole
+from .. import config, source
+from ..files.disk import write_whole
 from .record import config_at, earlier_configs
 
 _LOGS = ("config.yaml", "log.txt", "metrics.jsonl", "tb")

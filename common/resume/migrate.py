@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .optim import REMEDY, numbered
+from ..optim import REMEDY, numbered
 
 # Released versions had this here
-from .optim import optimizer_state  # noqa: F401
+from ..optim import optimizer_state  # noqa: F401
 
 
 def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:

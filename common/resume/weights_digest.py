@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 
-from . import dist
+from .. import dist
+from ..weights import read_tensors
+from ..zoo import hub
+from ..zoo.find import find_weights
 from .decision import BY_NAME
-from .weights import read_tensors
-from .zoo import hub
-from .zoo.find import find_weights
 
 
 def with_digests(

@@ -1,0 +1,5 @@
+import sys
+
+from .resume import backups
+
+sys.modules[__name__] = backups

@@ -1,0 +1,5 @@
+import sys
+
+from .scoring import benchmarks
+
+sys.modules[__name__] = benchmarks

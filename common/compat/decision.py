@@ -1,0 +1,5 @@
+import sys
+
+from .resume import decision
+
+sys.modules[__name__] = decision

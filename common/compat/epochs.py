@@ -1,0 +1,5 @@
+import sys
+
+from .sets import dataloader
+
+sys.modules[__name__] = dataloader

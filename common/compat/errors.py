@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import errors
+
+sys.modules[__name__] = errors

@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import gpu
+
+sys.modules[__name__] = gpu

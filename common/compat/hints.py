@@ -1,0 +1,5 @@
+import sys
+
+from .options import hints
+
+sys.modules[__name__] = hints

@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import memory
+
+sys.modules[__name__] = memory

@@ -1,0 +1,5 @@
+import sys
+
+from .resume import migrate
+
+sys.modules[__name__] = migrate

@@ -1,0 +1,5 @@
+import sys
+
+from .resume import weights_digest
+
+sys.modules[__name__] = weights_digest

@@ -1,0 +1,5 @@
+import sys
+
+from .scoring import history
+
+sys.modules[__name__] = history

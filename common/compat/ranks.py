@@ -1,0 +1,5 @@
+import sys
+
+from .training import rank_check
+
+sys.modules[__name__] = rank_check

@@ -1,0 +1,5 @@
+import sys
+
+from .resume import record
+
+sys.modules[__name__] = record

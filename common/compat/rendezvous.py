@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import rendezvous
+
+sys.modules[__name__] = rendezvous

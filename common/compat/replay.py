@@ -1,0 +1,5 @@
+import sys
+
+from .training import replay
+
+sys.modules[__name__] = replay

@@ -1,0 +1,5 @@
+import sys
+
+from .resume import saved
+
+sys.modules[__name__] = saved

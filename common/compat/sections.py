@@ -1,0 +1,5 @@
+import sys
+
+from .options import presets
+
+sys.modules[__name__] = presets

@@ -1,0 +1,5 @@
+import sys
+
+from .options import settings
+
+sys.modules[__name__] = settings

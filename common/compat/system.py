@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import system
+
+sys.modules[__name__] = system

@@ -1,0 +1,5 @@
+import sys
+
+from .training import unused_heads
+
+sys.modules[__name__] = unused_heads

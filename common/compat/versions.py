@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import versions
+
+sys.modules[__name__] = versions

@@ -1,0 +1,5 @@
+import sys
+
+from .runtime import watch
+
+sys.modules[__name__] = watch
