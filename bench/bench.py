@@ -34,8 +34,8 @@ from bench.recipes import RECIPES, configured_step, read_config, recipe_words
 from common import config, dist
 from common.config import Config
 from common.state import TrainState
-from lbm.graphs import capture_step
 from lbm.nets.deform_attn import describe_kernel
+from lbm.training.cuda_graphs import capture_step
 
 # Merely to enable cuDNN's attention would leave it behind the others on most cards
 _CUDNN_FIRST = [SDPBackend.CUDNN_ATTENTION, SDPBackend.FLASH_ATTENTION]

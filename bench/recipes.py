@@ -26,7 +26,7 @@ from common.state import TrainState
 from common.zoo.lora import add_lora, frozen_layers
 from lbm.model import LBM
 from lbm.nets.deform_attn import describe_kernel
-from moge.preserve import has_output
+from moge.training.preserve import has_output
 from moge.weights import build_model as build_moge
 from mvdiff.model import Frozen
 from mvdiff.nets.clip import CLIPVision
@@ -35,8 +35,8 @@ from mvdiff.nets.vae import AutoencoderKL
 from mvdiff.weights import build_unet
 from pi3.dataset import prepare
 from pi3.nets.segformer import SegFormer
+from pi3.training.pi3x_conditions import NAMES
 from pi3.weights import build_model as build_pi3
-from pi3.x.conditions import NAMES
 from stereo.weights import build_model as build_stereo
 
 ROOT = Path(__file__).resolve().parents[1]

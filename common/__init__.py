@@ -1,12 +1,29 @@
 """What the five trainers share. docs/contributing.md says which files to read first."""
 
+from importlib import import_module
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from .runtime.hidden_files import warn_of_hidden_files
 from .runtime.versions import check_at_import
 
-check_at_import()
-
 __version__ = "0.12"  # also here, because a copied folder has no pyproject.toml
-__path__.append(str(Path(__file__).with_name("compat")))  # module paths of released versions
+
+check_at_import()
+warn_of_hidden_files(Path(__file__).parents[1])
+
+# ------------------------------------------------------------------------------ released names
+
+_COMPAT = Path(__file__).with_name("compat")  # the former paths of modules that have moved
+__path__.append(str(_COMPAT))
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name):
+        """A moved module that a program uses without importing it, as another one once did."""
+        if name not in [path.stem for path in _COMPAT.glob("[!_]*")]:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f".{name}", __name__)
+
 
 from .former import moved, moved_from  # noqa: F401 - in compat/, for folders copied from 776e621

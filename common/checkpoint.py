@@ -1,9 +1,9 @@
 """Checkpoints that survive kill -9, full disks and rot: atomic, verified, written in the
 background.
 
-{step:08d}.pt            weights, the arguments of the model, and how it is to be run (options/settings.py)
+{step:08d}.pt            weights, the arguments of the model, and its inference settings
 {step:08d}_ema.pt        averaged weights, where there are any
-{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record (resume/record.py)
+{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record
 latest.pt                the last step, and which files belong to each one
 best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained

@@ -136,9 +136,9 @@ def start(
     timeout: float = 7200, deterministic: bool = False, chosen: str | None = None
 ) -> torch.device:
     """Join torchrun's process group, if there is one, and return this process's device. timeout:
-    seconds in which no rank makes progress, see runtime/watch.py; 0: any number. Evaluations keep the
-    default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a fixed
-    order.
+    seconds in which no rank makes progress, see runtime/watch.py; 0: any number. Evaluations keep
+    the default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a
+    fixed order.
     chosen: the device that the user has named, such as cpu, cuda:1 or mps.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds

@@ -310,7 +310,9 @@ class Run:
         may be in anything that has a length and can be iterated twice, such as `UserSet.names`.
         """
         weights = self.saved.weights if self.saved else model.state_dict()
-        rank_check.compare_inputs(self.cfg, self.kinds, source.of_data(source_files()), sets, weights)
+        rank_check.compare_inputs(
+            self.cfg, self.kinds, source.of_data(source_files()), sets, weights
+        )
 
     def data_steps(self, last_step: int) -> tuple[int, int]:
         """The first and the last step for `data.plan`, which counts a step's samples as they are

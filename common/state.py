@@ -165,7 +165,9 @@ class TrainState:
     ema: nn.Module | None  # averaged weights
     dtype: torch.dtype | None  # for torch.autocast; None: float32
     config: dict  # the arguments of the model, which evaluation needs
-    inference: dict = field(default_factory=dict)  # how the weights are to be run, see options/settings.py
+    inference: dict = field(
+        default_factory=dict
+    )  # how the weights are to be run, see options/settings.py
     teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
     run_region: Callable | None = None  # runs compiled losses, see a folder's training/compiling.py
     protected: Sequence[str] = ()  # see `Record.protected`

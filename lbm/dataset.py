@@ -25,10 +25,10 @@ from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
 from common.training import replay
 
-from . import agreement
 from .augment import centre_crop, cover, crop_frames, draw_view, is_out_of_reach, move_tracks
 from .augment import photometric, stretch
-from .clips import ClassClips, Clip
+from .formats import agreement
+from .formats.clips import ClassClips, Clip
 from .readers import list_sequences, load_frames, load_tracks
 
 _WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
@@ -52,9 +52,10 @@ class FolderClips:
 class KubricDataset(EpochDataset):
     """Augmented clips of Kubric MOVi-F; each is a pure function of (seed, position).
 
-    root: a folder of sequences, or FILE.py:NAME, see clips.py. size: (height, width) of the crops.
-    channels: the model's `in_channels`. The other options are described in configs/default.yaml.
-    late_points None: with `resize`, they only fill places that would be padding.
+    root: a folder of sequences, or FILE.py:NAME, see formats/clips.py. size: (height, width) of
+    the crops. channels: the model's `in_channels`. The other options are described in
+    configs/default.yaml. late_points None: with `resize`, they only fill places that would be
+    padding.
     """
 
     _class_clips: ClassClips | None = None  # where `root` names a class

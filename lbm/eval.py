@@ -34,9 +34,10 @@ from common.scoring.history import Result
 from common.sets import verdict
 from common.zoo.messages import NAMES, tell_weights
 
-from . import agreement, baselines, held_out
+from . import baselines
 from .command_line import SHARED
 from .draw import held_out_row
+from .formats import agreement, held_out
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel

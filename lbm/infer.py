@@ -41,10 +41,10 @@ from common.zoo.messages import NAMES, advise
 from . import baselines
 from .eval import add_model_options, choose_settings, open_model
 from .export import OnnxLBM
+from .inference.results import Results, draw  # noqa: F401 - released versions had `draw` here
+from .inference.video import Backwards, Video
 from .model import LBM, MEMORY, Tracks, at_frame, check_points, point_grid
 from .model import track, track_backward, track_frames
-from .results import Results, draw  # noqa: F401 - released versions had `draw` here
-from .video import Backwards, Video
 from .weights import NETWORKS, QUALITY, file_of
 
 _RESULT_BYTES = 13  # of a point in a frame

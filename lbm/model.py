@@ -558,7 +558,7 @@ def compile_step(
 
     clips, points: of a batch; dtype: for autocast. fullgraph: of torch.compile; with it, reaching
     the limit of graphs later is an exception. Not compiled, a frame and its gradients take some
-    1,130 kernels in the published setting. See also graphs.py.
+    1,130 kernels in the published setting. See also training/cuda_graphs.py.
     """
     if torch.__version__ < "2.6":
         return f"compile: not used, it needs PyTorch 2.6 or newer, this is {torch.__version__}"

@@ -34,19 +34,20 @@ from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome, warn_if_shared
 from common.zoo.origins import new_parameters, start_lora, train_whole
 
-from . import earlier, held_out, visibility
 from .baselines import lucas_kanade
 from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor
-from .compiling import compile_regions
 from .dataset import open_data, training_data, videos_in
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
-from .graphs import capture_step
-from .held_out import open_held_out, with_held_out
+from .formats import held_out
+from .formats.held_out import open_held_out, with_held_out
 from .loss import total_loss, with_balanced_visibility
 from .model import LBM
 from .model import compile_step as compile_step  # earlier versions had it here too
-from .refinement import refinement_of
+from .training import old_runs, visibility
+from .training.compiling import compile_regions
+from .training.cuda_graphs import capture_step
+from .training.refinement_ablation import refinement_of
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
 from .weights import INPUT_LAYER, PARTS, settings_of_run
 
@@ -157,8 +158,8 @@ def parse(words: list[str]) -> config.Config:
         raise ValueError(f"train_visibility must be true, false or null: {cfg.train_visibility}")
     if cfg.bn not in (None, "train", "frozen"):
         raise ValueError(f"bn must be train, frozen or null, not {cfg.bn}")
-    cfg.workspace = earlier.workspace(cfg.workspace, cfg.defaults.workspace)
-    cfg.data.resize = earlier.resizes(cfg)
+    cfg.workspace = old_runs.workspace(cfg.workspace, cfg.defaults.workspace)
+    cfg.data.resize = old_runs.resizes(cfg)
     return cfg
 
 
@@ -170,8 +171,8 @@ def _complete_options(cfg, run: Run) -> None:
     if cfg.validation and _names_other_weights(cfg, run.saved):
         run.saved = None  # `init` is scored
     warn_of_small_factor(cfg, run.log.text)
-    earlier.keep_random_backbone(cfg, run.saved, run.log)
-    earlier.keep_batch_statistics(cfg, run.saved)
+    old_runs.keep_random_backbone(cfg, run.saved, run.log)
+    old_runs.keep_batch_statistics(cfg, run.saved)
     if cfg.init:
         about = run.saved.about if run.saved and run.saved.folder else read_network(cfg.init)[1]
         config.adopt(cfg.model, cfg.defaults.model, about.get("config", {}) | {"msda": "auto"})

@@ -31,9 +31,9 @@ from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.survey import kept_rows
 from common.sets.user_set import UserSet, is_class
 
-from .agreement import check_set
 from .augment import AUGMENTATIONS, INTERPOLATIONS, aspect_of, is_same_aspect, training_sample
-from .instances import Instances, open_instances
+from .formats.agreement import check_set
+from .formats.instances import Instances, open_instances
 from .readers import read_index, read_instance, read_meta, unit_of
 
 # Released versions had these here

@@ -49,12 +49,12 @@ from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from .agreement import check_set
 from .augment import draw_view, evaluation_sample
 from .baselines import constant_plane, load_baseline
 from .draw import held_out_row
-from .inputs import further_inputs, input_keys_of
-from .instances import Instances, open_instances, refuse_class
+from .formats.agreement import check_set
+from .formats.extra_inputs import further_inputs, input_keys_of
+from .formats.instances import Instances, open_instances, refuse_class
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .nets.geometry import depth_to_points

@@ -57,14 +57,14 @@ from common.zoo.pretrained import included
 from .draw import depth_edges
 from .eval import add_model_options, model_options, open_model
 from .export import OnnxMoGe
-from .labels import consistent, write_labels
-from .mesh import require_trimesh
+from .inference.mesh import require_trimesh
+from .inference.pseudo_labels import consistent, write_labels
+from .inference.results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
+from .inference.results import write_geometry, write_panorama
+from .inference.results import overview  # noqa: F401 - released versions had it here
+from .inference.video import write_video
 from .model import MoGe
 from .nets.panorama import infer_panorama
-from .results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
-from .results import write_geometry, write_panorama
-from .results import overview  # noqa: F401 - released versions had it here
-from .video import write_video
 from .weights import NETWORKS, QUALITY, file_of, tell_tokens
 
 SHOWN = 8  # images in TensorBoard's 3-D view

@@ -39,21 +39,21 @@ from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
 from common.zoo.origins import start_lora
 
-from . import earlier, official, preserve
 from .baselines import constant_plane
 from .command_line import SHARED, check_encoder, idle_options, warn_of_idle_rate
 from .command_line import warn_of_single_rate
-from .compiling import compile_regions
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, validate, validation_note, with_held_out
-from .inputs import further_inputs, warn_of_unlisted
+from .formats.extra_inputs import further_inputs, warn_of_unlisted
 from .loss import check_table, preserving_losses, protecting_losses, sample_losses, total_loss
 from .loss import with_sky_protected
-from .loss_table import losses_for
 from .model import MoGe
 from .nets.regions import running
-from .preserve import has_output, losses_in_use, open_teacher, preserved_heads
+from .training import official_configs, old_runs, preserve
+from .training.compiling import compile_regions
+from .training.loss_table import losses_for
+from .training.preserve import has_output, losses_in_use, open_teacher, preserved_heads
 from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 # Released versions had these here
@@ -62,7 +62,7 @@ from common.validation import warn_if_shared  # noqa: F401
 from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import completed, further_keys, with_replay  # noqa: F401
 from .eval import reference_source  # noqa: F401
-from .preserve import choose_preserved  # noqa: F401
+from .training.preserve import choose_preserved  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
@@ -152,15 +152,15 @@ def main() -> None:
 
 def parse(words: list[str]) -> config.Config:
     cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, shared=SHARED)
-    official.translate(cfg)
-    official.fit_saving(cfg, words)
+    official_configs.translate(cfg)
+    official_configs.fit_saving(cfg, words)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     return cfg
 
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that a resumed run or the initial weights decide."""
-    earlier.keep_zoom(cfg, run.saved, run.log)
+    old_runs.keep_zoom(cfg, run.saved, run.log)
     if cfg.init:
         adopt_arguments(cfg, run.saved)
     else:
@@ -194,7 +194,7 @@ def _initialise(model: MoGe, cfg, run: Run) -> None:
     if run.saved is None:
         initial_weights(model, cfg, run.log.text)
     if cfg.lora:
-        idle = earlier.not_in_optimizer(model, _unread_blocks(model), run.saved)
+        idle = old_runs.not_in_optimizer(model, _unread_blocks(model), run.saved)
         training = run.saved.training if run.saved else {}
         idle += frozen_layers(model, cfg.lora_layers, training, run.log.text)
         start_lora(model, cfg, run.saved, run.log.text, idle)
@@ -308,7 +308,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
                 out = net(image, tokens, **inputs)
             if "mask" in state.protected:
                 batch = with_sky_protected(out, batch)
-            with running(state.run_region):  # see compiling.py
+            with running(state.run_region):  # see training/compiling.py
                 losses = total_loss(out, batch, table)
             if first:
                 terms = preserving_losses(out, first, cfg.preserve or [])

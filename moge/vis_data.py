@@ -28,7 +28,7 @@ from common.images import write_image
 from common.inference import digest_of
 
 from .draw import depth_picture, normal_picture, normals_of, unproject, write_point_cloud
-from .instances import refuse_class
+from .formats.instances import refuse_class
 from .readers import read_instance
 
 _FILES = ("depth_vis.png", "normal_vis.png", "pointcloud.ply")

@@ -31,15 +31,15 @@ from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 from common.training import replay
 
-from . import agreement
 from .augment import background_color, compose
-from .cache import Cache, open_cache
 from .draw import to_uint8
+from .formats import agreement
+from .formats.cache import Cache, open_cache
+from .formats.user_objects import BATCH_KEYS, UserObjects, Views
 from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
 from .readers import Renderings, list_objects, list_pictures, mesh_of, read_input
-from .user_objects import BATCH_KEYS, UserObjects, Views
 
 # Released versions had these here
 from common.state import begins_trained  # noqa: F401
@@ -55,7 +55,7 @@ class MultiViewDataset(EpochDataset):
     condition_view: the input picture; augment: draw it among the views. background: see
     `background_color`. crop: see `Renderings`. clip_size: side of the image encoder's input. cache:
     take the networks' output from there, and do not look at `root`. root: a folder, FILE.py:NAME
-    (see user_objects.py), or None for noise.
+    (see formats/user_objects.py), or None for noise.
     """
 
     root: str | None

@@ -42,13 +42,14 @@ from common.sets.user_set import is_class
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 
-from . import baselines, settings
+from . import baselines
 from .augment import compose
 from .dataset import PRED_TYPES, MultiViewDataset
 from .draw import draw_object
+from .inference import settings
+from .inference.perceptual import Distance, load_lpips
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
-from .perceptual import Distance, load_lpips
 from .readers import frame_object, list_objects
 from .weights import Networks, folder_of, load_model, round_weights
 

@@ -55,9 +55,9 @@ class UNet(nn.Module):
     each block. sample_size: side of the latents that it was trained with.
 
     prediction_type: what it finds, see nets/diffusion.py; None: the scheduler's.
-    inference_settings: how to sample its weights, see settings.py. Three of its entries are
-    attributes too: guidance, steps and object_size, the part of the input picture that an object's
-    longer side takes in training; None: 3/4, as the published sampler has it.
+    inference_settings: how to sample its weights, see inference/settings.py. Three of its entries
+    are attributes too: guidance, steps and object_size, the part of the input picture that an
+    object's longer side takes in training; None: 3/4, as the published sampler has it.
     """
 
     prediction_type: str | None = None

@@ -33,7 +33,7 @@ from common.files.storage import read_json
 from common.images import read_image
 from common.sets.user_set import UserSet, is_class
 
-from .masks import read_cut_out
+from .formats.masks import read_cut_out
 from .nets import clip
 from .nets.camera import DOMAINS
 

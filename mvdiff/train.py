@@ -37,16 +37,16 @@ from common.weights import fit_weights, read_tensors
 from common.zoo import provenance
 from common.zoo.find import find_weights
 
-from . import settings
 from .augment import compose
 from .baselines import repeat_input
 from .command_line import SHARED, fit_to_colours, idle_options
-from .compiling import compile_regions
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import sample_others, sampler, validate
+from .inference import settings
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
-from .noise import add_noise, draw_step, object_generators
+from .training.compiling import compile_regions
+from .training.noise import add_noise, draw_step, object_generators
 from .weights import (
     build_unet,
     build_unet_config,

@@ -39,9 +39,9 @@ from common.zoo.origins import WIDENED, origins_of, start_lora
 from common.zoo.pretrained import fitting, start_lines
 from common.zoo.provenance import Provenance, as_metadata
 
-from . import settings
 from .dataset import PRED_TYPES
 from .draw import to_uint8
+from .inference import settings
 from .model import Frozen, UNet, sampler
 from .nets.camera import DOMAINS  # noqa: F401 - importable from here as before
 from .nets.camera import camera_angles, camera_vectors, view_names
@@ -153,7 +153,7 @@ def read_unet(name: str | Path) -> tuple[dict[str, Tensor], dict]:
 
 
 def read_trained(name: str | Path) -> tuple[dict[str, Tensor], dict, dict]:
-    """What `read_unet` returns, and how the weights are to be sampled: see settings.py."""
+    """What `read_unet` returns, and how to sample the weights: see inference/settings.py."""
     path = _trained_file(name)
     weights, about = read_weights(path or part_file(name, "unet"))
     unet_config = (path and about.get("config")) or read_config(name, "unet")
@@ -207,7 +207,7 @@ class Networks(NamedTuple):
 
     @property
     def inference_settings(self) -> dict:
-        """How the weights are to be sampled: see settings.py."""
+        """How the weights are to be sampled: see inference/settings.py."""
         return self.unet.inference_settings
 
     @torch.no_grad()

@@ -43,8 +43,8 @@ from .model import PATCH
 from .nets.geometry import inference_size, unproject
 from .nets.segformer import SegFormer
 from .readers import Reader, find_reader, lengths_of, open_reader
+from .training.pi3x_conditions import given
 from .weights import missing_weights
-from .x.conditions import given
 
 # Released versions had these here
 from common.sets.user_set import is_class  # noqa: F401

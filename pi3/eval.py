@@ -53,26 +53,28 @@ from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
-from . import agreement, baselines, metrics, protocol, settings
+from . import baselines, metrics
 from .augment import scale_intrinsics
-from .camera_model import against_truth
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
+from .formats import agreement, protocol
 from .formats.folder import AXES, DIRECTIONS
 from .formats.public import CO3D
 from .formats.user_class import LostPose
+from .inference import settings
+from .inference.camera_model import against_truth
+from .inference.refine import MOST_VIEWS, refine
 from .model import Pi3, Pi3X, as_arrays
 from .nets.geometry import inference_size, transform, window
 from .nets.given import Given, known_views, resize_depth
 from .readers import KINDS, Reader, depth_flags, open_reader
-from .refine import MOST_VIEWS, refine
+from .training.pi3x_loss import total_loss
 from .weights import file_of, load_model, round_weights
-from .x.loss import total_loss
 
 # Released versions had these here
 from common.files import storage  # noqa: F401
 from .augment import nearest  # noqa: F401
-from .refine import is_wanted  # noqa: F401
+from .inference.refine import is_wanted  # noqa: F401
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views

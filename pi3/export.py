@@ -23,7 +23,7 @@ from common import config, dist
 from common.export import OnnxFile, check_out, export
 from common.zoo.messages import NAMES, tell_weights
 
-from . import settings
+from .inference import settings
 from .model import PATCH, Pi3, Pi3X
 from .nets.timm_vit import TimmViT
 from .weights import file_of, load_model

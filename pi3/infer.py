@@ -33,23 +33,23 @@ from common.zoo import hub
 from common.zoo.messages import NAMES, advise, tell_weights
 from common.zoo.pretrained import included
 
-from . import settings
-from .colmap import project_item, views_of, write_project
 from .export import OnnxPi3
-from .inputs import count_inputs, files_by_name, find_inputs, is_video
-from .inputs import read_conditions, read_inputs, to_one_size, whole_shape
-from .lenses import fit_intrinsics, known_intrinsics, with_intrinsics, with_known
+from .inference import settings
+from .inference.chunks import KEPT_BYTES, memory_of, predict_parts, usable
+from .inference.colmap import project_item, views_of, write_project
+from .inference.inputs import count_inputs, files_by_name, find_inputs, is_video
+from .inference.inputs import read_conditions, read_inputs, to_one_size, whole_shape
+from .inference.lenses import fit_intrinsics, known_intrinsics, with_intrinsics, with_known
+from .inference.refine import MOST_VIEWS, refine
+from .inference.results import PICTURES, scene_item, write_scene
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
-from .parts import KEPT_BYTES, memory_of, predict_parts, usable
-from .refine import MOST_VIEWS, refine
-from .results import PICTURES, scene_item, write_scene
 from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights
 
 # Released versions had these here
-from .parts import surest  # noqa: F401
-from .refine import is_wanted  # noqa: F401
-from .results import overview  # noqa: F401
+from .inference.chunks import surest  # noqa: F401
+from .inference.refine import is_wanted  # noqa: F401
+from .inference.results import overview  # noqa: F401
 
 _COLMAP_POINTS = 100_000  # at most, as a start for Gaussian splatting; points.ply has the others
 _CHUNK = 1000

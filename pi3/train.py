@@ -38,21 +38,23 @@ from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
 from common.zoo.origins import start_lora
 
-from . import agreement, earlier, preserve, settings
 from .command_line import SHARED, idle_options
-from .compiling import compile_blocks as compile_blocks  # earlier versions defined it here
-from .compiling import compile_regions, transformer_blocks
 from .dataset import describe_short_sequences, open_data, plan, prepare, training_data
 from .dataset import with_held_out
 from .draw import draw_batch, points_of
 from .eval import changing_first, table_measures, validate
+from .formats import agreement
+from .inference import settings
 from .model import Pi3
 from .readers import depth_flags
-from .refinement import refinement_of
+from .training import old_runs, preserve
+from .training.compiling import compile_blocks as compile_blocks  # earlier versions defined it here
+from .training.compiling import compile_regions, transformer_blocks
+from .training.pi3x_conditions import with_conditions
+from .training.pi3x_loss import total_loss
+from .training.refinement_ablation import refinement_of
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
 from .weights import PARTS, file_of, stored_arguments, stored_config
-from .x.conditions import with_conditions
-from .x.loss import total_loss
 
 # Released versions had these here
 from common.scoring.history import Measure  # noqa: F401
@@ -80,7 +82,7 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    earlier.keep_init(cfg, run.saved, log)
+    old_runs.keep_init(cfg, run.saved, log)
 
     # Data
     sets = _open_run_data(cfg, run)
@@ -188,7 +190,7 @@ def _complete_options(cfg, run: Run) -> None:
         is_stage_3 = cfg.model.train_conf or cfg.last_given("conf_freeze")
         config.adopt(cfg.model, cfg.defaults.model, stored)
         if cfg.model.train_conf and not is_stage_3:  # only the weights have a confidence head
-            cfg.conf_freeze = earlier.trained_only_confidence(run.saved)
+            cfg.conf_freeze = old_runs.trained_only_confidence(run.saved)
     elif cfg.encoder_weights and not cfg.load_vggt:
         adopt_encoder(cfg, run.saved, run.log.text)
 
@@ -314,8 +316,8 @@ def train_step(
     teacher: Pi3 | None = None,
 ) -> dict[str, Tensor]:
     """One optimizer step; returns the last output, with "clipped": the share of the batches above
-    `clip_loss`. ready: see `dataset.prepare`. teacher: see preserve.py. The host waits for the
-    device only for the SVD of the rotations.
+    `clip_loss`. ready: see `dataset.prepare`. teacher: see training/preserve.py. The host waits for
+    the device only for the SVD of the rotations.
     """
     device = next(state.model.parameters()).device
     count = len(micro_batches)

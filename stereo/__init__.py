@@ -1,12 +1,25 @@
 """FoundationStereo, stereo matching."""
 
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
-
-__path__.append(str(Path(__file__).with_name("compat")))  # module paths of released versions
+from typing import TYPE_CHECKING
 
 if "." in __name__:  # copied into a package of another project
     with suppress(ImportError):  # the network alone, without common/
         from ..common.vendored import use_common_beside
 
         use_common_beside(__name__)
+
+# ------------------------------------------------------------------------------ released names
+
+_COMPAT = Path(__file__).with_name("compat")  # the former paths of modules that have moved
+__path__.append(str(_COMPAT))
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name):
+        """A moved module that a program uses without importing it, as another one once did."""
+        if name not in [path.stem for path in _COMPAT.glob("[!_]*")]:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f".{name}", __name__)

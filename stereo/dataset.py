@@ -25,8 +25,9 @@ from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
 from common.training import replay
 
-from . import augment, further
-from .disparity_range import limit_of
+from . import augment
+from .formats import extra_keys
+from .formats.disparity_range import limit_of
 from .formats.user_pairs import UserPairs
 from .readers import Pair, PairNames, check_pairs, check_size, list_pairs, mean_fit, path_of
 from .readers import left_images, read_further, read_truth, read_views, spread
@@ -256,7 +257,7 @@ class StereoDataset(EpochDataset):
         check_size(pair, truth, left)
         maps, others = read_further(pair)
         if flip and maps:
-            maps = further.exchange_views(maps, read_truth(pair), truth)
+            maps = extra_keys.exchange_views(maps, read_truth(pair), truth)
 
         stretch = "disparity_stretching" in source.augment
         scale = augment.draw_scale(rng, size, crop, stretch, sparse)
@@ -290,7 +291,7 @@ class StereoDataset(EpochDataset):
         right_matrix = augment.misalign(matrix, rows, degrees, crop[1])
         left = augment.cut_image(left, matrix, crop)
         right = augment.cut_image(right, right_matrix, crop)
-        maps = further.cut_maps(maps, matrix, right_matrix, crop, truth if sparse else None)
+        maps = extra_keys.cut_maps(maps, matrix, right_matrix, crop, truth if sparse else None)
         if "jittering" in source.augment:
             preset = "raft_sparse" if sparse and source.jitter == "raft" else source.jitter
             left, right = augment.jitter(left, right, rng, preset)

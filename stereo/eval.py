@@ -43,9 +43,9 @@ from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .dataset import StereoSet
-from .disparity_range import limit_of
 from .draw import draw_disparity, draw_error
 from .formats.agreement import find_points
+from .formats.disparity_range import limit_of
 from .formats.layouts import FORMATS, Pair
 from .metrics import metrics, summary
 from .model import FoundationStereo, match

@@ -49,10 +49,10 @@ from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
 from .formats.layouts import Pair
-from .labels import write_labels
+from .inference.pseudo_labels import write_labels
+from .inference.results import Scene, check_outputs, write_pair
 from .model import FoundationStereo
 from .readers import read_views, spread
-from .results import Scene, check_outputs, write_pair
 from .weights import NETWORKS, QUALITY, file_of, round_weights, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view

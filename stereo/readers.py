@@ -32,9 +32,9 @@ from common.sets.verdict import Finding
 
 from .formats.agreement import check
 from .formats.codes import CODEC, disparity_of, read_disparity, read_values
+from .formats.extra_keys import is_right
 from .formats.layouts import FORMATS, IMAGES, LAYOUTS, Pair, find_pairs
 from .formats.user_pairs import UserPair, UserPairs
-from .further import is_right
 
 # ------------------------------------------------------------------------------ lists
 
@@ -537,8 +537,8 @@ def further_keys(pairs: Sequence[Pair]) -> list[str]:
 
 
 def read_further(pair: Pair) -> tuple[dict[str, np.ndarray], dict]:
-    """The further keys of a pair: maps (H, W, ...), see further.py, and all others. Those of the
-    right view move with it by the x_offset. Files have none.
+    """The further keys of a pair: maps (H, W, ...), see formats/extra_keys.py, and all others.
+    Those of the right view move with it by the x_offset. Files have none.
     """
     maps, others = _content_of(pair).extra()
     for key in maps:

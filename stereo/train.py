@@ -36,19 +36,19 @@ from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 
-from . import earlier
 from .baselines import sgbm
 from .command_line import SHARED, idle_options
-from .compiling import compile_regions
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
-from .disparity_range import limit_of, range_warning
 from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import predictor, validate, validation_note, with_further
+from .formats.disparity_range import limit_of, range_warning
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .nets.inputs import further_inputs
 from .readers import further_keys
-from .refinement import refinement_of
+from .training import old_runs
+from .training.compiling import compile_regions
+from .training.refinement_ablation import refinement_of
 from .weights import DEFAULTS, PARTS, build_model, file_of, stored_settings
 
 # Released versions had these here
@@ -146,8 +146,8 @@ def parse(words: list[str]) -> config.Config:
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that a resumed run decides."""
-    earlier.keep_augmentation(cfg, run.saved, run.log)
-    earlier.keep_random_cnn(cfg, run.saved, run.log)
+    old_runs.keep_augmentation(cfg, run.saved, run.log)
+    old_runs.keep_random_cnn(cfg, run.saved, run.log)
 
 
 def _open_run_data(cfg, run: Run) -> RunData:

@@ -27,8 +27,8 @@ from torch.testing import assert_close
 from torch.utils._pytree import tree_leaves, tree_map
 
 from common import config
-from moge.loss_table import default_losses
 from moge.model import MoGeV2
+from moge.training.loss_table import default_losses
 from mvdiff.weights import Networks
 from pi3.nets.geometry import make_poses, nearest_rotation
 
@@ -133,7 +133,9 @@ class Subject:
 
     @property
     def losses(self):
-        return import_module("pi3.x.loss" if self.name == "pi3x" else f"{self.system}.loss")
+        return import_module(
+            "pi3.training.pi3x_loss" if self.name == "pi3x" else f"{self.system}.loss"
+        )
 
 
 def poses(seed: int) -> torch.Tensor:

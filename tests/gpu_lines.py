@@ -17,7 +17,12 @@ import coverage
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDERS = ("common", "lbm", "stereo", "moge", "pi3", "mvdiff")
-WHOLE = ("common/runtime/gpu.py", "lbm/nets/deform_attn.py", "lbm/nets/msda_*.py", "lbm/nets/recompute.py")
+WHOLE = (
+    "common/runtime/gpu.py",
+    "lbm/nets/deform_attn.py",
+    "lbm/nets/msda_*.py",
+    "lbm/nets/recompute.py",
+)
 GPU = re.compile(r"cuda|nccl|on_gpu|own_gpus|scaler|float16|\.arrived|device.type .= 'cpu'", re.I)
 NO_GPU = re.compile(r"^not |!= 'cuda'|== 'cpu'")
 

@@ -68,9 +68,11 @@ class Record:
     # How a user's data set class is read. "varied": with new random choices for each sample;
     # "fixed": with the same ones for an item; "0.10": also without `valid_mask` and the like
     class_mode: str = "0.10"
-    stores_settings: bool = True  # with its weights; not if it began up to 0.9, see options/settings.py
-    # Outputs that each sample trains only as far as its labels go: see moge/preserve.py and
-    # lbm/visibility.py
+    stores_settings: bool = (
+        True  # with its weights; not if it began up to 0.9, see options/settings.py
+    )
+    # Outputs that each sample trains only as far as its labels go: see
+    # moge/training/preserve.py and lbm/training/visibility.py
     protected: list[str] = field(default_factory=list)
     first_format: int = 6  # of the run's first checkpoint; 6 also stands for all earlier ones
     init_section: str | None = None  # of its config files, see options/presets.py

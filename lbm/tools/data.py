@@ -42,10 +42,10 @@ from common.sets import check_files, survey, verdict
 from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
 
-from .. import agreement
 from ..command_line import SHARED
 from ..dataset import FolderClips, KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
+from ..formats import agreement
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
 from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS

@@ -7,12 +7,12 @@ batch_size_forward: batch_size
 gradient_accumulation_steps: accumulation
 enable_gradient_checkpointing: checkpointing
 enable_mixed_precision: amp
-precision: amp  # also fp32, tf32, mixed_bf16 and mixed_fp16: see moge/official.py
+precision: amp  # also fp32, tf32, mixed_bf16 and mixed_fp16: see moge/training/official_configs.py
 initial_checkpoint: init?
 enable_ema: ema
 num_workers: workers
 num_load_workers: workers
-checkpoint_every: keep_every  # and save_every is fitted to it: see moge/official.py
+checkpoint_every: keep_every  # and save_every is fitted to it: see moge/training/official_configs.py
 rolling_checkpoint_every: save_every
 data.val_datasets: val.datasets
 validate_images: val.images

@@ -1,4 +1,4 @@
-"""Marks the parts of the losses that can be compiled. See moge/compiling.py.
+"""Marks the parts of the losses that can be compiled. See moge/training/compiling.py.
 
 A loss cannot be compiled whole: its alignment waits for the device, and its random draws must be
 those of an eager run. A region is a function that does neither. It runs as it is written, except

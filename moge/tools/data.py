@@ -44,9 +44,9 @@ from common.images import write_image
 from common.sets import check_files, survey, verdict
 from common.sets.held_out import split
 
-from .. import agreement
 from ..draw import instance_row
-from ..instances import open_instances, refuse_class
+from ..formats import agreement
+from ..formats.instances import open_instances, refuse_class
 from ..readers import CONFIRM_CAMERA, read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes

@@ -31,8 +31,8 @@ from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_fram
 from common.sets.proof import Proof, note_left_out
 from common.sets.rgbd import is_metric
 
-from .. import agreement
 from ..draw import unproject
+from ..formats import agreement
 from ..readers import write_instance
 from ._proof import confirmed, prove
 from ._sequences import sequence_item

@@ -1,4 +1,4 @@
 from .weights import *
 from .model import Frozen
-from .noise import DROP_TYPES
+from .training.noise import DROP_TYPES
 from .train import parse

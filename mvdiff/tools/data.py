@@ -43,14 +43,14 @@ from common.sets.folders import COLOUR, part_of
 from common.sets.user_set import is_class
 
 from ..augment import compose
-from ..cache import hash_content, open_cache, possible_colors
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
-from ..masks import FOLDERS, guess_mask, read_cut_out
+from ..formats.cache import hash_content, open_cache, possible_colors
+from ..formats.masks import FOLDERS, guess_mask, read_cut_out
+from ..formats.user_objects import UserObjects
 from ..nets.camera import AZIMUTHS, DOMAINS
 from ..readers import RECORD, clear_veil, has_alpha, list_objects, list_pictures
 from ..train import parse
-from ..user_objects import UserObjects
 from ..weights import load_frozen, weights_folders
 
 _RENDERINGS = ("[!.]*/rgb_*", "[!.]*/[!.]*/rgb_*")  # hidden folders are no data

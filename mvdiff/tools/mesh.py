@@ -28,10 +28,10 @@ from common import config, dist
 from common.files.outputs import check_file
 from common.images import write_image
 
-from ..mesh import reconstruct
-from ..mesh._files import FORMATS, read_mesh, require_packages, write_mesh
-from ..mesh._score import pose_as_rendered, score
-from ..mesh._turntable import draw_turntable
+from ..inference.mesh import reconstruct
+from ..inference.mesh._files import FORMATS, read_mesh, require_packages, write_mesh
+from ..inference.mesh._score import pose_as_rendered, score
+from ..inference.mesh._turntable import draw_turntable
 
 
 def _parse_arguments() -> argparse.Namespace:

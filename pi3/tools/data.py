@@ -45,11 +45,11 @@ from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
 from common.sets.user_set import is_class
 
-from ..agreement import UNSURE, examine_each
 from ..augment import plan_crop
 from ..dataset import Mixture, unpack
 from ..draw import overlap_picture
 from ..eval import add_folder_options, folder_options
+from ..formats.agreement import UNSURE, examine_each
 from ..formats.folder import SKEW, RGBDFolder, is_sequence, read_files
 from ..nets.geometry import transform
 from ..readers import KINDS, Reader, open_reader

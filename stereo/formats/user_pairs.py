@@ -11,7 +11,7 @@ and, if the data has them,
     non_occluded              (H, W) bool, the pixels that both cameras see, for `mask: noc`
     sparse                    True if the disparities are single points, as a laser gives them
 
-All other keys go into the batch: see further.py.
+All other keys go into the batch: see extra_keys.py.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,8 +24,8 @@ import numpy as np
 from common.sets.item import Item
 from common.sets.user_set import UserSet
 
-from ..further import twin_of
 from .codes import disparity_of, is_known
+from .extra_keys import twin_of
 
 _RESERVED = ("label",)  # what a sample has beside the keys above
 _OFTEN_MISNAMED = ("valid_mask", "right_valid_mask", "right_disparity")

@@ -152,7 +152,7 @@ def lbm_trains_in_any_loop(kernel: str) -> None:
 
 
 def lbm_refuses_graphs_that_cannot_work() -> None:
-    from lbm.graphs import capture_step
+    from lbm.training.cuda_graphs import capture_step
     from lbm.model import LBM
 
     for device, options, message in (

@@ -27,7 +27,7 @@ from moge.augment import evaluation_sample
 from moge.metrics import compute_metrics
 from moge.readers import write_instance, write_segmentation
 from mvdiff import eval as mvdiff
-from mvdiff.perceptual import load_lpips
+from mvdiff.inference.perceptual import load_lpips
 from stereo import eval as stereo
 from stereo.formats.codes import encode_pfm
 

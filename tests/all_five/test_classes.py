@@ -16,13 +16,13 @@ from common.sets import consistency
 from common.sets.opened import Opened, RunData
 from common.sets.user_set import UserSet
 from common.sets.visits import visit
-from lbm.clips import ClassClips
 from lbm.dataset import KubricDataset
-from moge import agreement
+from lbm.formats.clips import ClassClips
 from moge.dataset import MoGeDataset
-from moge.instances import ClassInstances
+from moge.formats import agreement
+from moge.formats.instances import ClassInstances
+from mvdiff.formats.user_objects import UserObjects
 from mvdiff.nets.camera import VIEWS
-from mvdiff.user_objects import UserObjects
 from pi3.dataset import Mixture, held_out_loader
 from pi3.formats.user_class import UserClass
 from stereo import readers

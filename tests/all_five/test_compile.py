@@ -34,7 +34,7 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
         return function
 
     monkeypatch.setattr(torch, "compile", record)
-    monkeypatch.setattr("moge.compiling._compiled", record)  # without its cache
+    monkeypatch.setattr("moge.training.compiling._compiled", record)  # without its cache
     monkeypatch.setattr(f"{name}.compiling.report_failures", print)  # it has a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
     options |= {"data.area_range": "[2000,2000]"} if name == "moge" else {}
@@ -51,7 +51,7 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
 def test_bench_compiles_the_unet(monkeypatch):
     compiled = []
     monkeypatch.setattr(torch.nn.Module, "compile", lambda module: compiled.append(module))
-    monkeypatch.setattr("mvdiff.compiling.report_failures", print)
+    monkeypatch.setattr("mvdiff.training.compiling.report_failures", print)
     cfg = read_config("mvdiff", ["compile=true", "amp=off", "ema=false"])
     with torch.device("meta"):  # bench/ has it at the published size only
         states = [configured_step("mvdiff", cfg, "meta", compiling=it)[1] for it in (False, True)]

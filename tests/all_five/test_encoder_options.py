@@ -11,8 +11,9 @@ from common.options import presets
 from common.zoo.lora import add_lora
 from lbm import command_line as lbm_options
 from lbm import train as lbm_train
-from moge import command_line, preserve, train
-from moge.loss_table import losses_for
+from moge import command_line, train
+from moge.training import preserve
+from moge.training.loss_table import losses_for
 from moge.weights import build
 
 

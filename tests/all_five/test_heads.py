@@ -14,8 +14,8 @@ from common.files.png import write_png16
 from common.images import write_image
 from common.training.unused_heads import STEPS, UnusedHeads
 from moge import metrics as moge_metrics, train
-from moge.loss_table import losses_for
 from moge.nets.geometry import depth_to_points
+from moge.training.loss_table import losses_for
 from moge.weights import build
 
 OWN = """--config moge/configs/own.yaml --data.image_sizes [[56,42]] --data.check false --workers 0

@@ -33,10 +33,10 @@ from lbm.draw import Drawing, colours
 from lbm.model import LBM, Tracks
 from moge.model import MoGe
 from moge.weights import load_model as load_moge
-from pi3 import parts
+from pi3.inference import chunks
 from stereo import eval as stereo_eval
 from stereo.formats import agreement
-from stereo.results import _has_neighbours
+from stereo.inference.results import _has_neighbours
 
 SMALL = ["--checkpoint", "small"]
 SLOW = pytest.mark.slow
@@ -410,7 +410,7 @@ def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
     script(*words, "--chunk", 5)
     expected = np.load(tmp_path / "cameras.npz")["camera_to_world"]
     monkeypatch.setattr("common.runtime.memory.free_memory", lambda *_: 5.5e9)
-    monkeypatch.setattr(parts, "memory_of", lambda *_: 1e9)
+    monkeypatch.setattr(chunks, "memory_of", lambda *_: 1e9)
     assert "using parts of 5, which --chunk sets" in script(*words)
     assert np.array_equal(np.load(tmp_path / "cameras.npz")["camera_to_world"], expected)
     assert "WARNING: 7 images together may not fit" in script(*words, "--chunk", 7)
@@ -427,10 +427,10 @@ def plane(_, images, *__):
 
 
 def test_pi3_warns_of_a_part_that_cannot_be_aligned(monkeypatch, capsys):
-    monkeypatch.setattr(parts, "predict_scene", plane)
+    monkeypatch.setattr(chunks, "predict_scene", plane)
     images = np.ones((10, 8, 8, 3), np.uint8)
     images[6] = 0
-    assert len(parts.predict_parts(None, images, 4, 1, None)["points"]) == 10
+    assert len(chunks.predict_parts(None, images, 4, 1, None)["points"]) == 10
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == 1 and lines[0].startswith("WARNING: the part from image 6 on")
 
@@ -445,9 +445,9 @@ def peak_of(function) -> tuple[int, object]:
 
 
 def test_pi3s_parts_take_little_more_memory_than_their_result(monkeypatch):
-    monkeypatch.setattr(parts, "predict_scene", plane)
+    monkeypatch.setattr(chunks, "predict_scene", plane)
     images = np.ones((400, 32, 32, 3), np.uint8)
-    peak, out = peak_of(lambda: parts.predict_parts(None, images, 10, 2, None, None, False))
+    peak, out = peak_of(lambda: chunks.predict_parts(None, images, 10, 2, None, None, False))
     assert peak < 1.3 * out["local_points"].nbytes
 
 

@@ -16,10 +16,10 @@ from scipy.spatial.transform import Rotation
 from lbm.baselines import refine as refine_tracks
 from pi3 import eval as scoring
 from pi3 import infer, metrics
+from pi3.inference.refine import refine
 from pi3.model import Pi3X, resized
 from pi3.nets.geometry import inference_size, scale_intrinsics, transform, unproject, window
 from pi3.readers import find_reader
-from pi3.refine import refine
 from stereo.baselines import refine as refine_disparity
 
 # pi3 gets no far origin, as its outputs are float32 in a frame of their own, and it has no skew
@@ -35,8 +35,8 @@ PIXELS = 12_000
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     """SIFT works at the images' own size, and one view is tried as the first."""
-    monkeypatch.setattr("pi3.refine.PIXELS", 256 * 192)
-    monkeypatch.setattr("pi3.refine.TRIALS", 1)
+    monkeypatch.setattr("pi3.inference.refine.PIXELS", 256 * 192)
+    monkeypatch.setattr("pi3.inference.refine.TRIALS", 1)
 
 
 def film(name: str) -> list[invariances.View]:

@@ -25,13 +25,13 @@ import mvdiff.eval
 import pi3.eval
 import stereo.eval
 import stereo.infer
-from lbm.results import Results
-from lbm.video import Video
+from lbm.inference.results import Results
+from lbm.inference.video import Video
+from moge.inference.results import write_geometry
 from moge.nets.geometry import depth_to_points, smooth_normals
 from moge.readers import read_instance, write_instance
-from moge.results import write_geometry
-from mvdiff.results import write_views
-from pi3.inputs import to_one_size
+from mvdiff.inference.results import write_views
+from pi3.inference.inputs import to_one_size
 from pi3.metrics import depth_errors
 from pi3.readers import find_reader
 from stereo.formats.agreement import check, find_points

@@ -49,7 +49,7 @@ def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
 def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     with monkeypatch.context() as patch:
-        patch.setattr("stereo.refinement.refinement_of", lambda *_: None)
+        patch.setattr("stereo.training.refinement_ablation.refinement_of", lambda *_: None)
         script(*words)
     script(*words, "max_steps=3")
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True

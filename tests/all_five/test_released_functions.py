@@ -24,8 +24,8 @@ from moge import metrics as geometry
 from moge.baselines import constant_plane
 from moge.nets.alignment import align_scale_shift
 from moge.nets.geometry import depth_to_points
-from mvdiff.cache import hash_weights
 from mvdiff.dataset import NoiseDataset
+from mvdiff.formats.cache import hash_weights
 from mvdiff.weights import load_frozen, weights_folders
 from pi3.metrics import adam_scale_shift
 from pi3.tools import shots

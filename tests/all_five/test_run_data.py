@@ -14,7 +14,7 @@ from common.sets.opened import RunData
 LISTERS = {
     "lbm": ("lbm.dataset.list_sequences", "movi_f"),
     "stereo": ("stereo.dataset.list_pairs", "train"),
-    "moge": ("moge.instances.FolderInstances.names", ""),
+    "moge": ("moge.formats.instances.FolderInstances.names", ""),
     "pi3": ("pi3.dataset.open_reader", ""),
     "mvdiff": ("mvdiff.dataset.list_objects", ""),
 }

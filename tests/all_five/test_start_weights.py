@@ -13,7 +13,7 @@ from torchvision.models import resnet18
 
 import moge.eval
 import moge.train
-import pi3.earlier
+import pi3.training.old_runs
 import pi3.train
 import stereo.train
 from common import config, optim
@@ -168,7 +168,7 @@ def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_
 def test_own_yaml_of_pi3_keeps_a_file_of_the_published_weights(tmp_path, monkeypatch):
     def init(saved, *words):
         cfg = pi3.train.parse(["--config", str(ROOT / "pi3/configs/own.yaml"), *words])
-        pi3.earlier.keep_init(cfg, saved, SimpleNamespace(text=print))
+        pi3.training.old_runs.keep_init(cfg, saved, SimpleNamespace(text=print))
         return cfg.init
 
     monkeypatch.chdir(tmp_path)

@@ -16,7 +16,7 @@ from common.files.cameras import read_camera
 from common.sets.folders import undistort
 from moge.readers import read_instance, write_instance
 from moge.tools import data as moge_tool
-from pi3 import agreement as pi3_agreement
+from pi3.formats import agreement as pi3_agreement
 from pi3.formats.folder import RGBDFolder
 from pi3.tools import data as pi3_tool
 from stereo.formats import calibration

@@ -11,10 +11,10 @@ import pytest
 from runs import script
 from videos import make_video, moving
 
-from common.images import read_image, read_video
 from common.files.video import VideoReader
+from common.images import read_image, read_video
 from lbm import infer as lbm_infer
-from moge.video import write_video
+from moge.inference.video import write_video
 
 SMALL = ["--checkpoint", "small"]
 TIMES = [0, 0.033, 0.067, 0.2, 0.333]

@@ -25,8 +25,8 @@ from moge.model import MoGeV1
 from moge.nets.dinov2 import PLAIN, REGISTERS, DINOv2
 from moge.nets.pretrained import find_file
 from moge.weights import adopt_encoder, read_encoder
+from pi3.inference.refine import refine
 from pi3.metrics import depth_errors, relative_pose_errors
-from pi3.refine import refine
 from pi3.weights import load_model as load_pi3
 from synth.pi3 import views
 

@@ -1,4 +1,4 @@
-"""lbm/compiling.py: one graph, no exception at the limit of graphs, and eager code's results."""
+"""Compiling: one graph, no exception at the limit of graphs, and eager code's results."""
 
 import logging
 from contextlib import contextmanager
@@ -9,10 +9,10 @@ import torch
 import torch._dynamo
 import torch._functorch.config
 
-from lbm.compiling import compile_regions
 from lbm.loss import total_loss
 from lbm.model import LBM
 from lbm.train import parse
+from lbm.training.compiling import compile_regions
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 

@@ -23,9 +23,10 @@ from torchvision.transforms import functional as TF
 from common import config, data
 from common.draw import contact_sheet
 from common.images import read_image, write_image
-from lbm import agreement, augment, baselines, dataset, draw, metrics
+from lbm import augment, baselines, dataset, draw, metrics
 from lbm.dataset import KubricDataset
 from lbm.eval import both_ways, check
+from lbm.formats import agreement
 from lbm.readers import load_frames, load_pickle, load_tracks, make_sample, tapvid
 from lbm.tools import data as tools
 

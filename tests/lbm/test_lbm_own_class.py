@@ -15,8 +15,9 @@ from systems import SYSTEMS, tiny_data
 
 from common import data
 from lbm import eval as evaluation
-from lbm import held_out, train
+from lbm import train
 from lbm.dataset import KubricDataset
+from lbm.formats import held_out
 from lbm.model import Tracker
 from lbm.tools.data import write_sequence
 from lbm.weights import load_model

@@ -10,10 +10,11 @@ from videos import make_video
 from common.files.tables import read_table
 from common.files.video import VideoReader
 from common.images import read_image, read_video, write_image
-from lbm import backward, baselines, infer
-from lbm.labels import write_labels
+from lbm import baselines, infer
+from lbm.inference import reversed_video
+from lbm.inference.pseudo_labels import write_labels
+from lbm.inference.video import Backwards
 from lbm.tools.data import read_own
-from lbm.video import Backwards
 from lbm.weights import load_model
 
 FRAMES = [read_image(path)[:96, :128] for path in sorted((ROOT / "demo/clip").iterdir())[:4]]
@@ -79,7 +80,7 @@ def test_a_video_is_read_backwards_in_parts_even_if_seeking_misses(miss, tmp_pat
         return seek(video, time + miss / 25)
 
     monkeypatch.setattr(VideoReader, "seek", missing)
-    monkeypatch.setattr(backward, "free_memory", lambda: 4 * 8 * FRAMES[0].nbytes)
+    monkeypatch.setattr(reversed_video, "free_memory", lambda: 4 * 8 * FRAMES[0].nbytes)
     found = list(Backwards(infer.Video(path), 27))
     assert np.array_equal(found, list(read_video(path))[26::-1]) and starts == [19, 11, 3, 0]
 

@@ -24,10 +24,11 @@ from common.config import Config
 from common.files.photographs import list_photographs
 from common.images import read_image, read_video
 from common.weights import read_weights
-from lbm import baselines, earlier, infer, train
+from lbm import baselines, infer, train
 from lbm.eval import score, tracker
 from lbm.model import LBM
 from lbm.train import build_optimizer
+from lbm.training import old_runs
 from lbm.weights import SMALL, load_model
 
 CPU = torch.device("cpu")
@@ -245,30 +246,30 @@ def test_runs_of_earlier_versions_keep_their_ways(tmp_path, monkeypatch):
     """The first version cut the middle out of large frames; the default workspace was lbm_run."""
     monkeypatch.chdir(tmp_path)
     cfg = config.parse([], "", train.DEFAULTS)
-    workspace = partial(earlier.workspace, default="workspace/lbm")
+    workspace = partial(old_runs.workspace, default="workspace/lbm")
     assert cfg.workspace == "workspace/lbm" == workspace(cfg.workspace)
     assert workspace(str(ROOT / "lbm")) == "workspace/lbm"  # the official --model_save_path "lbm"
-    monkeypatch.setattr(earlier, "__file__", str(tmp_path / "old" / "earlier.py"))
+    monkeypatch.setattr(old_runs, "__file__", str(tmp_path / "old" / "training" / "old_runs.py"))
     (tmp_path / "old" / "checkpoint").mkdir(parents=True)
     assert workspace("old") == "old"  # a run lies there already
     (tmp_path / "lbm_run" / "checkpoint").mkdir(parents=True)
     cfg.workspace = workspace(cfg.workspace)
     assert cfg.workspace == "lbm_run" and workspace("mine") == "mine"
 
-    assert earlier.resizes(cfg)
+    assert old_runs.resizes(cfg)
     file = tmp_path / "lbm_run" / "config.yaml"
     file.write_text("movi_f_root: data/kubric_lbm\nT: 24\n")
-    assert earlier.resizes(cfg)  # without a checkpoint, the file may be the user's
+    assert old_runs.resizes(cfg)  # without a checkpoint, the file may be the user's
     (tmp_path / "lbm_run" / "checkpoint" / "00000001.pt").touch()
-    assert not earlier.resizes(cfg)
+    assert not old_runs.resizes(cfg)
     cfg.data.resize = False
     config.save(cfg, file)  # as the run itself does when it goes on
     cfg.data.resize = None
-    assert not earlier.resizes(cfg)
+    assert not old_runs.resizes(cfg)
     cfg.checkpoint = "none"
-    assert earlier.resizes(cfg)
+    assert old_runs.resizes(cfg)
     cfg |= {"checkpoint": "lbm_run", "workspace": "new"}
-    assert not earlier.resizes(cfg)
+    assert not old_runs.resizes(cfg)
 
 
 def element(frames=4, points=3, seed=0) -> dict:

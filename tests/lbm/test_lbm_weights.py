@@ -65,7 +65,9 @@ def test_only_base_is_marked_for_refinement():
 
 
 def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
-    monkeypatch.setattr("common.scoring.refinement_ablation.Comparison.choose", lambda *_: None)  # it refines
+    monkeypatch.setattr(
+        "common.scoring.refinement_ablation.Comparison.choose", lambda *_: None
+    )  # it refines
     run, videos = tmp_path / "run", data / "tapvid_davis.pkl"
     init = shutil.copy(refined, tmp_path)
     validation = f"val.root={videos}", "val.memory_size=3", "val.drawn=0"

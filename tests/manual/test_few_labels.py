@@ -12,11 +12,11 @@ from runs import section, ROOT, metrics, script
 
 from common.files.png import write_png16
 from common.images import read_image, write_image
-from lbm import labels as lbm_labels
+from lbm.inference import pseudo_labels as lbm_labels
 from lbm.tools.data import read_own
-from moge import labels as moge_labels
+from moge.inference import pseudo_labels as moge_labels
 from moge.readers import read_index, read_instance
-from stereo import labels as stereo_labels
+from stereo.inference import pseudo_labels as stereo_labels
 
 PAGE = section("fine-tuning", "Distillation from a teacher's predictions")
 PAGE += section("fine-tuning", "From lidar")

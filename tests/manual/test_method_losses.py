@@ -15,13 +15,13 @@ from torch import Tensor
 import lbm.loss
 import moge.loss
 import mvdiff.loss
-import pi3.x.loss
+import pi3.training.pi3x_loss
 import stereo.loss
 from common.config import Config, read
 from lbm.model import LBM
 from moge.nets.geometry import masked_nearest_resize
 from mvdiff.nets.diffusion import Diffusion
-from mvdiff.noise import add_noise, keep_conditions
+from mvdiff.training.noise import add_noise, keep_conditions
 
 
 @pytest.fixture(autouse=True)
@@ -299,7 +299,7 @@ def test_pi3(network: str):
         batch["in_metres"] = torch.tensor([False, True])
         batch["with_pose"] = torch.tensor([True, True, False]).expand(B, N)
         batch["with_depth"] = torch.rand(B, N, H, W) < 0.5
-    losses = pi3.x.loss.total_loss(out, batch, cfg.loss, cfg.conf_target)
+    losses = pi3.training.pi3x_loss.total_loss(out, batch, cfg.loss, cfg.conf_target)
 
     distance = metres.norm(dim=-1)
     if network == "pi3":

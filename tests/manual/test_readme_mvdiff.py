@@ -124,8 +124,8 @@ def small_form(text: str, place) -> tuple[str, list]:
 
 
 def test_every_command_runs(place, monkeypatch):
-    monkeypatch.setattr("mvdiff.mesh._fit.COARSE_STEPS", 2)
-    monkeypatch.setattr("mvdiff.mesh._fit.FINE_STEPS", 1)
+    monkeypatch.setattr("mvdiff.inference.mesh._fit.COARSE_STEPS", 2)
+    monkeypatch.setattr("mvdiff.inference.mesh._fit.FINE_STEPS", 1)
     commands = share_once(manual_commands("mvdiff"))
     assert len(commands) >= 22
     for text in commands:

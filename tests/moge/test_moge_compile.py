@@ -10,10 +10,10 @@ from torch._dynamo.testing import CompileCounter
 
 from common.log import Logger
 from moge import train
-from moge.compiling import compile_regions
 from moge.loss import total_loss
-from moge.loss_table import CONFIGS
 from moge.nets.regions import region, running
+from moge.training.compiling import compile_regions
+from moge.training.loss_table import CONFIGS
 from moge.weights import build_model
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here

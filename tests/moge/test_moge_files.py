@@ -12,7 +12,8 @@ from runs import call
 
 from common.depth import is_stretched
 from common.io import read_image, write_image, write_png16
-from moge import agreement, eval, infer, panorama, readers, vis_data
+from moge import eval, infer, panorama, readers, vis_data
+from moge.formats import agreement
 from moge.tools import convert_rgbd, folders
 from moge.tools import data as tools
 

@@ -13,10 +13,11 @@ from test_moge_train import V1, V2, images, unwatched  # noqa: F401 - fixtures
 
 from common.files.png import write_depth
 from common.weights import read_weights
-from moge import eval, loss, plain, preserve, readers, train, weights
+from moge import eval, loss, plain, readers, train, weights
 from moge.dataset import open_data
-from moge.loss_table import losses_for
 from moge.model import EncoderV2
+from moge.training import preserve
+from moge.training.loss_table import losses_for
 
 OWN = """--config moge/configs/own.yaml data.image_sizes=[[56,42]] data.check=false workers=0
     accumulation=1 batch_size=1 log_every=1 val.drawn=0 checkpointing=false"""

@@ -14,8 +14,8 @@ from runs import ROOT, run, script
 from videos import make_video
 
 from common.images import read_image, read_video, write_image
-from moge import mesh, video
 from moge.draw import unproject
+from moge.inference import mesh, video
 from moge.nets.panorama import panorama_directions
 from moge.weights import load_model
 

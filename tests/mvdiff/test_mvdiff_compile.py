@@ -7,7 +7,7 @@ import torch
 import torch._functorch.config
 from test_mvdiff_model import inputs, small_unet
 
-from mvdiff.compiling import compile_regions
+from mvdiff.training.compiling import compile_regions
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 

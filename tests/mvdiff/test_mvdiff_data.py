@@ -16,13 +16,14 @@ from common import config, data
 from common.data import Guarded, loader
 from common.files.npy import write_arrays
 import synth.mvdiff
-from mvdiff import agreement, train
+from mvdiff import train
 from mvdiff import dataset as dataset_module
 from mvdiff.augment import background_color, compose
-from mvdiff.cache import Cache, cache_settings, hash_content
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.draw import draw_object, to_uint8
 from mvdiff.eval import evaluate
+from mvdiff.formats import agreement
+from mvdiff.formats.cache import Cache, cache_settings, hash_content
 from mvdiff.model import sampler
 from mvdiff.nets.camera import VIEWS, camera_angles, normal_rotations, view_names
 from mvdiff.readers import fit_square, frame_object, list_objects, open_picture, read_input

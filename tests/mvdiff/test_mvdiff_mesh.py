@@ -13,10 +13,10 @@ from runs import ROOT, run, script
 
 from common.files import storage
 from mvdiff import infer
-from mvdiff.mesh import _fit, reconstruct
-from mvdiff.mesh._files import write_mesh
-from mvdiff.mesh._score import score
-from mvdiff.mesh._views import read_views
+from mvdiff.inference.mesh import _fit, reconstruct
+from mvdiff.inference.mesh._files import write_mesh
+from mvdiff.inference.mesh._score import score
+from mvdiff.inference.mesh._views import read_views
 from mvdiff.nets.camera import AZIMUTHS, VIEWS
 from mvdiff.readers import read_input
 
@@ -124,7 +124,7 @@ def test_the_included_model_gives_one_smooth_piece(tmp_path):
 
 ON_GPU = """
 import sys
-from mvdiff.mesh import _fit
+from mvdiff.inference.mesh import _fit
 from mvdiff.tools import mesh
 
 _fit.COARSE_STEPS, _fit.FINE_STEPS = 3, 2
@@ -299,7 +299,7 @@ def test_infer_refuses_a_model_with_other_cameras(tmp_path, monkeypatch):
 
 
 def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
-    monkeypatch.setattr("mvdiff.results.foreground", lambda images, _: images[:, 0] > 2)
+    monkeypatch.setattr("mvdiff.inference.results.foreground", lambda images, _: images[:, 0] > 2)
     shutil.copy(ROOT / "demo" / "object.png", tmp_path / "other.png")
     output = script(*INFER, tmp_path, "--mesh", "--image", tmp_path / "other.png", code=2)
     assert "2 meshes left out" in output and output.count("the mask is empty") == 2

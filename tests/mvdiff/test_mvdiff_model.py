@@ -17,8 +17,8 @@ from mvdiff.nets.camera import DOMAINS, camera_angles, camera_vectors
 from mvdiff.nets.clip import CLIPVision
 from mvdiff.nets.diffusion import Diffusion
 from mvdiff.nets.vae import AutoencoderKL
-from mvdiff.noise import draw, draw_step
 from mvdiff.tools import make_tiny
+from mvdiff.training.noise import draw, draw_step
 
 VIEWS = 2
 SMALL = {"block_out_channels": (16, 32, 32, 32), "layers_per_block": 1, "norm_num_groups": 8}

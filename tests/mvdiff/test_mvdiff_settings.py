@@ -155,8 +155,8 @@ def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monke
     options = {"val__objects": 1, "val__guidance": "[1.0,2.0]", "validate_every": 2}
     words = small(renders, tmp_path / "run", **options)
     with monkeypatch.context() as earlier:
-        earlier.setattr("mvdiff.settings.settings_of_run", lambda *_: {})
-        earlier.setattr("mvdiff.settings.validate_as_trained", lambda *_: None)
+        earlier.setattr("mvdiff.inference.settings.settings_of_run", lambda *_: {})
+        earlier.setattr("mvdiff.inference.settings.validate_as_trained", lambda *_: None)
         script(*words, "--max_steps=1")
     output = script(*words)
     assert sampling(f"{tmp_path / 'run'}:2") == (50, 2)

@@ -21,8 +21,8 @@ from mvdiff import eval as evaluation
 from mvdiff import infer, train, weights
 from mvdiff.loss import total_loss
 from mvdiff.model import UNet
-from mvdiff.noise import add_noise, draw_step, object_generators
 from mvdiff.tools import data as tools
+from mvdiff.training.noise import add_noise, draw_step, object_generators
 
 TINY = str(ROOT / "mvdiff" / "tiny")
 # fmt: off

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from mvdiff import eval as evaluation
 from mvdiff import loss, weights
 from mvdiff.dataset import MultiViewDataset
-from mvdiff.noise import noisy_batch
+from mvdiff.training.noise import noisy_batch
 
 SOURCE = '''
 from pathlib import Path

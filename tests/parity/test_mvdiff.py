@@ -25,8 +25,8 @@ from mvdiff.nets import camera, clip, vae
 from mvdiff.nets.attention import Transformer2D, TransformerBlock, over_domains
 from mvdiff.nets.blocks import Downsample, Embedding, ResnetBlock, Upsample
 from mvdiff.nets.diffusion import Diffusion, make_betas
-from mvdiff.noise import DROP_TYPES, add_noise, keep_conditions, shared_shape
 from mvdiff.readers import fit_square, frame_object, list_objects
+from mvdiff.training.noise import DROP_TYPES, add_noise, keep_conditions, shared_shape
 
 # ------------------------------------------------------------------------------ helpers
 

@@ -29,7 +29,7 @@ from pi3.nets.pose_block import PoseBlock, turn_by_place
 from pi3.nets.rope import rope_tables, rotate, token_positions
 from pi3.nets.segformer import SKY, SegFormer
 from pi3.train import DEFAULTS, beta1_at, rate_at
-from pi3.x.loss import total_loss as total_loss_x
+from pi3.training.pi3x_loss import total_loss as total_loss_x
 
 # {name of a loss in the cases: ours}
 LOSSES = {"local_pts_loss": "points", "normal_loss": "normals", "trans_loss": "translation"}

@@ -16,9 +16,9 @@ from scipy.spatial.transform import Rotation
 from common import config
 from common.scoring.benchmarks import read_protocols
 from pi3 import eval as evaluation
-from pi3 import metrics, protocol
+from pi3 import metrics
 from pi3.dataset import open_data
-from pi3.formats import eth3d, seven_scenes, tum
+from pi3.formats import eth3d, protocol, seven_scenes, tum
 from pi3.readers import open_reader
 from pi3.train import DEFAULTS
 

@@ -11,9 +11,10 @@ from test_pi3_train import NET
 
 from common import data
 from pi3 import eval as evaluation
-from pi3 import agreement, train
+from pi3 import train
 from pi3.dataset import Mixture, open_split, unpack
 from pi3.draw import draw_batch
+from pi3.formats import agreement
 from pi3.readers import find_reader, open_reader
 
 SOURCE = """
@@ -178,7 +179,7 @@ def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
         return original(out, batch, *arguments)
 
     original = train.total_loss
-    monkeypatch.setattr("pi3.x.loss.total_loss", total_loss)
+    monkeypatch.setattr("pi3.training.pi3x_loss.total_loss", total_loss)
     monkeypatch.setattr(evaluation, "total_loss", total_loss)
     monkeypatch.setattr(evaluation, "REFERENCE", 1)
     name = f"{home}/mine.py:labelled"

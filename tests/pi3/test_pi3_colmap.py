@@ -13,8 +13,8 @@ from videos import make_video
 
 from common.images import read_image, read_video, write_image
 from pi3 import infer
+from pi3.inference.results import world_normals
 from pi3.nets.geometry import inference_size, transform, unproject, window
-from pi3.results import world_normals
 from synth.pi3 import views
 
 SHELF = sorted((ROOT / "demo/shelf/color").iterdir())

@@ -10,8 +10,8 @@ from test_pi3_model import compare, gradients_of, tiny
 from torch._dynamo.testing import CompileCounter
 
 from pi3 import train
-from pi3.compiling import compile_regions
 from pi3.dataset import plan
+from pi3.training.compiling import compile_regions
 
 pytestmark = [pytest.mark.slow, pytest.mark.torch_from("2.14")]
 

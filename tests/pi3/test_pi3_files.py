@@ -21,8 +21,9 @@ from common.images import read_image, write_image
 from common.sets import folders
 from common.sets.co3d import SET_LIST, co3d_camera
 from common.weights import read_weights
-from pi3 import agreement, infer, train
+from pi3 import infer, train
 from pi3 import eval as evaluation
+from pi3.formats import agreement
 from pi3.model import Pi3
 from pi3.readers import CO3D, RGBDFolder, ScanNet
 from pi3.tools import captures, colmap

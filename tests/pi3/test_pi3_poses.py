@@ -13,16 +13,16 @@ from test_pi3_own import walk, write_colmap
 
 from common import data
 from common.images import write_image
-from pi3 import agreement
 from pi3.dataset import Mixture, unpack
+from pi3.formats import agreement
 from pi3.formats.folder import RGBDFolder, from_opencv
 from pi3.loss import total_loss
 from pi3.model import Pi3X
 from pi3.nets.geometry import make_poses, scale_poses
 from pi3.readers import open_reader
 from pi3.tools import colmap
-from pi3.x import conditions
-from pi3.x import loss as x_loss
+from pi3.training import pi3x_conditions
+from pi3.training import pi3x_loss as x_loss
 
 PAGE = section("fine-tuning", "pi3 with poses and no depth")
 FLIGHT = ("--scenes", "1", "--val_scenes", "0", "--frames", "8", "--size", "180x240")
@@ -143,7 +143,7 @@ def test_they_mix_with_depth_for_pi3x_too(posed, tmp_path_factory):
     rng = np.random.default_rng(0)
     shares = {"plain": 0, "depths": 1, "rays": 1, "poses": 1}
     samples = [Mixture(readers).sample(reader, 0, 2, (28, 28), rng) for reader in readers]
-    samples = [sample | conditions.draw(rng, sample, shares) for sample in samples]
+    samples = [sample | pi3x_conditions.draw(rng, sample, shares) for sample in samples]
     assert [sample["uses"]["depths"] for sample in samples] == [[False, False], [True, True]]
     sizes = {f"{part}_{key}": n for part in ("enc", "dec", "head") for key, n in SIZES.items()}
     model = Pi3X(16, 1, (16, 16, 16), **sizes, point_out=16, camera_dim=16, pos_img_size=28)
@@ -151,7 +151,7 @@ def test_they_mix_with_depth_for_pi3x_too(posed, tmp_path_factory):
     weights |= {f"given_{name}": 1.0 for name in ("depth", "translation", "rotation")}
     for chosen in (samples, samples[:1]):
         batch = data.stack(chosen)
-        batch = unpack(batch) | conditions.given(batch) | {"sky": batch["depth"] < 0}
+        batch = unpack(batch) | pi3x_conditions.given(batch) | {"sky": batch["depth"] < 0}
         losses = x_loss.total_loss(model(batch["images"], batch["conditions"]), batch, weights)
         losses["loss"].backward()
         assert all(

@@ -9,9 +9,10 @@ import torch
 from scipy.spatial.transform import Rotation
 from tqdm import tqdm
 
+from pi3.inference.refine import Cameras, Sights, derivatives, errors_of, fit, join_views, move
+from pi3.inference.refine import refine
 from pi3.metrics import relative_pose_errors
 from pi3.nets.geometry import transform, unproject
-from pi3.refine import Cameras, Sights, derivatives, errors_of, fit, join_views, move, refine
 from synth.pi3 import views
 
 

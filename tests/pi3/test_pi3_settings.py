@@ -14,11 +14,13 @@ from test_pi3_train import WIDTHS
 
 from common.files.mapped import read_metadata
 from common.weights import read_weights
-from pi3 import agreement, plain, preserve
+from pi3 import plain
+from pi3.formats import agreement
 from pi3.model import Pi3, Pi3X
 from pi3.readers import RGBDFolder
 from pi3.tools import convert
 from pi3.tools import data as tools
+from pi3.training import preserve
 from pi3.weights import load_model
 
 STORED = {"refine": True, "edge": "none"}

@@ -1,4 +1,4 @@
-"""stereo/compiling.py: few graphs, and the results of eager code."""
+"""stereo/training/compiling.py: few graphs, and the results of eager code."""
 
 import copy
 import logging
@@ -10,10 +10,10 @@ import torch
 import torch._dynamo
 import torch._functorch.config
 
-from stereo.compiling import compile_regions
 from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
 from stereo.train import parse
+from stereo.training.compiling import compile_regions
 
 pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings used here
 

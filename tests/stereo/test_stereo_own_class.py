@@ -10,9 +10,10 @@ from stereo_trees import put
 
 from common import data
 from common.images import read_image, write_image
-from stereo import augment, further, loss, model
+from stereo import augment, loss, model
 from stereo.dataset import AUGMENTATIONS, StereoDataset, StereoSet
 from stereo.eval import predictor
+from stereo.formats import extra_keys
 from stereo.readers import list_pairs, read_truth
 from stereo.weights import load_model
 
@@ -221,7 +222,7 @@ def test_what_the_other_camera_does_not_see_is_0():
     left = np.float32([[1, 1, 1, 1, 3, 3, 1, 1]])
     right = np.float32([[1, 3, 3, 1, 1, 1, 1, 1]])
     number = np.arange(1, 9)[None]
-    maps = further.exchange_views({"a": number, "right_b": number}, left, right)
+    maps = extra_keys.exchange_views({"a": number, "right_b": number}, left, right)
     assert maps["a"].tolist() == [[2, 5, 6, 0, 0, 7, 8, 0]]
     assert maps["right_b"].tolist() == [[0, 1, 0, 0, 2, 3, 6, 7]]
 

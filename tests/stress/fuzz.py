@@ -41,7 +41,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from common import config, images as files  # noqa: F401 - errors: late, it looks like exec
+from common import config, images as files
 from common.checkpoint import Checkpoints
 from common.runtime import errors  # noqa: F401 - errors: late, it looks like exec
 from common.weights import read_weights

@@ -1,0 +1,5 @@
+import sys
+
+from .formats import clips
+
+sys.modules[__name__] = clips

@@ -1,0 +1,5 @@
+import sys
+
+from .formats import held_out
+
+sys.modules[__name__] = held_out

@@ -1,0 +1,5 @@
+import sys
+
+from .inference import csv_tracks
+
+sys.modules[__name__] = csv_tracks

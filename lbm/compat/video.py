@@ -1,0 +1,5 @@
+import sys
+
+from .inference import video
+
+sys.modules[__name__] = video

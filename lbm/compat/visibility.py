@@ -1,0 +1,5 @@
+import sys
+
+from .training import visibility
+
+sys.modules[__name__] = visibility

@@ -1,0 +1,150 @@
+"""A whole clip before any augmentation, and how it is made of an item of the user's FILE.py:NAME.
+
+An item is a dict of arrays or tensors. T frames and N points may differ between items.
+
+    video          (T, H, W, 3) RGB in 0..255
+    tracks         (T, N, 2) x and y in pixels, with pixel centres at whole numbers; NaN: unknown
+    visible        (T, N) bool, or COCO's flags: 2 visible, 1 hidden, 0 unknown
+    valid_mask     optional, (T, N) bool: False where neither position nor visibility counts
+    known          optional, (T, N) bool: False where the visibility is unknown
+    pixel_center   optional, 0.5 if pixel centres are at halves, as in Kubric's files
+
+Further arrays (N, ...) and (T, N, ...) follow the choice of points and frames. Anything else is
+passed on as it is; with other arrays, a sample also gets the `frame_numbers` that it shows.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from common.data import Loose
+from common.sets.item import Form, Item
+from common.sets.user_set import UserSet
+
+from ..readers import with_places
+
+_Axes = tuple[str, ...]
+_PER_FRAME: _Axes = ("T",)
+_PER_POINT: _Axes = ("N",)
+_PER_FRAME_AND_POINT: _Axes = ("T", "N")
+_RESERVED = ("queries", "valid", "train_visibility")  # the batch's own keys
+_OFTEN_MISNAMED = ("valid_mask", "pixel_center")
+
+
+class Clip(NamedTuple):
+    """P points in T frames."""
+
+    where: str | Path  # for messages
+    coords: np.ndarray  # (P, T, 2) float32 pixels (x, y), with pixel centres at halves
+    hidden: np.ndarray  # (P, T) bool
+    known: np.ndarray  # (P, T) bool: whether `hidden` is known
+    frames: Callable[[int, int], np.ndarray]  # (first, count) -> up to (count, H, W, C) uint8
+    further: Mapping[str, tuple[_Axes, Any]] = {}  # by key: its leading axes and its value
+
+    def select(self, frames: slice, points: np.ndarray, padding: int = 0) -> dict[str, Any]:
+        """The further keys for these frames and points, which `padding` zeros follow."""
+        selected = {}
+        for key, (axes, value) in self.further.items():
+            if "T" in axes:
+                value = value[frames]
+            if "N" in axes:
+                axis = axes.index("N")
+                widths = [(0, 0)] * value.ndim
+                widths[axis] = (0, padding)
+                value = np.pad(value.take(points, axis), widths)
+            selected[key] = value
+        return selected
+
+
+class ClassClips:
+    """The clips of FILE.py:NAME. A few are read at once, so that mistakes show before any work.
+
+    channels: of a frame; 4 where the network has a further input.
+    """
+
+    def __init__(self, path: str | Path, channels: int = 3) -> None:
+        self.items = UserSet(path)
+        self.names = self.items.names
+        self.channels = channels
+        self._axes: dict[str, _Axes] = {}  # of the further keys
+
+        # A (3, 3) matrix looks like a row for each point in a clip of 3: most clips decide
+        seen: dict[str, Counter[_Axes]] = {}
+        for further in self.items.probe(lambda i: self.open(str(i)).further, _OFTEN_MISNAMED):
+            for key, (axes, _) in further.items():
+                seen.setdefault(key, Counter())[axes] += 1
+        self._axes = {key: counts.most_common(1)[0][0] for key, counts in seen.items()}
+        if any(len(counts) > 1 for counts in seen.values()):
+            self.items.probe(lambda index: self.open(str(index)).where)
+
+    def where(self, name: str) -> str:
+        return self.items.where(int(name))
+
+    def open(self, name: str) -> Clip:
+        """ValueError names the class, the index and the key of a mistake."""
+        item = self.items.item(int(name))
+        video = item.image("video", ("T",), self.channels)
+        tracks = item.array("tracks", ("T", "N", 2), np.float32)
+        visible, known = with_places(tracks, *_flags_of(item))
+        places = tracks[visible]
+        if places.size and np.abs(places).max() <= 1 and (places % 1).any():
+            raise item.mistake("tracks", "has fractions of the width and height", "pixels")
+        center = item.value("pixel_center", 0)
+        if not isinstance(center, int | float) or center not in (0, 0.5):
+            raise item.mistake("pixel_center", f"is {center}", "0 or 0.5")
+        tracks = np.where(np.isfinite(tracks), tracks, 0) + np.float32(0.5 - center)
+
+        def frames(first: int, count: int) -> np.ndarray:
+            return video[first : first + count]
+
+        further = self._further_of(item)
+        return Clip(item.where, tracks.swapaxes(0, 1), ~visible.T, known.T, frames, further)
+
+    def _further_of(self, item: Item) -> dict[str, tuple[_Axes, Any]]:
+        following, others = item.further(_RESERVED, [_PER_FRAME_AND_POINT, _PER_POINT])
+        forms = item.forms or {}
+        further: dict[str, tuple[_Axes, Any]] = {}
+        for key, value in (following | others).items():
+            found = tuple(size for size in forms[key].shape if isinstance(size, str))
+            axes = self._axes.get(key, found)
+            lengths = tuple(item.sizes[size] for size in axes)
+            if axes and forms[key].dtype is None:
+                raise item.mistake(key, "is no array of numbers", "one, as in other clips")
+            if axes and value.shape[: len(axes)] != lengths:
+                expected = f"one that begins with ({', '.join(axes)}) = {lengths} as in 'tracks'"
+                raise item.mistake(key, f"has the shape {value.shape}", expected)
+            if key in following and not axes:
+                value = value.view(Loose)
+            further[key] = axes, value
+        has_arrays = any(isinstance(it, Loose) and it.ndim for _, it in further.values())
+        if has_arrays and item.add("frame_numbers", Form(_PER_FRAME, np.dtype(np.int64))):
+            further["frame_numbers"] = _PER_FRAME, np.arange(item.sizes["T"], dtype=np.int64)
+        if item.path != item.where:
+            further["path"] = (), item.path
+        return further
+
+
+def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
+    """Visible and known, both (T, N) bool."""
+    flags = item.array("visible", ("T", "N"), np.float32)
+    if not np.isin(flags, (0, 1, 2)).all():
+        expected = "flags, such as likelihood > 0.6"
+        raise item.mistake("visible", "has other values than 0, 1 and 2", expected)
+    visible = flags == 1
+    known = np.ones(flags.shape, bool)
+    if flags.max() == 2:
+        visible = flags == 2
+        known = flags > 0
+    if "known" in item:
+        known = item.array("known", ("T", "N"), bool)
+    if "valid" in item:
+        expected = "'valid_mask' or 'known' (T, N) for where the labels count, or another name"
+        raise item.mistake("valid", "is a name that the batch uses itself", expected)
+    valid = item.shared("valid_mask", ("T", "N"))
+    if valid is not None:
+        visible &= valid
+        known &= valid
+    return visible, known

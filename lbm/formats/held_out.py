@@ -1,0 +1,135 @@
+"""The videos that are scored: a TAP-Vid set, or whole clips in a form that training reads, which is
+a folder of Kubric sequences or FILE.py:NAME.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from common import dist
+from common.files import storage
+from common.files.disk import tell_once
+from common.sets.opened import Opened, RunData
+from common.sets.user_set import is_class
+
+from ..dataset import KubricDataset, clips_of, reference_source
+from ..readers import FILES, find_files, list_videos, make_sample, resize_video
+from ..readers import sample_first, sample_strided, tapvid_share
+from .clips import Clip
+
+_Samples = Iterator[tuple[str, dict[str, Any]]]
+
+
+class _OpenRoot(str):
+    """The root of a set with its clips, which `open_clips` then does not open again. It remains a
+    path, as all functions that score take one.
+    """
+
+    clips: KubricDataset | None
+
+
+def open_held_out(cfg: Any, root: str | None = None) -> str | None:
+    """The videos of `val.root`, or of another root in that layout, opened; None without any."""
+    if not (root or cfg.val.root):
+        return None
+    opened = _OpenRoot(root or cfg.val.root)
+    try:
+        opened.clips = open_clips(str(opened), cfg.val.dataset, cfg.model.in_channels)
+    except FileNotFoundError as error:
+        remedy = "correct val.keep" if root else "correct val.root, or set it to null"
+        raise FileNotFoundError(f"{error}; {remedy}") from error
+    return opened
+
+
+def with_held_out(sets: RunData, held_out: str | None) -> RunData:
+    """Add the videos to score to the record of a run's data."""
+    system, options, root_of = reference_source()
+
+    def open_reference(folder: Path, generated: bool) -> str | None:
+        return open_held_out(sets.cfg, root_of(folder, generated))
+
+    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), (system, options, open_reference))
+    return sets
+
+
+def _scored_sets(cfg: Any, root: str) -> list[Opened]:
+    names = partial(video_names, root, cfg.val.dataset)
+    return [Opened("val.root", open_clips(root, cfg.val.dataset), names, names)]
+
+
+def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
+    """The clips that `root` names; None for a TAP-Vid set. An error if it is neither."""
+    if isinstance(root, _OpenRoot):
+        return root.clips
+    if dataset not in FILES:
+        raise ValueError(f"eval_dataset is '{dataset}', it must be one of {', '.join(FILES)}")
+    if is_class(root):
+        return KubricDataset(root, channels=channels)
+    if channels != 3:
+        remedy = "name a class as FILE.py:NAME; val.keep=off scores no generated clips"
+        raise ValueError(f"{root}: its videos are RGB, but in_channels is {channels}: {remedy}")
+    try:
+        find_files(root, dataset)
+    except FileNotFoundError:
+        with suppress(OSError, ValueError):
+            return KubricDataset(root)
+        raise
+    return None
+
+
+def video_names(root: str, dataset: str) -> Sequence[str]:
+    """The names of a set's videos. All ranks call this alike."""
+    clips = open_clips(root, dataset)
+    return list(chain(*list_videos(root, dataset))) if clips is None else clips.names
+
+
+def rank_share(
+    root: str, dataset: str, query_mode: str, limit: int | None, channels: int = 3
+) -> tuple[int, _Samples]:
+    """The number of this rank's first video, and its (name, sample) of the first `limit` videos.
+    Samples are those of `readers.tapvid`, with a class's further keys. All ranks call this alike.
+    """
+    rank, world = dist.rank(), dist.world_size()
+    clips = open_clips(root, dataset, channels)
+    if clips is None:
+        return tapvid_share(root, dataset, query_mode, rank, world, limit)
+    count = min(limit or len(clips), len(clips))
+    numbers = range(count * rank // world, count * (rank + 1) // world)
+    return numbers.start, _read(clips, numbers, query_mode, channels)
+
+
+def wait_for(root: str) -> None:
+    """Wait a while for files that have disappeared, see `storage.wait_for`."""
+    if not is_class(root):
+        storage.wait_for(root)
+
+
+def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int) -> _Samples:
+    clips = clips_of(dataset)
+    for number in numbers:
+        name = dataset.names[number]
+        try:
+            sample = _sample_of(clips.open(name), query_mode, channels)
+        except (OSError, ValueError) as error:  # a training must not end at a validation
+            tell_once(f"WARNING: clip {name} is not scored: {error}")
+            continue
+        yield name, sample
+
+
+def _sample_of(clip: Clip, query_mode: str, channels: int) -> dict[str, Any]:
+    """A clip as if `tools/data.py convert` had put it into a TAP-Vid file."""
+    video: Any = clip.frames(0, clip.coords.shape[1])[..., :channels]
+    points = (clip.coords / video.shape[2:0:-1]).astype(np.float32)
+    element = {"video": video, "points": points, "occluded": clip.hidden, "known": clip.known}
+    sample = make_sample(element, query_mode)
+    if video.shape[-1] == 4:  # it has only resized the colours
+        fourth = resize_video(video[..., 3])[..., :1]
+        sample["video"] = np.concatenate([sample["video"], fourth], -1)
+    choose = sample_first if query_mode == "first" else sample_strided
+    queried, _ = choose(points, clip.hidden)
+    return sample | clip.select(slice(None), queried)

@@ -1,0 +1,245 @@
+"""The files that infer.py writes."""
+
+from argparse import Namespace
+from collections.abc import Iterable
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+
+import cv2
+import numpy as np
+from torch import Tensor
+
+from common.draw import sheet
+from common.files.disk import blame
+from common.files.faults import in_one_line
+from common.files.outputs import Item, Outputs, unstaged
+from common.files.video import Mp4Writer
+from common.images import write_image
+from common.inference import progress
+from common.runtime.io_threads import ahead, in_threads
+
+from ..draw import Drawing, colours
+from .csv_tracks import write_csv
+from .pseudo_labels import write_labels
+from .video import Video
+
+_SHOWN = 6  # frames in tracks.png
+_UNSURE = 0.5  # uncertainty from which a point is drawn as hidden
+_UNFINISHED = Item("unfinished", ["tracks_unfinished.npz"])  # beside a finished tracks.npz
+
+_Tracked = tuple[np.ndarray, np.ndarray, np.ndarray]  # a frame, points (N, 2), visibility (N,)
+
+
+class Results:
+    """The files in --out and --labels. Refuses at once what is in the way, or does not fit.
+    origin: a digest of what the tracks are computed from.
+    """
+
+    def __init__(
+        self, args: Namespace, video: Video, queries: np.ndarray, origin: str = ""
+    ) -> None:
+        self.args = args
+        self.video = video
+        self.queries = queries
+        inputs = [*video.files(), args.points, args.onnx, args.config]
+        self.outputs = Outputs(args.out, "lbm/infer.py", inputs, args.overwrite)
+        files = ["tracks.npz", "tracks.png"]
+        files += ["tracks.mp4"] * (not args.no_video) + ["tracks.csv"] * args.csv
+        origins = dict.fromkeys(["tracks.csv", "tracks.mp4"], origin) if origin else {}
+        self.item = Item("tracks", files, (), partial(_unrecorded, args.out), origins=origins)
+        self.outputs.check([self.item, _UNFINISHED])
+        self._staging = ExitStack()  # stays open from `draw_tracked` to `write`
+        self.is_drawn = False  # by `draw_tracked`
+        if args.labels:
+            self.labels = Outputs(args.labels, "lbm/infer.py", inputs, args.overwrite, "--labels")
+            self.clip = _labels_item(video)
+            self.labels.check([self.clip])
+
+        rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
+        table = 22 * rows * args.csv  # the shortest row; the other files are compressed
+        film = 0.05 * video.length * np.prod(video.size) * (not args.no_video)
+        remedy = "leave out --csv, add --no_video"
+        self.outputs.check_space([self.item], table, 2 * table + 10 * rows + film, remedy)
+        if args.no_video:  # then the video is not read again
+            video.kept = dict.fromkeys(_shown(video.length))
+
+    def draw_tracked(self, tracked: Iterable[tuple[np.ndarray, dict[str, Tensor]]]) -> None:
+        """Write tracks.mp4 and tracks.png while `track_frames` runs."""
+
+        def fetch(step: tuple[int, tuple[np.ndarray, dict[str, Tensor]]]) -> _Tracked:
+            t, (frame, out) = step  # only this thread waits for the GPU
+            found = {name: value[0].cpu().float().numpy() for name, value in out.items()}
+            started = self.queries[:, 0] <= t
+            points = np.where(started[:, None], found["points"], np.nan)
+            is_sure = (found["visible"] > 0) & (found["uncertainty"] < _UNSURE)
+            return frame, points, started & is_sure
+
+        with ExitStack() as stack:
+            self._stage = stack.enter_context(self.outputs.staging(self.item))
+            frames = in_threads(fetch, enumerate(tracked))
+            _draw_all(self._stage, self.video, frames, self.video.length, self.queries)
+            self._staging = stack.pop_all()
+        self.is_drawn = True
+
+    def write(self, found: dict[str, np.ndarray]) -> None:
+        """Write all that is asked for. found: the result of `track`."""
+        tracks, visible, uncertainty = found.values()
+        share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
+        points = f"{len(self.queries)} points"
+        print(f"{points} tracked through {len(tracks)} frames; {share:.0%} visible")
+        try:
+            with self._staging as stack:
+                if not self.is_drawn:
+                    self._stage = stack.enter_context(self.outputs.staging(self.item))
+                self._refuse_new_damage()
+                lines = self._write_files(self._stage, found)
+        except BaseException:
+            self._rescue(found)
+            raise
+        self.outputs.remove(_UNFINISHED)
+        print(unstaged("\n".join(lines)))
+
+    def write_unfinished(self, found: dict[str, np.ndarray]) -> None:
+        """Save the frames that were tracked before an interruption."""
+        count = len(found["tracks"])
+        if count:
+            print(f"stopped after {count} of {self.video.length} frames: saving their tracks")
+            self._rescue(found | {"unfinished": np.array(True)})
+
+    def _rescue(self, found: dict[str, np.ndarray]) -> None:
+        """Write the tracks alone; under another name if tracks.npz is a finished result."""
+        item = self.item if self._finished_frames() is None else _UNFINISHED
+        with self.outputs.staging(item) as stage:
+            line = self._write_arrays(stage / item.files[0], found)
+        print(unstaged(line), flush=True)
+
+    def _finished_frames(self) -> set[str] | None:
+        """The images that an earlier, finished tracks.npz has read; None if there is none."""
+        path = self.args.out / "tracks.npz"
+        with suppress(OSError, ValueError), blame(path), np.load(path) as arrays:
+            if "unfinished" not in arrays:
+                return set(arrays.get("frames", ())) - set(arrays.get("damaged", ()))
+        return None
+
+    def _refuse_new_damage(self) -> None:
+        tracked = self._finished_frames() or ()
+        faults = [fault for name, fault in self.video.damaged.items() if name in tracked]
+        if faults and not self.args.overwrite:
+            remedy = "repair it, or accept the frame before it with --overwrite"
+            raise ValueError(f"{in_one_line(faults)}: {remedy}")
+
+    def _write_files(self, out: Path, found: dict[str, np.ndarray]) -> list[str]:
+        """Returns the lines about them."""
+        args, video = self.args, self.video
+        tracks, visible, uncertainty = found.values()
+        lines = [self._write_arrays(out / "tracks.npz", found)]
+        if args.csv:
+            times = np.array(video.times[: len(tracks)]) if video.reader else None
+            write_csv(out / "tracks.csv", tracks, visible, times)
+            columns = "frame, point, x, y, visible" + (", time" if video.reader else "")
+            lines.append(f"{out / 'tracks.csv'}: {columns}")
+        is_sure = visible & (uncertainty < _UNSURE)
+        if args.no_video:
+            _draw_kept(out, video, tracks, is_sure, self.queries)
+        elif not self.is_drawn:
+            draw(out, video, tracks, is_sure, self.queries)
+        image = out / "tracks.png"
+        lines.append(str(image) if args.no_video else f"{out / 'tracks.mp4'}, {image}")
+        if args.labels:
+            with self.labels.staging(self.clip) as stage:
+                frames = progress(ahead(video), "labels", len(tracks), "frame")
+                lines.append(write_labels(stage / self.clip.name, frames, found))
+        return lines
+
+    def _write_arrays(self, path: Path, found: dict[str, np.ndarray]) -> str:
+        video, count = self.video, len(found["tracks"])
+        arrays: dict = found | {"queries": self.queries, "fps": video.fps, "pixel_center": 0.5}
+        if video.reader:
+            arrays["times"] = np.array(video.times[:count])
+            arrays["pixel_aspect"] = video.reader.pixel_aspect
+        else:
+            arrays["frames"] = np.array(video.names)[:count]
+        if video.damaged:
+            arrays["damaged"] = np.array(list(video.damaged))
+        np.savez_compressed(path, **arrays)
+        content = "visible (T, N), uncertainty (T, N), queries (N, 3) frame, x, y"
+        return f"{path}: tracks (T, N, 2) px, {content}"
+
+
+def draw(
+    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+) -> None:
+    """Write the frames with the tracks drawn on them as a video, and six of them as an image."""
+    frames = zip(ahead(video), tracks, visible, strict=False)
+    _draw_all(out, video, progress(frames, "draw", len(tracks), "frame"), len(tracks), queries)
+
+
+def _draw_all(
+    out: Path, video: Video, frames: Iterable[_Tracked], length: int, queries: np.ndarray
+) -> None:
+    """`draw` for about `length` frames. One thread draws, and another encodes."""
+    drawing = Drawing(video.display_size, colours(queries[:, 2]))
+    wanted = _shown(length)
+
+    def encode(frame: tuple[int, np.ndarray]) -> tuple[int, np.ndarray]:
+        t, image = frame
+        writer.write(image, video.times[t] if video.reader else None)
+        return frame
+
+    with (
+        Mp4Writer(out / "tracks.mp4", video.display_size, video.fps) as writer,
+        closing(in_threads(lambda frame: _draw_frame(drawing, video, *frame), frames)) as drawn,
+        closing(in_threads(encode, enumerate(drawn))) as encoded,
+    ):
+        shown = {_title(video, t): image for t, image in encoded if t in wanted}
+    write_image(out / "tracks.png", sheet(shown, columns=3))
+
+
+def _draw_kept(
+    out: Path, video: Video, tracks: np.ndarray, visible: np.ndarray, queries: np.ndarray
+) -> None:
+    """Write tracks.png of the frames that the video has kept, without trails."""
+    shown = {}
+    for t, frame in video.kept.items():
+        if frame is not None:
+            drawing = Drawing(video.display_size, colours(queries[:, 2]))
+            shown[_title(video, t)] = _draw_frame(drawing, video, frame, tracks[t], visible[t])
+    write_image(out / "tracks.png", sheet(shown, columns=3))
+
+
+def _draw_frame(
+    drawing: Drawing, video: Video, frame: np.ndarray, tracks: np.ndarray, visible: np.ndarray
+) -> np.ndarray:
+    """A frame as a player shows it, with its points."""
+    size = video.display_size
+    if size != video.size:
+        frame = cv2.resize(frame, size[::-1], interpolation=cv2.INTER_CUBIC)
+    stretch = np.divide(size, video.size, dtype=np.float32)[::-1]
+    return drawing.next(frame, tracks * stretch, visible)
+
+
+def _shown(length: int) -> list[int]:
+    return np.linspace(0, length - 1, min(_SHOWN, length)).astype(int).tolist()
+
+
+def _title(video: Video, number: int) -> str:
+    return video.names[number] if video.names else f"frame {number}"
+
+
+def _labels_item(video: Video) -> Item:
+    name = video.path.resolve().stem
+    frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
+    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path)
+
+
+def _unrecorded(out: Path) -> list[str]:
+    """The results of a version without records. Labels have no queries and no uncertainty."""
+    with blame(out), np.load(out / "tracks.npz") as arrays:
+        if not {"queries", "uncertainty"} <= set(arrays):
+            return []
+    files = ["tracks.npz", "tracks.mp4", "tracks.png"]
+    if (out / "tracks.csv").exists():
+        with open(out / "tracks.csv", "rb") as table:
+            files += ["tracks.csv"] * table.readline().startswith(b"frame,point,x,y,visible")
+    return files

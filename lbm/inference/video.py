@@ -1,0 +1,107 @@
+"""The input of infer.py: a video file or a folder of frames, read forwards or backwards."""
+
+from collections.abc import Iterator
+from functools import cached_property
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+
+from common.files.images import IMAGES, read_visible
+from common.files.photographs import list_photographs
+from common.files.video import VideoReader
+
+from .reversed_video import read_backwards
+
+
+class Video:
+    """The frames (H, W, 3) uint8 RGB of a video file or of a folder of images, read one at a
+    time. An image that cannot be read is replaced by the one before it. but: a file to leave out.
+    """
+
+    def __init__(self, path: Path, limit: int | None = None, but: Path | None = None) -> None:
+        self.path = path
+        self.limit = limit
+        self.fps = 25.0  # frames per second
+        self.names: list[str] | None = None  # of the images
+        self.reader: VideoReader | None = None  # of a video file
+        self.times: list[float] = []  # in seconds, of the frames of a file that have been read
+        self.damaged: dict[str, str] = {}  # names, and why
+        self.kept: dict[int, np.ndarray | None] = {}  # the frames of these numbers, once read
+        if path.is_dir():
+            self.names = [file.name for file in list_photographs(path) if file != but][:limit]
+            if not self.names:
+                raise ValueError(f"{path}: no image in it, of {', '.join(IMAGES)}")
+        elif path.is_file():
+            self.reader = VideoReader(path)
+            self.fps = self.reader.fps
+        else:
+            raise FileNotFoundError(f"{path}: no such video file or folder of frames")
+        # Height and width; as a player shows them, which differs if the pixels are not square
+        self.size = self.reader.size if self.reader else next(iter(self)).shape[:2]
+        self.display_size = self.reader.display_size if self.reader else self.size
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        for number, frame in enumerate(self._read()):
+            if number in self.kept:
+                self.kept[number] = frame
+            yield frame
+
+    def _read(self) -> Iterator[np.ndarray]:
+        if self.reader:
+            for number, time, image in islice(self.reader.frames(), self.limit):
+                if number == len(self.times):
+                    self.times.append(time)
+                yield image
+            return
+        last = None
+        for name in self.names or ():
+            try:
+                frame, _ = read_visible(self.path / name)
+            except (OSError, ValueError) as error:
+                if last is None:
+                    raise
+                self.damaged[name] = str(error)
+                frame = last
+            if last is not None and frame.shape != last.shape:
+                size = f"{last.shape[1]}x{last.shape[0]}"
+                raise ValueError(f"{self.path / name}: the frames before have another size, {size}")
+            yield (last := frame)
+
+    @cached_property
+    def length(self) -> int:
+        """The number of frames, without decoding them. A damaged file has fewer."""
+        count = self.reader.count() if self.reader else len(self.names or ())
+        return min(count, self.limit or count)
+
+    def files(self) -> list[Path]:
+        return [self.path / name for name in self.names] if self.names else [self.path]
+
+    def has_frame(self, number: int) -> bool:
+        """Whether the video is so long. A file that does not say is decoded up to there."""
+        if self.reader is None:
+            return number < len(self.names or ())
+        if self.limit is not None and number >= self.limit:
+            return False
+        if self.reader.length is not None:
+            return number < self.reader.length
+        return next(self.reader.frames([number]), None) is not None
+
+
+class Backwards:
+    """The first `length` frames of a `Video` that has been read before, the last one first."""
+
+    def __init__(self, video: Video, length: int) -> None:
+        self.video = video
+        self.length = length
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        video = self.video
+        if video.reader:
+            yield from read_backwards(video.reader, self.length)
+            return
+        names = video.names or []
+        for number in reversed(range(self.length)):
+            while names[number] in video.damaged:
+                number -= 1
+            yield read_visible(video.path / names[number])[0]

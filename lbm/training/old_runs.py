@@ -1,0 +1,63 @@
+"""What runs of earlier versions need to resume with the same command."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+from common import config
+from common.log import Logger
+from common.resume.saved import Saved
+from common.zoo.find import find_checkpoint
+
+from ..weights import RESNET_WIDTH
+
+
+def workspace(name: str, default: str) -> str:
+    """The workspace; lbm_run for runs from when that was the default; never the source folder."""
+    source = Path(__file__).parents[1]
+    if Path(name).resolve() == source and not (source / "checkpoint").is_dir():
+        if os.environ.get("RANK", "0") == "0":
+            print(f"the run goes to {default}, as {name} holds the source code", flush=True)
+        return default
+    before = Path("lbm_run")
+    if name == default and not Path(name).exists() and (before / "checkpoint").is_dir():
+        return str(before)
+    return name
+
+
+def resizes(cfg: Any) -> bool:
+    """`data.resize` if the config leaves it open: false for runs of the first version only."""
+    if cfg.data.resize is not None:
+        return cfg.data.resize
+    found = find_checkpoint(cfg.checkpoint or "none") or find_checkpoint(cfg.workspace)
+    if cfg.checkpoint in (None, "none") or not found:
+        return True
+    path = found[0].with_name("config.yaml")  # no checkpoint has been loaded yet
+    if not path.exists():
+        return True
+    return config.read(path).get("data", {"resize": False}).get("resize", True)
+
+
+def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
+    """Where a resumed run began with a random ResNet-18, as was the default up to 6f41629, spell
+    that out in `cfg`, so that the run's config.yaml still describes it.
+    """
+    if not (saved and saved.folder and saved.resumes):
+        return
+    stored = saved.record.options
+    if cfg.init or cfg.resnet18 or cfg.allow_random_backbone or not stored:
+        return
+    has_shape = (cfg.model.backbone_dim or cfg.model.embed_dim) == RESNET_WIDTH
+    from_nothing = saved.record.checkpoint in ("latest", "none")
+    had_weights = stored.get("init") or stored.get("resnet18") or not from_nothing
+    if has_shape and not had_weights and stored.get("allow_random_backbone", True):
+        cfg.allow_random_backbone = True
+        log.text("this run began with a random ResNet-18; a new run would start from ImageNet")
+
+
+def keep_batch_statistics(cfg: config.Config, saved: Saved | None) -> None:
+    """Up to 0.9, batch norms used each batch's statistics with `lora` too. Such runs go on so."""
+    if not (cfg.lora and saved and saved.folder and saved.resumes):
+        return
+    if cfg.bn is None and "bn" not in cfg.typed:
+        cfg.bn = saved.record.options.get("bn", "train")

@@ -1,0 +1,90 @@
+"""The option `train_visibility`.
+
+null: fine-tuning balances each clip's labels, see `loss.with_balanced_visibility`. true: the
+published loss. false: the clips do not train the head that predicts visibility and uncertainty.
+Leaving out the visibility's loss alone would not do, as the two outputs share all layers.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from common.config import Config
+from common.log import Logger
+from common.resume.saved import Saved
+from common.state import TrainState
+
+from ..dataset import KubricDataset, clips_of
+
+_Read = Callable[..., dict[str, Any]]
+
+
+def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
+    """`train_visibility`. A resumed run goes on as it began."""
+    if cfg.validation or not (saved and saved.folder and saved.resumes):
+        return cfg.train_visibility
+    began_with = saved.record.options.get("train_visibility")
+    if cfg.train_visibility is None and began_with is False:
+        log.text("train_visibility stays false, as in the run so far")
+        return False
+    is_published_loss = began_with is None and not saved.record.protected
+    if cfg.train_visibility and is_published_loss and "train_visibility" not in cfg.typed:
+        return None  # base.yaml had no such key up to 0.10
+    return cfg.train_visibility
+
+
+def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
+    """For `Run.protected`: the visibility, if a new run starts from weights."""
+    is_fine_tuning = not saved.resumes if saved else cfg.init
+    return ["visibility"] if is_fine_tuning and cfg.train_visibility is None else []
+
+
+def describe(state: TrainState) -> None:
+    if "visibility" in state.protected:
+        state.log.text("rare hidden points get more weight; train_visibility=true turns that off")
+
+
+def untrained(read: _Read) -> _Read:
+    """`read`, of whose samples only the replayed ones train visibility and uncertainty."""
+
+    def read_marked(*arguments: Any) -> dict[str, Any]:
+        sample = read(*arguments)
+        return sample | {"train_visibility": np.bool_(sample.get("set") == "replay")}
+
+    return read_marked
+
+
+# ------------------------------------------------------------------------------ released names
+
+_PROBED = 16  # clips in which a hidden point is looked for
+
+
+def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> None:
+    """For copies of 0.10's train.py, whose step cannot balance the labels of a clip."""
+    cfg.train_visibility = is_trained(cfg, saved, log)
+    is_open = outputs_to_protect(cfg, saved) and not cfg.validation
+    if is_open and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
+        cfg.train_visibility = False
+        log.text(
+            f"no point is marked as hidden in {min(len(dataset.names), _PROBED)} clips of"
+            f" {cfg.data.root}, so these data do not train visibility and uncertainty;"
+            " train_visibility=true does"
+        )
+
+
+def _lacks_hidden(dataset: KubricDataset) -> bool:
+    """Whether clips from all over a set have no point that is inside the frame, but hidden."""
+    count = len(dataset.names)
+    has_read = False
+    for number in np.linspace(0, count - 1, min(count, _PROBED)).astype(int).tolist():
+        with suppress(OSError, ValueError):  # the training names a clip that cannot be read
+            clip = clips_of(dataset).open(str(dataset.names[number]))
+            places = clip.coords[clip.hidden & clip.known]
+            if len(places):
+                size = clip.frames(0, 1).shape[2:0:-1]
+                if ((places >= 0) & (places < size)).all(-1).any():
+                    return False
+            has_read = True
+    return has_read

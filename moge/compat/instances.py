@@ -1,0 +1,5 @@
+import sys
+
+from .formats import instances
+
+sys.modules[__name__] = instances

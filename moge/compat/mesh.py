@@ -1,0 +1,5 @@
+import sys
+
+from .inference import mesh
+
+sys.modules[__name__] = mesh

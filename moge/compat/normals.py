@@ -1,0 +1,5 @@
+import sys
+
+from .formats import normals
+
+sys.modules[__name__] = normals

@@ -1,0 +1,215 @@
+"""Where instances come from: folders (readers.py), or a user's class, named as FILE.py:NAME.
+
+Training, evaluation and the data check open either with `open_instances`. An item of a class has
+
+    image          (H, W, 3) RGB in 0..255
+    depth          (H, W) z depth; 0, negative or NaN where unknown, infinite for sky
+    intrinsics     (3, 3) in pixels, whose centres are whole numbers
+and may have
+    is_metric      True: the depth is in metres; or "metric", as in meta.json, or "in_metres"
+    valid_mask     (H, W) bool: where the depth counts; or "valid"
+    sky            (H, W) bool: where it is infinite
+    normal         (H, W, 3) in the camera's axes; like normal.png, it is only read by the check
+    segmentation   (H, W) ids, for evaluation, with "labels", {name: id}; otherwise a further key
+
+Further keys reach the sample: arrays (H, W, ...) follow the image, and all else stays as it is.
+For vectors and maps of other sizes, samples also get `view_warp` and `view_rotation`.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from inspect import signature
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from common.files import storage
+from common.files.cameras import normalised
+from common.files.disk import safe_join, tell_once
+from common.files.packed import address_of
+from common.sets.consistency import WIDEST, field_of_view
+from common.sets.item import Form, Item
+from common.sets.user_set import UserSet, is_class
+
+from ..readers import read_index, read_instance, read_meta, read_normal
+
+# Of the samples of training and evaluation, and of what the losses are given
+OWN_KEYS = frozenset(
+    "image depth intrinsics normal points valid focal depth_mask depth_mask_fin depth_mask_inf"
+    " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
+    " position bad".split()
+)
+_OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
+_USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # which our configs name
+_ORIGINAL = (read_index, read_instance, read_meta, read_normal)
+
+
+class FolderInstances:
+    """The instance folders below a root. depth: the name of their depth maps.
+
+    readers: `read_instance` and its siblings as the calling module has them. A user may have
+    replaced them there, or here.
+    """
+
+    def __init__(self, root: str | Path, depth: str = "depth.png", **readers: Callable) -> None:
+        self._replaced = {name: read for name, read in readers.items() if read not in _ORIGINAL}
+        self.root = root
+        self.depth = depth
+        self.name = Path(root).name
+        self.location: str | Path | None = root  # to wait for, if it is briefly missing
+        self.user_set: UserSet | None = None
+
+    def names(self, index: str = ".index.txt") -> Sequence[str]:
+        return self._replaced.get("read_index", read_index)(self.root, index)
+
+    def where(self, name: str) -> str:
+        """What messages call an instance."""
+        return address_of(Path(self.root) / name)
+
+    def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
+        """See `read_instance`. normal: with its "normal", if it has one."""
+        folder = safe_join(self.root, name)
+        read: Callable = self._replaced.get("read_instance", read_instance)
+        if "read_instance" in self._replaced and not (segmentation or _needs_three(read)):
+            instance = read(folder, self.depth)  # enough for training
+        else:
+            instance = read(folder, self.depth, segmentation)
+        if normal and storage.is_file(folder / "normal.png"):
+            read = self._replaced.get("read_normal", read_normal)
+            instance["normal"] = read(folder / "normal.png")
+        return instance
+
+    def meta(self, name: str) -> dict[str, Any]:
+        """At least the "intrinsics" of an instance, and "metric" if it has that."""
+        return self._replaced.get("read_meta", read_meta)(safe_join(self.root, name) / "meta.json")
+
+
+def _needs_three(read: Callable) -> bool:
+    try:
+        signature(read).bind("folder", "depth")
+    except TypeError:
+        return True
+    return False
+
+
+class ClassInstances:
+    """The items of FILE.py:NAME, with the methods of `FolderInstances`. Their names are numbers.
+    A few are read at once, so that a mistake shows before the work begins.
+    """
+
+    def __init__(self, path: str | Path, depth: str = "depth.png") -> None:
+        if depth != "depth.png":
+            raise ValueError(f"{path} has no file {depth}: leave out `depth`, which is for folders")
+        self.user_set = UserSet(path)
+        self.name = self.user_set.name
+        self.location = None
+        found = self.user_set.probe(lambda i: self.read(str(i), normal=True), _OFTEN_MISNAMED)
+        if any("normal" in instance for instance in found):
+            tell_once(f"{path}: 'normal' is only checked; the losses compute normals from depth")
+
+    def names(self, index: str = ".index.txt") -> Sequence[str]:
+        if index not in _USUAL_INDEXES:
+            remedy = "return the subset from the class, or use `exclude`"
+            raise ValueError(f"{self.user_set} has no index file {index}: {remedy}")
+        return self.user_set.names
+
+    def where(self, name: str) -> str:
+        return self.user_set.where(int(name))
+
+    def read(self, name: str, segmentation: bool = False, normal: bool = False) -> dict[str, Any]:
+        """As of a folder, and "path", for the log. The further keys are in "maps", {key: (H, W,
+        ...)}, and "others".
+        """
+        item = self.user_set.item(int(name))
+        instance: dict[str, Any] = {"image": item.image("image"), "path": item.path}
+        instance["depth"] = _depth_of(item)
+        instance["intrinsics"] = _intrinsics_of(item)
+        instance["metric"] = _is_metric(item)
+        if "normal" in item:
+            normals = item.array("normal", ("H", "W", 3), np.float32)
+            instance |= {"normal": normals} if normal else {}
+        if segmentation:
+            instance |= _segments_of(item)
+        instance["maps"], instance["others"] = item.further(OWN_KEYS, follow=[("H", "W")])
+        if isinstance(instance["others"].get("labels"), Mapping):  # only `_segments_of` needs them
+            del instance["others"]["labels"]
+            (item.forms or {}).pop("labels")
+        has_vectors = any(values.ndim > 2 for values in instance["maps"].values())
+        arrays = [value for value in instance["others"].values() if isinstance(value, np.ndarray)]
+        if has_vectors or any(array.ndim > 1 for array in arrays):
+            matrix = Form((3, 3), np.dtype(np.float32))
+            keys = ("view_warp", "view_rotation")
+            instance["view_keys"] = [key for key in keys if item.add(key, matrix)]
+        return instance
+
+    def meta(self, name: str) -> dict[str, Any]:
+        return self.read(name)
+
+
+Instances = FolderInstances | ClassInstances
+
+
+def open_instances(
+    root: str | Path | Instances, depth: str = "depth.png", **readers: Callable
+) -> Instances:
+    """The instances of a folder or of FILE.py:NAME; those that are open already as they are."""
+    if isinstance(root, Instances):
+        return root
+    if is_class(root):
+        return ClassInstances(root, depth)
+    return FolderInstances(root, depth, **readers)
+
+
+def refuse_class(path: str | Path, command: str) -> None:
+    """ValueError if a command that works on files is given FILE.py:NAME."""
+    if is_class(path):
+        remedy = "train.py, eval.py and tools/data.py check take it as it is"
+        raise ValueError(f"{path} is a class, and {command} needs a folder: {remedy}")
+
+
+def _is_metric(item: Item) -> bool:
+    flag = item.value("is_metric", item.value("metric"))
+    return bool(item.shared("in_metres") if flag is None else flag)
+
+
+def _depth_of(item: Item) -> np.ndarray:
+    """(H, W) float32, NaN where unknown."""
+    depth = item.array("depth", ("H", "W"), np.float32)
+    depth[depth <= 0] = np.nan
+    if "valid" in item:
+        valid = item.array("valid", ("H", "W"), bool)
+        depth[~valid & np.isfinite(depth)] = np.nan
+    valid = item.shared("valid_mask", ("H", "W"))
+    if valid is not None:
+        depth[~valid & np.isfinite(depth)] = np.nan
+    if "sky" in item:
+        depth[item.array("sky", ("H", "W"), bool)] = np.inf
+    return depth
+
+
+def _intrinsics_of(item: Item) -> np.ndarray:
+    """(3, 3) float32, in widths and heights of the image."""
+    K = item.array("intrinsics", (3, 3), np.float64)
+    K[1, 1] = abs(K[1, 1])  # negative in axes with y up: the same camera
+    fx, fy, cx, cy = K[0, 0], K[1, 1], K[0, 2], K[1, 2]
+    pinhole = [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]
+    expected = "[[fx, 0, cx], [0, fy, cy], [0, 0, 1]] in pixels"
+    tolerance = [[1e-3 * fx], [1e-3 * fy], [1e-3]]  # a calibration may have a little skew
+    if not np.isfinite(K).all() or min(fx, fy) <= 0 or (abs(K - pinhole) > tolerance).any():
+        raise item.mistake("intrinsics", f"is {K.round(3).tolist()}", expected)
+    height, width = item.sizes["H"], item.sizes["W"]
+    if max(abs(cx), abs(cy)) <= 1 and fx < width / 10:
+        raise item.mistake("intrinsics", f"is normalised (fx {fx:g}, cx {cx:g})", expected)
+    if max(field_of_view(fx, width), field_of_view(fy, height)) > WIDEST:
+        found = f"has a field of view above {WIDEST} degrees (fx {fx:g}, fy {fy:g})"
+        raise item.mistake("intrinsics", found, "focal lengths in pixels, not normalised ones")
+    return normalised(K, (height, width)).astype(np.float32)
+
+
+def _segments_of(item: Item) -> dict[str, Any]:
+    """Without "labels", every id is a segment."""
+    ids = item.array("segmentation", ("H", "W"), np.int32)
+    labels = item.value("labels", {str(number): number for number in np.unique(ids).tolist()})
+    if not isinstance(labels, Mapping):
+        raise item.mistake("labels", f"is a {type(labels).__name__}", "a dict {name: id}")
+    return {"segmentation": ids, "labels": dict(labels)}

@@ -1,0 +1,78 @@
+"""A point map as a textured mesh in a .glb file, for `infer.py --glb`. Needs trimesh."""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from ..draw import OPENGL, depth_edges
+
+_PIXELS = 640 * 480  # of an image in which a depth edge spreads over about 3 x 3 pixels
+
+
+def require_trimesh() -> None:
+    if find_spec("trimesh") is None:
+        raise ValueError("--glb needs trimesh: pip install -r requirements-meshes.txt")
+
+
+def write_image_mesh(
+    path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
+) -> int:
+    """Write the result of `MoGe.infer` with a vertex for each pixel, except where the depth steps
+    by more than the share `threshold`. In the file y is up and the camera looks along -z, as in
+    glTF. Returns the number of triangles.
+    """
+    # The network's output is enlarged to the image, and its edges spread with it
+    radius = max(1, round((out["mask"].size / _PIXELS) ** 0.5))
+    edges = depth_edges(out["depth"], out["mask"], threshold, kernel=2 * radius + 1)
+    return _write_glb(path, image, out["points"] * OPENGL, out["mask"] & ~edges)
+
+
+def write_panorama_mesh(
+    path: Path, image: np.ndarray, out: dict[str, np.ndarray], threshold: float
+) -> int:
+    """The same for the result of `infer_panorama`, whose z axis is up. The mesh closes around the
+    camera.
+    """
+    columns = np.arange(-1, image.shape[1] + 2) % image.shape[1]  # continued across the seam
+    mask = out["mask"][:, columns]
+    keep = mask & ~depth_edges(out["distance"][:, columns], mask, threshold)
+    x, y, z = np.moveaxis(out["points"][:, columns], -1, 0)
+    vertices = np.stack([y, z, x], -1)  # the middle of the panorama, at -x, comes to lie at -z
+    return _write_glb(path, image[:, columns[1:-1]], vertices[:, 1:-1], keep[:, 1:-1])
+
+
+def _write_glb(path: Path, image: np.ndarray, vertices: np.ndarray, keep: np.ndarray) -> int:
+    """Connect neighbouring pixels of `keep`, and texture them with the image. Returns the number of
+    triangles; without any there is no file, as glTF does not allow an empty mesh.
+    """
+    from trimesh import Trimesh
+    from trimesh.visual import TextureVisuals
+    from trimesh.visual.material import PBRMaterial
+
+    height, width = keep.shape
+    index = np.arange(height * width, dtype=np.int32).reshape(height, width)
+    upper = np.stack([index[:-1, :-1], index[1:, :-1], index[:-1, 1:]], -1)
+    lower = np.stack([index[:-1, 1:], index[1:, :-1], index[1:, 1:]], -1)
+    faces = np.concatenate([upper, lower]).reshape(-1, 3)  # counter-clockwise from the camera
+    faces = faces[keep.ravel()[faces].all(1)]
+    if not len(faces):
+        path.unlink(missing_ok=True)
+        return 0
+    used = np.zeros(height * width, bool)
+    used[faces] = True
+    faces = (used.cumsum() - 1)[faces]
+    row, column = np.divmod(np.flatnonzero(used), width)
+    uv = np.c_[(column + 0.5) / width, 1 - (row + 0.5) / height]  # trimesh's v points up
+    texture = Image.fromarray(image)
+    texture.encoderinfo = {"compress_level": 1}  # for trimesh's PNG: a quarter of the time
+    material = PBRMaterial(
+        baseColorTexture=texture,
+        metallicFactor=0.0,  # glTF's default is 1, which looks black without an environment map
+        roughnessFactor=1.0,
+        doubleSided=True,
+    )
+    visual = TextureVisuals(uv=uv, material=material)
+    Trimesh(vertices[row, column], faces, visual=visual, process=False).export(path)
+    return len(faces)

@@ -1,0 +1,183 @@
+"""The files that infer.py writes for an image or a panorama. Those of a video: see video.py."""
+
+import glob
+import json
+import math
+import shutil
+from argparse import Namespace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from common.draw import sheet
+from common.files.outputs import Item
+from common.files.ply import masked
+from common.images import write_image, write_ply
+
+from ..draw import depth_picture, disparity_limits, normal_picture, write_point_cloud
+from ..readers import read_depth, write_depth, write_instance
+from .mesh import write_image_mesh, write_panorama_mesh
+
+FRAMES = "depth/" + 6 * "[0-9]" + ".npy"  # of a video
+
+_IMAGE = ["image.jpg", "depth.png", "meta.json", "fov.json", "mask.png", "overview.jpg"]
+_IMAGE += ["depth_vis.png", "normal_vis.png"]
+_PANORAMA = ["image.jpg", "distance.png", "distance_vis.png", "mask.png"]
+_VIDEO = ["fov.json", "times.npy", "depth_vis.mp4"]
+_MAPS = ["depth.npy", "normal.npy", "points.npy"]
+_PANORAMA_MAPS = ["distance.npy", "points.npy"]
+_PNG_LEVEL = 1  # of depth.png: a third of the time of level 7
+
+
+def item_of(args: Namespace, name: str, is_video: bool, job: str, origin: str = "") -> Item:
+    """The files in OUT/NAME, except for the depth of a video's frames. An image and a video of the
+    same name, as in a Live Photo, share the folder. origin: see `Item.origins`.
+    """
+    optional = [*_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"]
+    if is_video:
+        files = _VIDEO
+        origins = dict.fromkeys([*_IMAGE, *_PANORAMA, *optional, "fov_image.json"], "")
+    else:
+        files, maps = (_PANORAMA, _PANORAMA_MAPS) if args.panorama else (_IMAGE, _MAPS)
+        files = files + maps * args.maps + ["pointcloud.ply"] * args.ply + ["mesh.glb"] * args.glb
+        origins = dict.fromkeys(["times.npy", "depth_vis.mp4", "fov_video.json"], "")
+        origins |= dict.fromkeys(optional, origin)
+    paths = [f"{name}/{file}" for file in files]
+    origins = {f"{name}/{file}": digest for file, digest in origins.items()}
+    return Item(name, paths, (), partial(_unrecorded, args.out, name), job=job, origins=origins)
+
+
+def frames_item(out: Path, name: str, origin: str, part: str = "depth") -> Item:
+    """The depth files of a video, in OUT/NAME/PART."""
+    folder = f"{name}/{part}"
+    pattern = f"{glob.escape(folder)}/{Path(FRAMES).name}"
+
+    def unrecorded() -> list[str]:
+        is_result = (out / name / "fov.json").exists()
+        return [f"{folder}/{file.name}" for file in out.glob(pattern)] if is_result else []
+
+    return Item(folder, (), [pattern], unrecorded, job=origin, origins={folder: origin})
+
+
+def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
+    """If fov.json in `folder` belongs to the other half of a Live Photo, copy it into `new` under
+    another name. Returns a line about that.
+    """
+    other, its_file = ("image", "meta.json") if is_video else ("video", "times.npy")
+    copy = folder / f"fov_{other}.json"
+    if copy.exists() or not all((folder / name).exists() for name in (its_file, "fov.json")):
+        return []
+    shutil.copyfile(folder / "fov.json", new / copy.name)
+    return [f"{folder} is shared with the {other} of this name, whose fov.json is now {copy.name}"]
+
+
+def _unrecorded(out: Path, name: str) -> list[str]:
+    """The results of a version without records. No data set has fov.json or distance_vis.png."""
+    if not any((out / name / file).exists() for file in ("fov.json", "distance_vis.png")):
+        return []
+    files = {*_IMAGE, *_PANORAMA, *_VIDEO, *_MAPS, *_PANORAMA_MAPS, "pointcloud.ply", "mesh.glb"}
+    return [f"{name}/{file}" for file in files]
+
+
+def labels_item(args: Namespace, name: str, job: str) -> Item:
+    """An image's files in --labels, and those that `convert` would take for them."""
+    files = [f"color/{name}.jpg", f"depth/{name}.npy", f"intrinsics/{name}.txt"]
+    others = [f"color/{name}.{kind}" for kind in ("png", "jpeg")]
+    others += [f"depth/{name}.{kind}" for kind in ("png", "npz", "exr", "pfm", "tif", "tiff")]
+
+    def unrecorded() -> list[str]:
+        """Labels look like any data set, but have the depth of the result in --out, up to scale."""
+        labels = np.load(args.labels / files[1])
+        result = read_depth(args.out / name / "depth.png")
+        if not _unrecorded(args.out, name) or labels.shape != result.shape:
+            return []
+        ratio = (labels / result)[labels > 0]
+        return files if np.ptp(ratio) < 1e-3 * ratio.mean() else []
+
+    return Item(name, files + others, (), unrecorded, job=job)
+
+
+def write_geometry(
+    folder: Path, image: np.ndarray, out: dict, keep: np.ndarray, args: Namespace, unit: str
+) -> str:
+    """Write the files of an image; returns a line about it. keep: (H, W), pixels of the cloud."""
+    depth, normal, mask, K = (out[name] for name in ("depth", "normal", "mask", "intrinsics"))
+    known = np.where(mask, depth, np.nan)
+    write_instance(folder, image, known, K, _PNG_LEVEL)
+    x, y = (round(math.degrees(2 * math.atan(0.5 / f)), 2) for f in (K[0, 0], K[1, 1]))
+    (folder / "fov.json").write_text(json.dumps({"fov_x": x, "fov_y": y}), encoding="utf-8")
+    limits = _limits(known)
+    previews = depth_picture(known, limits), normal_picture(normal)
+    write_image(folder / "depth_vis.png", previews[0])
+    write_image(folder / "normal_vis.png", previews[1])
+    write_image(folder / "mask.png", mask.astype(np.uint8) * 255)
+    write_image(folder / "overview.jpg", _overview(image, *previews, limits, unit))
+    if args.maps:
+        for name, values in (("depth", depth), ("points", out["points"]), ("normal", normal)):
+            np.save(folder / f"{name}.npy", values)
+    if args.ply:
+        write_point_cloud(folder / "pointcloud.ply", out["points"], image, keep, normal)
+    text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
+    text += _beyond_png(known, "depth", args.maps)
+    if args.ply:
+        text += f", {(mask & ~keep).mean():.0%} left out at depth edges (--threshold)"
+    if getattr(args, "glb", False):  # programs of earlier versions pass no such option
+        text += _about_mesh(write_image_mesh(folder / "mesh.glb", image, out, args.threshold))
+    return text
+
+
+def write_panorama(folder: Path, image: np.ndarray, out: dict, args: Namespace) -> str:
+    """Write the files of a panorama, distances along the rays; returns a line about it."""
+    distance, mask = out["distance"], out["mask"]
+    known = np.where(mask, distance, np.nan)
+    write_image(folder / "image.jpg", image)
+    write_depth(folder / "distance.png", known, _PNG_LEVEL)
+    write_image(folder / "distance_vis.png", depth_picture(known))
+    write_image(folder / "mask.png", mask.astype(np.uint8) * 255)
+    if args.maps:
+        np.save(folder / "distance.npy", distance)
+        np.save(folder / "points.npy", out["points"])
+    if args.ply:
+        write_ply(folder / "pointcloud.ply", *masked(mask, out["points"], image))
+    text = f"panorama, {mask.mean():.0%} valid" + _beyond_png(known, "distance", args.maps)
+    if getattr(args, "glb", False):
+        text += _about_mesh(write_panorama_mesh(folder / "mesh.glb", image, out, args.threshold))
+    return text
+
+
+def _beyond_png(values: np.ndarray, name: str, has_maps: bool) -> str:
+    """A warning if NAME.png cannot hold the range of these depths, or else ""."""
+    known = values[np.isfinite(values) & (values > 0)]
+    if not known.size or known.max() <= 1e5 * known.min():
+        return ""
+    remedy = f"{name}.npy has all values" + ("" if has_maps else ", without --no_maps")
+    return f" (WARNING: {name}.png holds only five orders of magnitude; {remedy})"
+
+
+def _about_mesh(triangles: int) -> str:
+    if not triangles:
+        return ", no mesh.glb, as no triangle is left: try a larger --threshold"
+    return f", mesh.glb with {triangles} triangles"
+
+
+def overview(image: np.ndarray, depth: np.ndarray, normal: np.ndarray, unit: str) -> np.ndarray:
+    """An image beside its normals and its depth, with a colour scale."""
+    limits = _limits(depth)
+    return _overview(image, depth_picture(depth, limits), normal_picture(normal), limits, unit)
+
+
+def _limits(depth: np.ndarray) -> tuple[float, float]:
+    return disparity_limits(depth[np.isfinite(depth) & (depth > 0)])
+
+
+def _overview(
+    image: np.ndarray, depth: np.ndarray, normal: np.ndarray, limits: tuple[float, float], unit: str
+) -> np.ndarray:
+    """The same of the two previews. limits: of their disparity."""
+    low, high = limits
+    values = []
+    for value in np.linspace(high, low, 5):
+        values.append(f"{1 / value:.3g}{unit}" if value > 1e-3 * high else "far")
+    title = "depth" if unit else "depth, up to scale"
+    return sheet({"image": image, "normals": normal, title: depth}, columns=3, scale=values)

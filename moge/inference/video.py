@@ -1,0 +1,129 @@
+"""The depth of every frame of a video, for `infer.py VIDEO`. Memory does not grow with its length.
+
+The field of view and the colour range are estimated from a few frames and then kept for all. Each
+frame keeps the scale that the network gives it: aligning consecutive frames did not help reliably
+(docs/results.md).
+"""
+
+import json
+import math
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+
+from common.draw import colorize
+from common.files.video import Frame, Mp4Writer, VideoReader
+from common.inference import progress
+from common.runtime.io_threads import ahead, in_threads
+
+from ..draw import disparity_limits
+
+Infer = Callable[..., dict[str, np.ndarray]]
+
+_SAMPLES = 8  # frames from which the field of view and the colour range are estimated, at most
+_SEEK_FROM = 1000  # frames; in a shorter video, 8 seeks may decode more than one pass does
+
+
+def write_video(
+    folder: Path,
+    path: Path,
+    infer: Infer,
+    shrink: Callable[[np.ndarray], np.ndarray],
+    fov_x: float | None,
+    maps: bool,
+    resume: bool = False,
+    on_saved: Callable[[Path], None] = lambda file: None,
+    depth_folder: Path | None = None,
+) -> str:
+    """Write depth_vis.mp4, fov.json, times.npy and, with `maps`, depth/NNNNNN.npy; returns a line
+    about it.
+
+    infer(image, fov_x=...) is `MoGe.infer`. shrink: gives a frame the size of the results. fov_x:
+    in degrees, if known. resume: the depth files in the folder are of this job, and are used.
+    on_saved: is called with each depth file. depth_folder: for these files, instead of depth/.
+    """
+    video = VideoReader(path, square_pixels=True)
+    count = video.count()
+    samples = [shrink(image) for image in _sample_frames(video, count)]
+    height, width = samples[0].shape[:2]
+    fov_x = fov_x or _estimate_fov(path, samples, infer)
+    fov_y = math.degrees(2 * math.atan(math.tan(math.radians(fov_x) / 2) * height / width))
+    depths = np.stack([infer(frame, fov_x=fov_x)["depth"][::2, ::2] for frame in samples])
+    limits = disparity_limits(depths[np.isfinite(depths) & (depths > 0)])
+    del samples, depths
+
+    frames = depth_folder or folder / "depth"
+    folder.mkdir(parents=True, exist_ok=True)
+    if maps:
+        frames.mkdir(parents=True, exist_ok=True)
+    fov = {"fov_x": round(fov_x, 2), "fov_y": round(fov_y, 2)}
+    (folder / "fov.json").write_text(json.dumps(fov), encoding="utf-8")
+
+    def read() -> Iterator[tuple[Frame, np.ndarray | None]]:
+        for frame in video.frames():
+            stored = _stored_depth(_file_of(frames, frame), (height, width)) if resume else None
+            yield frame._replace(image=shrink(frame.image)), stored
+
+    def predict(given: tuple[Frame, np.ndarray | None]) -> tuple[Frame, np.ndarray, bool]:
+        frame, stored = given
+        if stored is not None:
+            return frame, stored, False
+        return frame, infer(frame.image, fov_x=fov_x)["depth"], True
+
+    def save(found: tuple[Frame, np.ndarray, bool]) -> Frame:
+        frame, depth, is_new = found
+        if maps and is_new:
+            np.save(_file_of(frames, frame), depth)
+        if maps:
+            on_saved(_file_of(frames, frame))
+        known = (depth > 0) & (depth < np.inf)
+        return frame._replace(image=colorize(1 / np.where(known, depth, np.nan), *limits))
+
+    def encode(frame: Frame) -> float:
+        writer.write(frame.image, frame.time)
+        return frame.time
+
+    with (
+        Mp4Writer(folder / "depth_vis.mp4", (height, width), video.fps) as writer,
+        closing(in_threads(save, map(predict, ahead(read())), workers=2)) as saved,
+        closing(in_threads(encode, saved)) as encoded,
+    ):
+        times = list(progress(encoded, path.name, count, "frame"))
+    np.save(folder / "times.npy", times)
+    files = "depth_vis.mp4, times.npy" + ", depth/NNNNNN.npy" * maps
+    view = f"field of view {fov['fov_x']} x {fov['fov_y']} degrees"
+    return f"{len(times)} frames of {width} x {height} pixels, {view}: {files}"
+
+
+def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
+    focal = np.median([infer(frame)["intrinsics"][0, 0] for frame in samples])
+    if not focal > 0:
+        raise ValueError(f"{path}: the network finds no field of view: give --fov_x")
+    return math.degrees(2 * math.atan(0.5 / focal))
+
+
+def _file_of(folder: Path, frame: Frame) -> Path:
+    return folder / f"{frame.number:06d}.npy"
+
+
+def _stored_depth(path: Path, shape: tuple[int, int]) -> np.ndarray | None:
+    """A frame's depth from an interrupted call; None if it is missing or was not completed."""
+    try:
+        depth = np.load(path)
+    except (OSError, ValueError, EOFError):
+        return None
+    return depth if depth.shape == shape else None
+
+
+def _sample_frames(video: VideoReader, count: int) -> list[np.ndarray]:
+    """Frames spread evenly over a video of about `count` frames; at least one."""
+    numbers = ((np.arange(_SAMPLES) + 0.5) * count / _SAMPLES).astype(int).tolist()
+    if video.length and count >= _SEEK_FROM:
+        sought = (next(video.seek((number - 0.25) / video.fps), None) for number in numbers)
+        images = [image for image in sought if image is not None]
+        if len(images) == len(numbers):
+            return images
+    images = [frame.image for frame in video.frames(set(numbers))]
+    return images or [next(video.frames()).image]  # it is damaged near its start

@@ -1,0 +1,54 @@
+"""The default table of losses for a network: that of its version, for the heads that it has."""
+
+from pathlib import Path
+
+from common import config
+
+from ..model import MoGe
+
+CONFIGS = Path(__file__).parents[1] / "configs"
+SAME_DATA = {"sfm": "good_real", "lidar": "rough_real"}  # label types of MoGe-1, and of MoGe-2
+HEAD_OF = {
+    "normal_map_loss": "normal_head",
+    "metric_scale_loss": "scale_head",
+    "mask_bce_loss": "mask_head",
+}
+
+
+def default_losses(model: MoGe) -> config.Config:
+    """The published table for `total_loss`. That of MoGe-2 takes MoGe-1's label types too."""
+    if model.version == "v1":
+        return config.read(CONFIGS / "default.yaml").loss
+    table = {}
+    for label, row in config.read(CONFIGS / "v2.json").loss.items():
+        table[label] = {name: term for name, term in row.items() if has_head(model, term)}
+    for old, new in SAME_DATA.items():
+        table[old] = table[new]
+    return config.Config(table)  # which copies the rows
+
+
+def has_head(model: MoGe, term: dict) -> bool:
+    head = HEAD_OF.get(term["function"])
+    return head is None or getattr(model, head, None) is not None
+
+
+def losses_for(model: MoGe, cfg: config.Config) -> config.Config:
+    """The table of a run. A table from a config file is used as it is. Otherwise `cfg.loss` is
+    MoGe-1's with the changes of the command line, which are then made to the network's own.
+    Terms marked `optional` are removed from `cfg.loss` if the network has no head for them.
+    """
+    for row in cfg.loss.values():
+        for name, term in list((row or {}).items()):
+            if term.pop("optional", False) and not (term.typed or has_head(model, term)):
+                del row[name]
+    first = cfg.defaults.loss
+    keeps_terms = all(row.keys() <= cfg.loss.get(label, {}).keys() for label, row in first.items())
+    if model.version == "v1" or not keeps_terms:
+        return cfg.loss
+    table = default_losses(model)
+    for label, row in cfg.loss.items():
+        own = table.setdefault(label, config.Config())
+        for name, term in row.items():
+            if term != first.get(label, {}).get(name):
+                own[name] = config.Config(own.get(name, {}) | term)
+    return table

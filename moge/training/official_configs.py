@@ -1,0 +1,107 @@
+"""Configs and options in the layout of today's official trainer, translated to ours.
+
+It groups the losses of a label type by the output that they read, and gives each optimizer group a
+name and a type. Options that only have another name are in configs/aliases.yaml.
+"""
+
+import math
+
+from common.config import Config
+
+from ..weights import NO_MOGE3, has_refiner
+
+_TERM_KEYS = ("function", "weight", "params")
+_AMP_OF = {"fp32": "off", "tf32": "off", "mixed_bf16": "bf16", "mixed_fp16": "fp16"}
+
+
+def translate(cfg: Config) -> None:
+    """Bring `cfg` into the layout of configs/default.yaml, in place. ValueError for MoGe-3."""
+    if cfg.model_version == "v3" or (not cfg.model_version and has_refiner(cfg.model)):
+        source = cfg.files[0] if len(cfg.files) == 1 else "the config"
+        raise ValueError(f"{source} describes {NO_MOGE3}: use moge/configs/v2.json for MoGe-2")
+    for label, row in cfg.loss.items():
+        if row and any(_is_group(entry) for entry in row.values()):
+            cfg.loss[label] = _ungrouped(row)
+    _lift_type(cfg.optimizer)
+    if cfg.amp in ("fp32", "tf32") and "allow_tf32" not in cfg.typed:
+        cfg.allow_tf32 = cfg.amp == "tf32"
+    cfg.amp = _AMP_OF.get(cfg.amp, cfg.amp)
+
+
+def fit_saving(cfg: Config, words: list[str]) -> None:
+    """The official --checkpoint_every saves checkpoints, whereas `keep_every` only keeps some of
+    `save_every`. If the command line has that option, make `save_every` a divisor of it.
+    """
+    names = [word.partition("=")[0].removeprefix("--").replace("-", "_") for word in words]
+    if "checkpoint_every" not in names or not cfg.keep_every:
+        return
+    if cfg.save_every and cfg.keep_every % cfg.save_every == 0:
+        return
+    rolling = cfg.save_every if "save_every" in cfg.typed else 0
+    cfg.save_every = math.gcd(rolling or 0, cfg.keep_every)
+
+
+def _is_term(entry: object) -> bool:
+    return isinstance(entry, dict) and "function" in entry
+
+
+def _is_group(entry: object) -> bool:
+    """Whether an entry of a label type is {name: term}, possibly empty."""
+    if not isinstance(entry, dict) or _is_term(entry):
+        return False
+    terms = [value for key, value in entry.items() if key not in _TERM_KEYS]
+    return not entry or any(isinstance(term, dict) for term in terms)
+
+
+def _ungrouped(row: Config) -> Config:
+    """{output: {name: term}} -> {name: term}. A name that is taken becomes OUTPUT_NAME.
+
+    An entry without a function comes from the command line, in either layout, and changes the term
+    of its name.
+    """
+    entries = []
+    for output, group in row.items():
+        if not _is_group(group):
+            entries.append((output, output, group))
+            continue
+        for name, entry in group.items():
+            if name in _TERM_KEYS:  # loss.LABEL.mask.weight, where a group is called mask too
+                name, entry = output, {name: entry}
+            entries.append((output, name, entry))
+    terms = {}
+    for output, name, entry in entries:
+        if _is_term(entry):
+            while name in terms:
+                name = f"{output}_{name}"
+            terms[name] = entry
+    for output, name, entry in entries:
+        if not isinstance(entry, dict):
+            raise ValueError(f"loss: {output}.{name} is {entry}: it needs a function and a weight")
+        if not _is_term(entry):
+            _update(terms.setdefault(name, {}), entry)
+    return Config(terms)
+
+
+def _update(term: dict, change: dict) -> None:
+    for key, value in change.items():
+        if key == "params" and value:
+            value = (term.get("params") or {}) | value
+        term[key] = value
+
+
+def _lift_type(optimizer: Config) -> None:
+    """Move the groups' type to the optimizer, unless the command line sets that, and drop their
+    names: the log names a group by its patterns.
+    """
+    types = []
+    for group in optimizer.params:
+        group.pop("name", None)
+        types.append(group.pop("type", optimizer.get("type")))
+    if "type" in optimizer.typed:
+        return
+    remedy = "choose one for all groups, as in --optimizer.type AdamW"
+    if not types or None in types:
+        raise ValueError(f"the optimizer has no type: {remedy}")
+    if len(set(types)) > 1:
+        raise ValueError(f"the optimizer's groups have the types {', '.join(types)}: {remedy}")
+    optimizer.type = types[0]

@@ -1,0 +1,235 @@
+"""Fine-tuning without damage to the outputs that the data cannot supervise.
+
+By default the outputs of the initial weights are "protected", image by image: every label trains.
+An output drifts with the layers below it if no loss holds it, so an image without its labels takes
+the prediction of a frozen copy of the initial weights, the teacher. Measured depth still closes
+holes in the mask. The outputs in the option `preserve` ignore all labels instead.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from common.checkpoint import Checkpoints
+from common.config import Config
+from common.resume.saved import Saved
+from common.sets.opened import RunData
+from common.state import TrainState
+from common.validation import write_weights
+from common.weights import fit_weights, matches, read_tensors
+
+from ..dataset import MoGeDataset, Source, training_data
+from ..loss import lacking_labels
+from ..model import MoGe
+from ..readers import unit_of
+
+# Released versions had these here
+from ..dataset import open_replay  # noqa: F401
+
+_LOSSES_OF = {
+    "mask": ("mask_l2_loss", "mask_bce_loss"),
+    "normal": ("normal_map_loss",),
+    "metric_scale": ("metric_scale_loss",),
+}
+_PUBLISHED = {"affine_invariant_global_loss", "affine_invariant_local_loss", "normal_loss"}
+_PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
+_HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
+_TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
+_WHERE = {
+    "mask": "images without sky, which only close its holes",
+    "normal": "images without dense depth",
+    "metric_scale": "images without a unit",
+}
+
+
+def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[str] | None:
+    """`cfg.preserve`, checked; if that is null, as the resumed run began."""
+    resumed = saved.record.options if saved and saved.resumes else {}
+    if cfg.preserve is None:
+        return resumed.get("preserve")
+    if (
+        resumed
+        and resumed.get("preserve") is None
+        and not (cfg.preserve or "preserve" in cfg.typed)
+    ):
+        return None  # base.yaml had no such key up to 0.10
+    outputs = [name for name in _HEAD_OF if has_output(model, name)]
+    given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+    if not isinstance(given, list) or any(it not in outputs for it in given):
+        remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
+        raise ValueError(f"preserve is {given}: {remedy}")
+    return given
+
+
+def outputs_to_protect(
+    model: MoGe, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> list[str]:
+    """For a new run without `preserve`: the outputs that its initial weights have."""
+    if cfg.preserve is not None or not (saved or cfg.init) or (saved and saved.resumes):
+        return []
+    if type(sets.train) is not MoGeDataset:  # its samples may have other keys
+        return []
+    outputs = [name for name in _HEAD_OF if has_output(model, name)]
+    loaded = [name for name in outputs if _is_loaded(model, name, cfg.init_allow)]
+    rows = [cfg.loss[it.source.label_type] for it in sets.trained]
+    has_own_loss = any(term["function"] not in _PUBLISHED for row in rows for term in row.values())
+    if not has_own_loss:
+        return loaded
+    has_mask_loss = any("mask" in _trained_by(row) for row in rows)  # else the user's may be one
+    protected = [name for name in loaded if name == "mask" and has_mask_loss]
+    if others := [name for name in loaded if name not in protected]:
+        reason = "as a teacher might work against your own loss"
+        say(f"{' and '.join(others)}: not preserved, {reason}; see the option `preserve`")
+    return protected
+
+
+def describe_preserved(cfg: Config, state: TrainState) -> None:
+    for name in cfg.preserve or ():
+        state.log.text(f"{name} is preserved in all images, and its labels are unused (`preserve`)")
+    for name in state.protected:
+        state.log.text(f"{name} is preserved in {_WHERE[name]}; preserve=[] turns that off")
+        for label in sorted({it.label_type for it in cfg.data.datasets if it.get("weight", 1)}):
+            if label in cfg.loss and name not in _trained_by(cfg.loss[label]):
+                state.log.text(_describe_untrained(name, label))
+
+
+def _describe_untrained(output: str, label: str) -> str:
+    fact = f"no label of the type {label} trains {output}"
+    if output == "normal" and label in ("lidar", "rough_real"):  # as in the published table
+        return f"{fact}: it is preserved in all of those images"
+    remedy = f"give loss.{label} a term with {_LOSSES_OF[output][-1]}, or list it in `preserve`"
+    return f"WARNING: {fact}: {remedy}"
+
+
+def left_to_teacher(batch: dict[str, Any], cfg: Config, state: TrainState) -> dict[str, Tensor]:
+    """{protected output: (B,) bool, the images that cannot supervise it}, for a batch on the CPU.
+    Empty if it needs no teacher.
+    """
+    if not (state.protected and state.teacher):
+        return {}
+    lacking = lacking_labels(batch["depth"]) | {"metric_scale": ~batch["is_metric"]}
+    trained = [{"mask", *_trained_by(cfg.loss[label])} for label in batch["label_type"]]
+    found = {}
+    for name in state.protected:
+        found[name] = lacking[name] | torch.tensor([name not in it for it in trained])
+    return found if any(images.any() for images in found.values()) else {}
+
+
+def has_output(model: MoGe, name: str) -> bool:
+    """name: mask, normal or metric_scale."""
+    if model.version == "v1":
+        return name == "mask"
+    return getattr(model, _HEAD_OF[name], None) is not None
+
+
+def _is_loaded(model: MoGe, output: str, allow: list[str]) -> bool:
+    """Whether the initial weights must have all layers that an output depends on."""
+    parts = (*_TRUNK, _HEAD_OF[output])
+    names = [name for name in model.state_dict() if name.partition(".")[0] in parts]
+    return not any(matches(name, allow) for name in names)
+
+
+def _trained_by(row: dict[str, Any]) -> set[str]:
+    """The outputs that the losses of a label type train."""
+    functions = {term["function"] for term in row.values() if term["weight"]}
+    return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
+
+
+def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
+    """`cfg.loss`, with the weight 0 for the terms of the preserved outputs."""
+    unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
+    table = {label: dict(row or {}) for label, row in cfg.loss.items()}
+    for row in table.values():
+        for name, term in row.items():
+            if term.get("function") in unused:
+                row[name] = term | {"weight": 0.0}
+    return table
+
+
+def preserved_heads(cfg: Config, protected: Sequence[str] = ()) -> list[str]:
+    """Patterns for `UnusedHeads`: these heads may stay as they are."""
+    return [f"{_HEAD_OF[name]}.*" for name in cfg.preserve or protected]
+
+
+def open_teacher(
+    cfg: Config, state: TrainState, checkpoints: Checkpoints, step: int, resumed: Path | None
+) -> MoGe | None:
+    """A frozen copy of the run's initial weights, if any output needs one. They are kept
+    in start.pt. resumed: the folder of the checkpoint that the run continues from.
+    """
+    if not (state.protected or set(cfg.preserve or ()) - {"mask"}):
+        return None
+    frozen = {id(value): value for value in state.model.parameters() if not value.requires_grad}
+    teacher: Any = copy.deepcopy(state.model, frozen).eval().requires_grad_(False)
+    if cfg.checkpointing == "features" and teacher.version == "v2":
+        teacher.encoder.kept = state.model.get_submodule("encoder").kept
+        teacher.encoder.keeps_in_eval = True
+    path = (resumed or checkpoints.folder) / "start.pt"
+    if step and not path.exists():
+        state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
+        return teacher
+    if step:
+        fit_weights(teacher, read_tensors(path)[0], origin=str(path))
+    if not step or path.parent.resolve() != checkpoints.folder.resolve():
+        write_weights(checkpoints, teacher, state.about | {"step": 0}, "start.pt")
+    return teacher
+
+
+# ------------------------------------------------------------------------------ released names
+
+_LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
+_LOOKED_AT = 32  # instances of each data set
+_DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
+
+
+def sharing_features(model: Any, teacher: Any) -> AbstractContextManager[None]:
+    """For copies of 0.11's train.py. It does nothing: each network runs its own encoder."""
+    return nullcontext()
+
+
+def choose_preserved(
+    model: MoGe, dataset: MoGeDataset, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    """For copies of 0.10's train.py, whose step can only preserve an output in all images."""
+    cfg.preserve = outputs_to_preserve(model, cfg, saved)
+    sets = training_data(dataset, cfg)
+    if outputs := outputs_to_protect(model, sets, cfg, saved, say):
+        cfg.preserve = _unjudged(outputs, sets, cfg) or None
+        for name in cfg.preserve or ():
+            say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
+
+
+def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:
+    sources = [it.source for it in sets.trained]
+    judged = set()
+    if cfg.data.replay and cfg.data.replay_from == "generated":  # with sky, and without a unit
+        judged = {"mask", "normal"} & _trained_by(cfg.loss.get("synthetic", {}))
+    for source in sources:
+        row = cfg.loss[source.label_type]
+        wanted = _trained_by(row).intersection(outputs)
+        for shown in _shown_by(source) if wanted - judged else ():
+            judged |= shown & wanted
+            if wanted <= judged:
+                break
+    return [name for name in outputs if name not in judged]
+
+
+def _shown_by(source: Source) -> Iterator[set[str]]:
+    """For instances from all over a data set: the outputs that each has ground truth for."""
+    for name in source.names[:: len(source.names) // _LOOKED_AT + 1]:
+        with suppress(OSError, ValueError):  # the training replaces and counts it
+            instance = source.instances.read(name.decode())
+            known = np.isfinite(instance["depth"])
+            has_neighbours = known[1:, 1:] & known[1:, :-1] & known[:-1, 1:]
+            shows = {
+                "mask": np.isinf(instance["depth"]).any(),
+                "normal": has_neighbours.mean() > _DENSE,
+                "metric_scale": unit_of(instance, source.options["depth_unit"]),
+            }
+            yield {output for output, is_shown in shows.items() if is_shown}

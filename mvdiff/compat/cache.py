@@ -1,0 +1,5 @@
+import sys
+
+from .formats import cache
+
+sys.modules[__name__] = cache

@@ -1,0 +1,5 @@
+import sys
+
+from .formats import masks
+
+sys.modules[__name__] = masks

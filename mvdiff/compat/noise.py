@@ -1,0 +1,5 @@
+import sys
+
+from .training import noise
+
+sys.modules[__name__] = noise

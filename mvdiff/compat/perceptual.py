@@ -1,0 +1,5 @@
+import sys
+
+from .inference import perceptual
+
+sys.modules[__name__] = perceptual

@@ -1,0 +1,5 @@
+import sys
+
+from .inference import results
+
+sys.modules[__name__] = results

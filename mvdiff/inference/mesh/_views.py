@@ -1,0 +1,197 @@
+"""Reading and checking a folder with the six views of an object."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from scipy import ndimage
+
+from common.files import storage
+from common.files.tables import read_pose
+
+from ...nets.camera import AZIMUTHS, VIEWS, normal_rotations
+from ...readers import ENDINGS, open_picture
+
+IMAGE_WIDTH = 1.35  # scene units that an image covers
+# (V, 3, 3): the columns are each camera's right, up and backward axes, in the front camera's axes
+CAMERAS = normal_rotations("front")
+
+LENGTH_TOLERANCE = 0.05  # a normal at the outline further from length 1 includes background
+MIN_FACING = 0.8  # share of the normals that face their camera; below it, warn
+MIN_OVERLAP = 0.5  # IoU of the mirrored masks of opposite views; below it, warn
+HEIGHT_TOLERANCE = 0.2  # relative difference of the object's height between views; above it, warn
+ANGLE_TOLERANCE = 2.0  # degrees between a stored camera and the expected one
+
+
+class Views(NamedTuple):
+    """The six views, in the order of VIEWS. All arrays are float32."""
+
+    alpha: np.ndarray  # (V, R, R) in [0, 1]
+    colors: np.ndarray  # (V, R, R, 3) in [0, 1], extended beyond the outline
+    normals: np.ndarray  # (V, R, R, 3) in the front camera's axes; zero where unknown
+
+
+def read_views(folder: Path) -> Views:
+    """The views of infer.py, with or without --published, or of a rendered training object.
+    ValueError or OSError names the file and the cause.
+    """
+    folder = storage.open_root(folder)
+    if not storage.is_dir(folder):
+        raise FileNotFoundError(f"{folder}: no such folder: name the folder with an object's views")
+    files = {kind: _find_files(folder, kind) for kind in ("mask", "normals", "rgb")}
+    if not files["normals"] and not files["rgb"]:
+        remedy = "name the folder of one object"
+        inner = storage.list_folders(folder)
+        if inner:
+            remedy += f", such as {folder / inner[0]} or a folder in it"
+        raise FileNotFoundError(f"{folder}: no views such as rgb_000_front.png: {remedy}")
+    _check_cameras(folder)
+    images = _read_images(files)
+    alpha = _find_alpha(images, files)
+    masks = alpha >= 0.5
+    _check_outlines(folder, masks)
+
+    # Pixels on the outline may be blended with the background
+    clean = ndimage.binary_erosion(masks, np.ones((1, 3, 3)))
+    if "normals" in images:
+        normals = 2 * images["normals"][..., :3] - 1
+        lengths = np.linalg.norm(normals, axis=-1)
+        clean |= masks & (np.abs(lengths - 1) < LENGTH_TOLERANCE)
+        normals = normals / lengths[..., None].clip(min=1e-6)
+        normals = _to_front_axes(folder, normals * clean[..., None])
+    else:
+        print(f"WARNING: {folder}: no normal maps, so the shape follows the outlines only")
+        normals = np.zeros((*masks.shape, 3), np.float32)
+
+    if "rgb" in images:
+        colors = _extend(images["rgb"][..., :3], clean, masks)
+    else:
+        print(f"{folder}: no colour images, so the mesh is grey")
+        colors = np.full_like(normals, 0.7)
+    return Views(alpha, colors, normals)
+
+
+def _find_files(folder: Path, kind: str) -> list[Path]:
+    """The six files of a kind, or none if the folder has none of them."""
+    names = set(storage.list_files(folder))
+    found = {}
+    for view in VIEWS:
+        for ending in ENDINGS:
+            name = f"{kind}_000_{view}.{ending}"
+            if name in names:
+                found.setdefault(view, folder / name)
+    missing = [f"{kind}_000_{view}.png" for view in VIEWS if view not in found]
+    if found and missing:
+        reason = "a mesh needs all six views: restore them, or use a model with six views"
+        raise FileNotFoundError(f"{folder}: missing {', '.join(missing)}: {reason}")
+    return list(found.values())
+
+
+def _read_images(files: dict[str, list[Path]]) -> dict[str, np.ndarray]:
+    """{kind: (V, R, R, 4) RGBA in [0, 1]} for the kinds that have files."""
+    opened = {path: open_picture(path) for paths in files.values() for path in paths}
+    sizes = [image.size for image in opened.values()]
+    usual = max(sizes, key=sizes.count)
+    for path, image in opened.items():
+        size = f"{image.width} x {image.height} pixels"
+        if image.size != usual:
+            others = f"the other views have {usual[0]} x {usual[1]}"
+            raise ValueError(f"{path}: {size}, but {others}: give all views the same size")
+        if image.width != image.height:
+            raise ValueError(f"{path}: {size}: the views must be square")
+    images = {}
+    for kind, paths in files.items():
+        if paths:
+            pixels = [np.asarray(opened[path].convert("RGBA"), np.float32) for path in paths]
+            images[kind] = np.stack(pixels) / 255
+    return images
+
+
+def _find_alpha(images: dict[str, np.ndarray], files: dict[str, list[Path]]) -> np.ndarray:
+    """(V, R, R): the mask files if there are any, else the alpha channel of normals or colours."""
+    if "mask" in images:
+        paths = files["mask"]
+        levels = images["mask"][..., 0]
+        alpha = levels / levels.max().clip(min=1e-6)  # masks of 0 and 1, too
+    else:
+        kind = min(images, key=lambda kind: images[kind][..., 3].min())
+        paths = files[kind]
+        alpha = images[kind][..., 3]
+    for path, mask in zip(paths, alpha >= 0.5, strict=True):
+        if not mask.any():
+            remedy = "every view must show the object: sample or render the views again"
+            raise ValueError(f"{path}: the mask is empty: {remedy}")
+        if mask.all():
+            remedy = "the views need a transparent background, or files mask_000_VIEW.png"
+            raise ValueError(f"{path}: the mask covers the whole image: {remedy}")
+    return alpha
+
+
+def _check_cameras(folder: Path) -> None:
+    """Renderings come with their cameras, which must be the six that the fit assumes."""
+    paths = {view: folder / f"000_{view}_RT.txt" for view in VIEWS}
+    if not all(storage.is_file(path) for path in paths.values()):
+        return
+    front = read_pose(paths["front"])[:3, :3]
+    for (view, path), expected in zip(paths.items(), CAMERAS, strict=True):
+        found = front @ read_pose(path)[:3, :3].T
+        cosine = (np.trace(found.T @ expected) - 1) / 2
+        angle = np.degrees(np.arccos(cosine.clip(-1, 1)))
+        if angle > ANGLE_TOLERANCE:
+            fault = f"this camera is {angle:.0f} degrees from the one at azimuth {AZIMUTHS[view]}"
+            remedy = "other cameras are not supported: render with python -m synth mvdiff"
+            raise ValueError(f"{path}: {fault}: {remedy}")
+
+
+def _check_outlines(folder: Path, masks: np.ndarray) -> None:
+    """Orthographic cameras on a level ring see the same height, and opposite ones see mirror
+    images. Generated views do so only roughly, so a difference is no proof of other cameras.
+    """
+    faults = []
+    heights = masks.any(2).sum(1)
+    if heights.min() < (1 - HEIGHT_TOLERANCE) * heights.max():
+        faults.append(f"the object is between {heights.min()} and {heights.max()} pixels high")
+    margin = max(1, masks.shape[1] // 64)  # pixels by which thin parts may miss each other
+    grown = ndimage.binary_dilation(masks, np.ones((1, 3, 3)), iterations=margin)
+    for view, opposite in (("front", "back"), ("right", "left")):
+        mask = grown[VIEWS.index(view)]
+        mirrored = grown[VIEWS.index(opposite), :, ::-1]
+        if (mask & mirrored).sum() < MIN_OVERLAP * (mask | mirrored).sum():
+            faults.append(f"the outlines of {view} and {opposite} are not mirror images")
+    if faults:
+        azimuths = ", ".join(map(str, AZIMUTHS.values()))
+        cause = f"the views are poor, or not from orthographic cameras at {azimuths} degrees"
+        print(f"WARNING: {folder}: {'; '.join(faults)}: {cause}")
+
+
+def _to_front_axes(folder: Path, normals: np.ndarray) -> np.ndarray:
+    """Normals (V, R, R, 3) in the front camera's axes. infer.py stores them so, and renderings in
+    each view's own axes, under the same names. In the right reading, they face their cameras.
+    """
+    readings = {
+        "the front camera's axes": normals,
+        "each view's own axes": np.einsum("vij,vhwj->vhwi", CAMERAS, normals),
+    }
+    known = max(1, normals.any(-1).sum())
+    facing = {}
+    for name, candidate in readings.items():
+        cosines = np.einsum("vhwi,vi->vhw", candidate, CAMERAS[..., 2])
+        facing[name] = (cosines > 0).sum() / known
+    best = max(facing, key=lambda name: facing[name])
+    evidence = f"{facing[best]:.0%} face their camera"
+    if facing[best] < MIN_FACING:
+        cause = "they are poor, or in other axes than x right, y up, z to the viewer"
+        print(f"WARNING: {folder}: assuming normals in {best}, but only {evidence}: {cause}")
+    else:
+        print(f"{folder}: the normals are in {best} ({evidence})")
+    return readings[best]
+
+
+def _extend(colors: np.ndarray, clean: np.ndarray, masks: np.ndarray) -> np.ndarray:
+    """Colours (V, R, R, 3) in which every pixel has the value of the nearest clean one."""
+    extended = []
+    for image, good, mask in zip(colors, clean, masks, strict=True):
+        source = good if good.any() else mask
+        rows, columns = np.asarray(ndimage.distance_transform_edt(~source, None, False, True))
+        extended.append(image[rows, columns])
+    return np.stack(extended)

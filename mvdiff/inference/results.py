@@ -1,0 +1,90 @@
+"""The files that infer.py writes for an image."""
+
+import glob
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import Tensor
+
+from common.draw import sheet
+from common.files.outputs import Item, unstaged
+from common.images import write_image
+
+from ..draw import to_uint8
+from ..metrics import foreground
+from ..readers import FILES
+from .mesh import reconstruct
+from .mesh._files import write_mesh
+from .mesh._turntable import draw_turntable
+
+_VIEWS = ("rgb_000_*.png", "normals_000_*.png")  # a mesh is made from any that are there
+_VIEWS += ("normals/normals_000_*.png", "masked_colors/rgb_000_*.png")
+_MESH = ["mesh.ply", "turntable.png"]
+
+
+def item_of(out: Path, name: str, with_mesh: bool, origin: str = "") -> Item:
+    """The files in OUT/NAME, for `Outputs`. origin: a digest of what the views are made from."""
+    patterns = [f"{glob.escape(name)}/{pattern}" for pattern in _VIEWS]
+
+    def unrecorded() -> list[str]:
+        """The results of a version without records. Renderings have no grid.png."""
+        if not (out / name / "grid.png").exists():
+            return []
+        views = [path for pattern in patterns for path in out.glob(pattern)]
+        others = [f"{name}/{file}" for file in ("grid.png", *_MESH)]
+        return others + [path.relative_to(out).as_posix() for path in views]
+
+    mesh = [f"{name}/{file}" for file in _MESH]
+    files = [f"{name}/grid.png"] + mesh * with_mesh
+    origins = dict.fromkeys(mesh, origin) if origin else {}
+    return Item(name, files, patterns, unrecorded, origins=origins)
+
+
+def write_views(
+    folder: Path,
+    images: Tensor,
+    domains: tuple[str, ...],
+    views: tuple[str, ...],
+    background: float,
+    published: bool,
+) -> None:
+    """Write images (D, V, 3, R, R) in [0, 1], normals first if there are any, with alpha.
+    published: in the folders that the published mesh step reads, and also without alpha.
+    """
+    folders = {"normal": {"RGBA": folder}, "color": {"RGBA": folder}}
+    if published:
+        folders = {"normal": {"RGBA": folder, "RGB": folder / "normals"}}
+        folders["color"] = {"RGBA": folder / "masked_colors", "RGB": folder}
+    alpha = 255 * foreground(images[0], background).byte()  # (V, R, R)
+    for d, domain in enumerate(domains):
+        for mode, place in folders[domain].items():
+            place.mkdir(parents=True, exist_ok=True)
+            for v, view in enumerate(views):
+                rgba = torch.cat((to_uint8(images[d, v]), alpha[v][None]))
+                image = Image.fromarray(rgba.permute(1, 2, 0).cpu().numpy())
+                image.convert(mode).save(place / f"{FILES[domain]}_000_{view}.png")
+
+
+def grid(
+    condition: Tensor, images: Tensor, domains: tuple[str, ...], views: tuple[str, ...]
+) -> np.ndarray:
+    """The input picture (3, R, R) in [-1, 1] and the views (D, V, 3, R, R) in [0, 1], by name."""
+    first = [("input", condition / 2 + 0.5), (" ", torch.ones_like(condition))]  # of each row
+    pictures = {}
+    for domain, row, (title, picture) in zip(domains, images, first, strict=False):
+        pictures[title] = picture
+        for view, image in zip(views, row, strict=True):
+            pictures[f"{domain}, {view}"] = image
+    cells = {name: to_uint8(x).permute(1, 2, 0).cpu().numpy() for name, x in pictures.items()}
+    return sheet(cells, columns=1 + len(views))
+
+
+def add_mesh(folder: Path, device: torch.device) -> None:
+    """Write the mesh of the views in a folder, and an image of it, beside them."""
+    mesh = reconstruct(folder, device)
+    write_mesh(folder / "mesh.ply", mesh)
+    write_image(folder / "turntable.png", draw_turntable(mesh))
+    files = f"mesh.ply with {len(mesh.faces)} triangles, and turntable.png"
+    print(f"{unstaged(folder)}: {files}", flush=True)

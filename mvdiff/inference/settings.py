@@ -1,0 +1,193 @@
+"""How weights are to be sampled, which they store under "inference".
+
+    steps, guidance, eta     of the sampler
+    domain                   joint, color or normal
+    condition_view           the view that the input image is taken for
+    crop_size                the share of the image that an object's longer side takes
+    trained                  what the run has covered, for `untrained`: "one_step" and "dropout"
+                             (bool), the condition "views", the smallest and the largest "sizes";
+                             the "guidance" that chose the best weights, if it is a third one
+
+All but the last are options of infer.py. Any may be missing, as in published weights.
+"""
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from common.log import Logger
+from common.runtime import system
+
+from ..dataset import PRED_TYPES, MultiViewDataset
+from ..model import UNet
+from ..nets.camera import view_names
+from ..readers import OBJECT_SIZE, SIZE_RANGE
+
+Settings = dict[str, Any]
+
+DEFAULTS: Settings = {
+    "steps": UNet.steps,
+    "guidance": UNet.guidance,
+    "eta": 1.0,
+    "domain": "joint",
+    "condition_view": "front",
+}
+# The settings that unet/config.json can hold too, and their names there
+_IN_CONFIG = {"guidance": "guidance", "steps": "steps", "crop_size": "object_size"}
+_MEASURED = 16  # objects whose size stands for that of a data set
+_SIZE_MARGIN = 0.04  # as they do not include the set's extremes
+
+
+def from_config(unet_config: dict[str, Any]) -> Settings:
+    """The settings in a UNet's config, which are all that earlier versions have stored."""
+    return {key: unet_config[name] for key, name in _IN_CONFIG.items() if name in unet_config}
+
+
+def for_config(settings: Settings) -> dict[str, Any]:
+    """The reverse, for programs that read only the config."""
+    return {name: settings[key] for key, name in _IN_CONFIG.items() if key in settings}
+
+
+def size_range(stored: Settings) -> tuple[float, float]:
+    """The sizes at which a centred object is left as it is: about those seen in training."""
+    if "sizes" not in stored.get("trained", {}):
+        return SIZE_RANGE
+    smallest, largest = stored["trained"]["sizes"]
+    return smallest - _SIZE_MARGIN, largest + _SIZE_MARGIN
+
+
+def untrained(stored: Settings, asked: Settings) -> list[str]:
+    """A warning for each setting that needs what the weights' run has not trained."""
+    trained = stored.get("trained", {})
+    lines = []
+    if trained.get("one_step") and asked["steps"] != 1:
+        lines.append(f"steps {asked['steps']}: the weights were trained to sample in 1 step")
+    if not trained.get("dropout", True) and asked["guidance"] != 1:
+        cause = "the weights were trained without condition dropout, so only 1 is supported"
+        lines.append(f"guidance {asked['guidance']:g}: {cause}")
+    domain = stored.get("domain", "joint")
+    if not set(PRED_TYPES[asked["domain"]]) <= set(PRED_TYPES[domain]):
+        known, unknown = ("colours", "normals") if domain == "color" else ("normals", "colours")
+        cause = f"the weights were trained on {known} only, so their {unknown} are unreliable"
+        lines.append(f"domain {asked['domain']}: {cause}")
+    view = asked["condition_view"]
+    if view not in trained.get("views", [view]):
+        cause = f"the weights were trained with {trained['views'][0]} as the input only"
+        lines.append(f"condition_view {view}: {cause}")
+    return lines
+
+
+# ------------------------------------------------------------------------------ a run's
+
+
+def guidance_of_run(cfg: Any, resumed: Settings) -> float:
+    """The largest of `val.guidance`, as published. resumed: what the run has stored so far, which
+    it keeps: version 0.10 stored the first, or that of the initial weights.
+    """
+    is_default = cfg.val.guidance == cfg.defaults.val.guidance
+    if "guidance" in resumed and (is_default or resumed["guidance"] in cfg.val.guidance):
+        return resumed["guidance"]
+    return max(cfg.val.guidance)
+
+
+def settings_of_run(
+    cfg: Any,
+    inherited: Settings,
+    is_validated: bool,
+    sizes: list[float],
+    guidance: float | None = None,
+) -> Settings:
+    """The settings to store: those of the validation, or without one those of the initial weights,
+    as far as the run trains them. sizes: see `measure_objects`; without any, the inherited ones.
+    guidance: see `guidance_of_run`.
+    """
+    if is_validated:
+        settings = {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0], "eta": cfg.val.eta}
+    else:
+        settings = _without_validation(cfg, inherited)
+    if guidance is not None:
+        settings["guidance"] = guidance
+    has_dropout = bool(cfg.noise.drop_conditions and cfg.noise.drop_rate)
+    if not has_dropout:
+        settings["guidance"] = 1.0
+    if cfg.noise.one_step:
+        settings["steps"] = 1
+
+    has_both = cfg.debug or cfg.data.pred_type == "mix"
+    settings["domain"] = "joint" if has_both else cfg.data.pred_type
+    settings["condition_view"] = cfg.data.condition_view
+    views = view_names(cfg.model.num_views) if cfg.data.augment else [cfg.data.condition_view]
+    trained = {"one_step": cfg.noise.one_step, "dropout": has_dropout, "views": list(views)}
+    if is_validated and has_dropout and cfg.val.guidance[0] not in (1, settings["guidance"]):
+        trained["guidance"] = cfg.val.guidance[0]
+    if sizes:
+        settings["crop_size"] = round(float(np.mean(sizes)), 3)
+        trained["sizes"] = [round(min(sizes), 3), round(max(sizes), 3)]
+    else:
+        settings["crop_size"] = inherited.get("crop_size") or OBJECT_SIZE
+        if "sizes" in inherited.get("trained", {}):
+            trained["sizes"] = inherited["trained"]["sizes"]
+    return settings | {"trained": trained}
+
+
+def _without_validation(cfg: Any, inherited: Settings) -> Settings:
+    settings = {key: inherited.get(key, DEFAULTS[key]) for key in ("steps", "guidance", "eta")}
+    if inherited.get("trained", {}).get("one_step", settings["steps"] == 1):
+        settings["steps"] = DEFAULTS["steps"]
+    if cfg.val.guidance and cfg.val.guidance != cfg.defaults.val.guidance:
+        settings["guidance"] = max(cfg.val.guidance)
+    return settings
+
+
+def measure_objects(dataset: MultiViewDataset) -> list[float]:
+    """The share of the input image that the object's longer side takes, in each of the first
+    samples. Empty if they have no images, as those of a cache.
+    """
+    sizes = []
+    for position in range(min(len(dataset), _MEASURED)):
+        with suppress(Exception):  # training names an unreadable sample when it gets to it
+            mask = np.asarray(dataset.read(position)["condition"])[..., 3] > 127
+            rows, columns = np.nonzero(mask)
+            sizes.append(float(1 + max(np.ptp(rows), np.ptp(columns))) / len(mask))
+    return sizes
+
+
+def validate_as_trained(cfg: Any, settings: Settings, log: Logger) -> None:
+    """Keep the validation that chooses the best weights to what the run trains. An option on the
+    command line is followed, with a warning.
+    """
+    if cfg.val.steps != settings["steps"] and "steps" not in cfg.val.typed:
+        cfg.val.steps = settings["steps"]
+        log.text("val.steps is 1, as noise.one_step trains no other number")
+    has_dropout = settings.get("trained", {}).get("dropout", True)
+    if not has_dropout and cfg.val.guidance[0] != 1 and "guidance" not in cfg.val.typed:
+        cfg.val.guidance = [settings["guidance"]]
+        log.text("val.guidance is 1, as any other needs noise.drop_conditions")
+    asked = settings | {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]}
+    for line in untrained(settings, asked):
+        log.text(f"WARNING: validation with {line}")
+
+
+def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:
+    """The line below a run's table: how eval.py scores so many held-out objects in the same way."""
+    if cfg.val.root:
+        options = {"data": cfg.val.root}
+        if held_out == cfg.val.objects:  # there may be more
+            options["limit"] = held_out
+    else:
+        options = {"data": cfg.data.root, "num_validation_samples": held_out}
+        options |= {key: cfg.data[key] for key in ("object_list", "invalid_list") if cfg.data[key]}
+    used = {
+        "steps": cfg.val.steps,
+        "guidance": cfg.val.guidance[0],
+        "eta": cfg.val.eta,
+        "domain": "joint" if cfg.data.pred_type == "mix" else cfg.data.pred_type,
+        "condition_view": cfg.data.condition_view,
+        "seed": cfg.seed,
+        "crop": cfg.data.crop,
+    }
+    usual = DEFAULTS | {"seed": 42, "crop": None} | stored
+    options |= {key: value for key, value in used.items() if value != usual[key]}
+    words = [f"--{key} {system.quote(str(value))}" for key, value in options.items()]
+    return f"eval.py reproduces these scores with {' '.join(words)}"

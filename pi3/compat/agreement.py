@@ -1,0 +1,5 @@
+import sys
+
+from .formats import agreement
+
+sys.modules[__name__] = agreement

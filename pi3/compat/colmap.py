@@ -1,0 +1,5 @@
+import sys
+
+from .inference import colmap
+
+sys.modules[__name__] = colmap

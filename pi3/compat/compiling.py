@@ -1,0 +1,5 @@
+import sys
+
+from .training import compiling
+
+sys.modules[__name__] = compiling

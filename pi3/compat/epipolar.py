@@ -1,0 +1,5 @@
+import sys
+
+from .formats import epipolar
+
+sys.modules[__name__] = epipolar

@@ -1,0 +1,5 @@
+import sys
+
+from .inference import inputs
+
+sys.modules[__name__] = inputs

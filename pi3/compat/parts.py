@@ -1,0 +1,5 @@
+import sys
+
+from .inference import chunks
+
+sys.modules[__name__] = chunks

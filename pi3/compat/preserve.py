@@ -1,0 +1,5 @@
+import sys
+
+from .training import preserve
+
+sys.modules[__name__] = preserve

@@ -1,0 +1,5 @@
+import sys
+
+from .formats import protocol
+
+sys.modules[__name__] = protocol

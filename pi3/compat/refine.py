@@ -1,0 +1,5 @@
+import sys
+
+from .inference import refine
+
+sys.modules[__name__] = refine

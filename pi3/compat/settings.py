@@ -1,0 +1,5 @@
+import sys
+
+from .inference import settings
+
+sys.modules[__name__] = settings

@@ -1,0 +1,139 @@
+"""The frames that Pi3's published evaluation takes, and how it resizes them.
+
+configs/benchmarks.yaml has the values for each benchmark.
+"""
+
+import re
+from argparse import Namespace
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from PIL import Image
+
+from common import dist
+from common.files import storage
+from common.files.tables import read_names
+from common.scoring.benchmarks import Benchmark
+
+from ..dataset import to_float32
+from ..model import PATCH
+from ..nets.geometry import nearest, scale_intrinsics
+from ..readers import Reader, open_reader
+from .listed import without_depth
+
+SEED = 42  # of the one generator that draws the views of all sequences
+
+
+def open_benchmark(benchmark: Benchmark) -> Reader:
+    """The reader of a benchmark's data. ValueError for options that its data cannot serve."""
+    args = benchmark.args
+    protocol = benchmark.protocol
+    if args.kind != protocol.options.kind:
+        raise ValueError(f"--benchmark {benchmark.name} has its own reader: leave out --kind")
+    if not set(args.metrics) <= set(protocol.options.metrics):
+        known = " ".join(protocol.options.metrics)
+        raise ValueError(f"--benchmark {benchmark.name} has only --metrics {known}")
+    for option in ("conditions", "permutation", "pictures"):
+        if getattr(args, option) and not protocol.cameras:
+            raise ValueError(f"--benchmark {benchmark.name} has no cameras: leave out --{option}")
+    return open_reader(args.kind, args.data, args.split, **protocol.reader)
+
+
+def list_sequences(benchmark: Benchmark, reader: Reader) -> list[int]:
+    """The items of a reader that belong to a benchmark, in its order."""
+    protocol = benchmark.protocol
+    folders = reader.sequences
+    items = [i for i in range(len(reader)) if re.fullmatch(protocol.sequences, folders[i].name)]
+    if protocol.list and storage.is_file(reader.root / protocol.list):
+        by_name = {folders[item].name: item for item in items}
+        names = read_names(reader.root / protocol.list)
+        items = [by_name[name] for name in names if name in by_name]
+    elif protocol.list:
+        source = "the branch `evaluation` of github.com/yyfz/Pi3 has it"
+        benchmark.warn(f"no {reader.root / protocol.list}, so all sequences are taken: {source}")
+    return sorted(items, key=lambda item: folders[item].parent.name in protocol.last)
+
+
+def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
+    """{item: its frames} of the sequences to score. Says what the download lacks."""
+    args = benchmark.args
+    protocol = benchmark.protocol
+    rng = np.random.RandomState(SEED)
+    chosen = {}
+    skipped = []
+    for item in list_sequences(benchmark, reader):
+        every = reader.every_frame(item)[protocol.first :]
+        if len(every) < args.min_frames:
+            continue
+        if "pose" in args.metrics:  # also for missing sequences, so that the others keep their draw
+            frames = rng.permutation(every)[: args.views].tolist()
+        else:
+            frames = every[:: args.stride][: args.max_frames]
+        if storage.is_dir(reader.sequences[item]) and set(frames) <= set(reader.numbers(item)):
+            chosen[item] = frames
+        elif protocol.lost_poses and reader.numbers(item):
+            skipped.append(reader.name(item))
+    if not chosen:
+        reason = reader.left_out or "docs/benchmarks.md says what it needs"
+        raise ValueError(f"{args.data}: no complete sequence of {benchmark.name}: {reason}")
+
+    found = len(chosen) + len(skipped)
+    benchmark.check_count(found)
+    if found < protocol.count and reader.left_out and dist.is_main():
+        print(reader.left_out)
+    if found == protocol.count and protocol.frames:
+        benchmark.check_count(sum(map(len, chosen.values())), protocol.frames, "frames")
+    if skipped:
+        benchmark.notes.append(f"Skipped for a missing pose, as officially: {', '.join(skipped)}.")
+    return chosen
+
+
+def read_views(
+    reader: Reader, item: int, frames: list[int], args: Namespace
+) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
+    """Frames in the size of the first: "images" (N, H, W, 3) float32 from 0 to 255, "depth" (N, H,
+    W), "intrinsics" (N, 3, 3) and "poses" (N, 4, 4); and the depth in the files' size, if that is
+    scored. Depth and intrinsics are read only where the command line needs them.
+    """
+    with_depth = {"points", "depth"} & set(args.metrics) or args.conditions or args.pictures
+    views = []
+    maps = []
+    for number in frames:
+        if with_depth:
+            frame = reader.read(item, number)
+        else:
+            image, pose = reader.posed_image(item, number)
+            frame = without_depth(image, np.eye(3), pose)
+        depth = reader.depth(np.asarray(frame.depth))
+        source = depth.shape[::-1]
+        if not views:
+            width = args.width or source[0]
+            size = size_at(source, width)
+        columns, rows = map(nearest, source, size)
+        factor = float(np.divide(size, source).max())  # one for both axes, as published
+        view = {
+            "images": resize_twice(frame.image, width, size),
+            "depth": depth[rows[:, None], columns],
+            "intrinsics": scale_intrinsics(frame.intrinsics, factor, factor).astype(np.float32),
+            "poses": frame.pose,
+        }
+        views.append(view)
+        if "depth" in args.metrics:
+            maps.append(depth)
+    scene = {name: np.stack([view[name] for view in views]) for name in views[0]}
+    return scene | {"poses": to_float32(scene["poses"])}, maps
+
+
+def size_at(source: tuple[int, ...], width: int) -> tuple[int, int]:
+    """(width, height) in whole patches; the height is that of `width` before it is cut."""
+    rows = round(source[1] * width / source[0] / PATCH)
+    return max(1, width // PATCH) * PATCH, max(1, rows) * PATCH
+
+
+def resize_twice(image: np.ndarray, width: int, size: tuple[int, int]) -> np.ndarray:
+    """An image by Lanczos to `width`, then bilinearly to (width, height) `size`, as float32."""
+    image = np.array(Image.fromarray(image).resize((width, size[1]), Image.Resampling.LANCZOS))
+    batch = torch.from_numpy(image).movedim(-1, 0)[None].float()
+    batch = F.interpolate(batch, size[::-1], mode="bilinear", antialias=True)
+    return batch[0].movedim(0, -1).numpy()

@@ -1,0 +1,121 @@
+"""Many images in parts that overlap, for infer.py: how many fit into memory, and joining them."""
+
+import numpy as np
+import torch
+from scipy.special import expit
+
+from common.export import OnnxFile
+from common.inference import progress
+
+from ..eval import predict_scene
+from ..metrics import align_poses, umeyama
+from ..model import PATCH, Pi3, Pi3X
+from ..nets.edges import depth_edge, depth_normal_edge
+from ..nets.given import Given
+
+KEPT_BYTES = 20  # of a pixel until the results are written: image, point, confidence and mask
+
+
+def memory_of(model: Pi3 | OnnxFile, pixels: int) -> float:
+    """About the bytes that the network takes for each of the images that it sees together, in
+    float32. An ONNX file counts as the published network.
+    """
+    widths = [1024]
+    if isinstance(model, Pi3):
+        widths = [model.encoder.embed_dim, model.register_token.shape[-1]]
+    each_token = 96 * max(widths)
+    each_pixel = 150 if isinstance(model, Pi3X) else 80
+    return pixels * (each_pixel + each_token / PATCH**2)
+
+
+def predict_parts(
+    model: Pi3,
+    images: np.ndarray,
+    chunk: int,
+    overlap: int,
+    dtype: torch.dtype | None,
+    given: Given | None = None,
+    with_points: bool = True,
+) -> dict[str, np.ndarray]:
+    """The output for images (N, H, W, 3) uint8, without a batch axis. More than `chunk` of them are
+    processed in parts that share `overlap` images, and aligned by the points of these.
+    with_points: false leaves out the points in the world, which follow from the others.
+    """
+    merged: dict[str, np.ndarray] = {}
+    starts = range(0, max(1, len(images) - overlap), chunk - overlap)
+    for start in progress(starts, "predict", len(starts), "part"):
+        known = given and given.part(start, start + chunk)
+        out = predict_scene(model, images[start : start + chunk], dtype, known)
+        out.pop("metric", None)
+        if start:
+            before = {name: value[start : start + overlap] for name, value in merged.items()}
+            _align(out, before, start)
+        if not with_points:
+            out.pop("global_points", None)
+            del out["points"]
+        if len(starts) == 1:
+            return out
+        shared = overlap if start else 0
+        for name, value in out.items():
+            if not start:
+                merged[name] = np.empty((len(images), *value.shape[1:]), np.float32)
+            merged[name][start + shared : start + chunk] = value[shared:]
+    return merged
+
+
+def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int) -> None:
+    """Move a part that begins with image `start` to the coordinates that its first images have."""
+    count = len(before["local_points"])
+    shared = {name: value[:count] for name, value in out.items()}
+    both = surest(shared) & surest(before)
+    if both.sum() < 10:
+        reason = "has too few sure points in common with the one before, and keeps its own frame"
+        print(f"WARNING: the part from image {start} on {reason}: try a larger --overlap")
+        return
+    target = [world_points(before, view, mask) for view, mask in enumerate(both)]
+    scale, R, t = umeyama(shared["points"][both], np.concatenate(target))
+    for points in out["points"]:
+        points[:] = scale * points @ R.T + t
+    out["local_points"] = scale * out["local_points"]
+    out["camera_poses"] = align_poses(out["camera_poses"], scale, R, t)
+
+
+def world_points(out: dict[str, np.ndarray], view: int, mask: np.ndarray) -> np.ndarray:
+    """The points (n, 3) of a view's pixels in `mask` (H, W), in the world."""
+    pose = out["camera_poses"][view]
+    return out["local_points"][view][mask] @ pose[:3, :3].T + pose[:3, 3]
+
+
+def surest(out: dict[str, np.ndarray]) -> np.ndarray:
+    """Mask (N, H, W) of the points to align by: the usable ones, or the surest tenth of all."""
+    mask = usable(out, confidence=0.05, edge="depth")
+    if mask.sum() >= 10 or "conf" not in out:
+        return mask
+    confidence = out["conf"][..., 0]
+    is_finite = np.stack([_is_finite(out, view) for view in range(len(mask))])
+    return is_finite & (confidence >= np.quantile(confidence, 0.9))
+
+
+def usable(out: dict[str, np.ndarray], confidence: float, edge: str) -> np.ndarray:
+    """Mask (N, H, W) of sure points in front, off edges of a kind: depth | depth_normal | none."""
+    mask = np.empty(out["local_points"].shape[:3], bool)
+    smooth = np.empty_like(mask)
+    for view, local in enumerate(out["local_points"]):  # all at once take much memory
+        mask[view] = _is_finite(out, view) & (local[..., 2] > 0)
+        if "conf" in out:
+            mask[view] &= expit(out["conf"][view, ..., 0]) > confidence
+        smooth[view] = mask[view]
+        points = torch.from_numpy(local)
+        if edge == "depth":
+            smooth[view] &= ~depth_edge(points[None, ..., 2])[0].numpy()
+        if edge == "depth_normal":
+            smooth[view] &= ~depth_normal_edge(points, torch.from_numpy(mask[view])).numpy()
+    # After a short training everything is rough, and edges mean nothing.
+    return smooth if smooth.sum() > 0.3 * mask.sum() else mask
+
+
+def _is_finite(out: dict[str, np.ndarray], view: int) -> np.ndarray:
+    if "points" in out:
+        return np.isfinite(out["points"][view]).all(-1)
+    has_pose = np.isfinite(out["camera_poses"][view]).all()
+    return np.isfinite(out["local_points"][view]).all(-1) & has_pose

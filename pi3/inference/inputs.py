@@ -1,0 +1,171 @@
+"""What infer.py reads: images or a video's frames, and what is known about them for Pi3X."""
+
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import numpy as np
+
+from common.files.cells import read_numbers
+from common.files.depth import in_metres, list_depths, read_depth
+from common.files.faults import noting
+from common.files.frames import list_frames
+from common.files.images import IMAGES, image_size, read_visible
+from common.files.pairing import pair_with
+from common.files.photographs import has_aspect, list_photographs, result_names
+from common.files.tables import read_pose
+from common.files.video import VideoReader
+from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
+
+from ..model import resized
+from ..nets.geometry import inference_size, scale_intrinsics
+from ..nets.given import Given, known_views
+from .results import PICTURES
+
+
+def find_inputs(paths: list[Path]) -> list[Path]:
+    """The files of an input; of a folder the images, without those that infer.py writes."""
+    for path, count in Counter(path.absolute() for path in paths).items():
+        if count > 1:
+            raise ValueError(f"{path} is named {count} times: name each image once")
+    if len(paths) != 1 or not paths[0].is_dir():
+        return paths
+    folder = paths[0]
+    images = list_photographs(folder)
+    if (folder / "cameras.npz").exists():
+        images = [file for file in images if file.name not in PICTURES]
+    if not images:
+        raise ValueError(f"{folder}: no image in it, of {', '.join(IMAGES)}")
+    return images
+
+
+def count_inputs(paths: list[Path], interval: int | None) -> int:
+    """How many images `read_inputs` gives, unless some are damaged."""
+    if is_video(paths):
+        return len(range(0, VideoReader(paths[0], square_pixels=True).count(), interval or 10))
+    if not any(path.exists() for path in paths):
+        raise FileNotFoundError(f"{paths[0]}: no such file")
+    return len(paths[:: interval or 1])
+
+
+def read_inputs(
+    paths: list[Path],
+    interval: int | None,
+    failed: list[str],
+    visible: dict[str, np.ndarray] | None = None,
+    times: list[float] | None = None,
+) -> Iterator[tuple[str, np.ndarray]]:
+    """(name, image (h, w, 3) uint8 RGB) of each image file, or of every 10th frame of a video; with
+    `interval` of every N-th.
+
+    failed: gets a line for each image that cannot be read; ValueError if none can. visible: gets
+    the mask (h, w) of each image that has transparent parts. times: gets each frame's, in seconds.
+    """
+    if is_video(paths):
+        video = VideoReader(paths[0], square_pixels=True)
+        for number, time, image in video.frames(range(0, sys.maxsize, interval or 10)):
+            if times is not None:
+                times.append(time)
+            yield f"{number:06d}", image
+        return
+    files = files_by_name(paths, interval)
+    for name, path in files.items():
+        with noting(failed):
+            image, mask = read_visible(path)
+            if visible is not None and not mask.all():
+                visible[name] = mask
+            yield name, image
+    if len(failed) == len(files):
+        raise ValueError(failed[0])
+
+
+def is_video(paths: list[Path]) -> bool:
+    return len(paths) == 1 and paths[0].suffix.lower() not in IMAGES
+
+
+def files_by_name(paths: list[Path], interval: int | None) -> dict[str, Path]:
+    """{name: file} of the images that `read_inputs` reads; empty for a video."""
+    if is_video(paths):
+        return {}
+    paths = paths[:: interval or 1]
+    return dict(zip(result_names(paths), paths, strict=True))
+
+
+def whole_shape(first: tuple[int, ...], fixed: tuple[int, int] | None) -> tuple[int, ...]:
+    """The shape of the images that the network sees uncropped: the first one's, unless an ONNX file
+    has a `fixed` (height, width) of another aspect ratio.
+    """
+    if fixed is None:
+        return first
+    height, width = fixed
+    suitable = inference_size((first[1], first[0]), height * width)
+    return first if suitable == (width, height) else (height, width, 3)
+
+
+def to_one_size(
+    inputs: Iterable[tuple[str, np.ndarray]], pixel_limit: int, fixed: tuple[int, int] | None = None
+) -> tuple[np.ndarray, dict[str, tuple[int, ...]]]:
+    """Images (N, H, W, 3) of the size that suits the first one, and {name: shape before}.
+    fixed: the (H, W) of an ONNX file, whose pixels are the `pixel_limit`.
+    """
+    images, shapes = [], {}
+    for name, image in inputs:
+        shapes[name] = image.shape
+        whole = whole_shape(next(iter(shapes.values())), fixed)
+        images.append(resized(image, whole, pixel_limit))
+    cropped = sum(shape != whole for shape in shapes.values())
+    if cropped and fixed:
+        ratio = f"the aspect ratio of the ONNX file, {fixed[1]}x{fixed[0]}"
+        print(f"{cropped} images are cropped to {ratio}: export with another --size to avoid that")
+    elif cropped:
+        print(f"{cropped} images differ in size from the first one: cropped to its aspect ratio")
+    return np.stack(images), shapes
+
+
+def read_conditions(
+    folder: Path,
+    shapes: dict[str, tuple[int, ...]],
+    size: tuple[int, int],
+    camera_name: str | None = None,
+) -> Given:
+    """Known values of images, by their names, in a sequence as training reads it: depth, poses and
+    cameras. Each may be missing.
+    """
+    named = [Path(f"{name}.png") for name in shapes]
+    photos = pair_with(named, list_frames(part_of(folder, COLOUR) or folder / "color"))
+    maps = pair_with(named, list(list_depths(part_of(folder, DEPTH) or folder / "depth").values()))
+    poses = pair_with(named, list_frames(folder / "pose", (".txt",)))
+    rows = []  # depth, intrinsics and pose of each image
+    for name, photo, depth_file, pose_file in zip(shapes, photos, maps, poses, strict=True):
+        shape = shapes[name]
+        depth = K = pose = camera = None
+        files = (f"intrinsics/{name}.txt", "intrinsics.txt", "camera.json")
+        if any((folder / file).is_file() for file in files):
+            camera = camera_of(folder, name, image=photo, camera_name=camera_name)
+            if camera.distortion.any():
+                remedy = "`tools/data.py convert` undistorts the sequence: use its images"
+                raise ValueError(f"{folder}: a camera with distortion: {remedy}")
+        if depth_file:
+            depth = in_metres(read_depth(depth_file), (camera and camera.depth_scale) or 1000.0)
+            if not has_aspect(depth, shape[1::-1]):
+                remedy = "align the depth with the colour camera first"
+                raise ValueError(f"{depth_file}: not of its image's aspect ratio: {remedy}")
+        if camera:
+            # Without a size, it is for the sequence's images; without those, by its centre
+            sizes = [shape[1::-1], *([] if depth is None else [depth.shape[::-1]])]
+            off_centre = np.abs(2 * camera.K[:2, 2] / np.array(sizes) - 1).max(1)
+            made_for = image_size(photo) if photo else sizes[off_centre.argmin()]
+            width, height = camera.size or made_for
+            K = scale_intrinsics(camera.K, shape[1] / width, shape[0] / height)
+        if pose_file and np.isfinite(read_numbers(pose_file, (12, 16))).all():  # else it was lost
+            pose = read_pose(pose_file)
+        rows.append((depth, K, pose))
+    known = dict(zip(("depth", "intrinsics", "poses"), zip(*rows, strict=True), strict=True))
+    counts = {kind: sum(x is not None for x in values) for kind, values in known.items()}
+    if not any(counts.values()):
+        remedy = "name a sequence with depth/, pose/ or intrinsics.txt for images of these names"
+        raise ValueError(f"{folder}: nothing about {next(iter(shapes))}: {remedy}")
+    found = ", ".join(f"{kind} of {count}" for kind, count in counts.items())
+    print(f"known for {len(shapes)} images: {found}")
+    return known_views(list(shapes.values()), size, *known.values())

@@ -1,0 +1,252 @@
+"""Cameras and points made to fit what the images share, by bundle adjustment.
+
+A network's cameras are rough, those of a small one most of all. SIFT finds the same points in
+several images, and bundle.py adjusts the cameras to them, with the lenses that camera_model.py
+chooses. In the end the network's depth is bent towards the points.
+
+Poses are world-to-camera here. N views, n sights of P points.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from itertools import combinations
+
+import cv2
+import numpy as np
+import torch
+from PIL import Image
+from scipy import sparse
+from scipy.ndimage import gaussian_filter
+from tqdm import tqdm
+
+from ..baselines import essential_matrix, matched, sift
+from ..nets.geometry import Window, intrinsics_from_points, window
+from . import camera_model
+from .bundle import Cameras, Sights, errors_of, join_views, parallax
+from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
+from .lenses import plain_lenses, simplest, with_intrinsics, with_known
+
+# Released versions had these here
+from ..baselines import motion  # noqa: F401
+from .bundle import DEPTH_ERROR, DEPTH_PIXELS, FOCAL_ERROR, PIXEL_ERROR, SCALE_ERROR  # noqa: F401
+from .bundle import derivatives, fit, logarithms, move, place_view  # noqa: F401
+from .bundle import places_of_points, project  # noqa: F401
+
+PIXELS = 307_200  # of the images in which SIFT looks, at most
+FEATURES = 2000  # of an image, at most
+RANSAC_ERROR = 1.0  # in pixels, of matches that two views share
+FEWEST = 12  # matches of two views
+BEND_REACH = 0.1  # of an image's width: how far around a point the network's depth is bent
+_PARALLAX = 10.0  # median of a view, in pixels, from which the matches determine its depth
+TRIALS = 40  # views that are joined in all, as several are tried as the first
+MOST_VIEWS = 30  # by default: the time grows with their square
+BAR = {"delay": 1, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
+
+
+def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
+    """For programs of released versions; the scripts ask the weights, by `settings.refines`."""
+    return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked
+
+
+def refine(
+    images: Iterable[np.ndarray],
+    out: dict[str, np.ndarray],
+    camera_ids: Sequence[Hashable] | None = None,
+    whole: tuple[int, ...] | None = None,
+    intrinsics: Known = None,
+    warn: Callable[[str], object] | None = print,
+) -> dict[str, np.ndarray]:
+    """The output of `Pi3.infer` for images (H, W, 3) uint8 with better cameras and points, or as it
+    is where the images have too little in common.
+    whole: the shape of the images that the network saw uncropped; by default the first one's.
+    intrinsics: (3, 3) for each view's point map, None where unknown; these are kept.
+    warn: gets a line where the camera model does not fit; None saves the time of finding out.
+
+    Views with equal `camera_ids` share a focal length; by default those of one image size do. Their
+    pixels are square and their principal point is the centre, unless the network predicts otherwise
+    and the matches confirm it. Adds "intrinsics" (N, 3, 3), in pixels of the point maps, which lie
+    on their rays, and "matched" (N,), false for views that share no point with another one and keep
+    the network's pose.
+    """
+    points = out["local_points"]
+    views = len(points)
+    unit = float(np.median(points[..., 2]))
+    grid = (points.shape[2], points.shape[1])
+    features, sizes, shapes = [], [], []
+    for image in tqdm(images, "find features", views, **BAR):
+        shapes.append(image.shape)
+        found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
+        features.append(found)
+        sizes.append(size)
+    size = np.array(sizes)
+    if camera_ids is None:
+        camera_ids = [tuple(sorted(shape[:2])) for shape in shapes]
+    poses = np.linalg.inv(out["camera_poses"].astype(np.float64))
+    poses[:, :3, 3] /= unit
+
+    own, misfit = fit_intrinsics(points)
+    own, is_known = with_known(own, intrinsics)
+    own = lenses_of(own, grid, size)
+    groups = [None if it else (name,) for name, it in zip(camera_ids, is_known, strict=True)]
+    camera = numbered(groups)  # known lenses are fixed, so they can count as one camera
+    centred = lenses_of(intrinsics_from_points(torch.from_numpy(points)).numpy(), grid, size)
+    plain, is_rough = camera_model.guess_lenses(centred, camera)
+    plain[is_known] = own[is_known]
+    first = Cameras(poses[:, :3, :3], poses[:, :3, 3], np.ones(views), 1.0, camera)
+    depth = points[..., 2] / unit
+    is_calibrated = camera.max() + 1 < views
+    sights = find_sights(features, size, depth, plain, is_calibrated)
+    if not len(sights.view):
+        return out
+
+    # A prediction that already fits the matches keeps its lenses, and its depth counts for more
+    lenses = plain
+    error = camera_model.confirmed_error(first.with_lenses(own), first.with_lenses(plain), sights)
+    if error is not None:
+        tolerance = NOISE * np.median(misfit) + 2 * error / np.median(own[:, :2])
+        lenses = simplest(own, plain, camera.tolist(), size, tolerance)
+        lenses[is_known] = own[is_known]
+        first = first._replace(depth_error=camera_model.confirmed_depth_error(error))
+    if lenses is not plain:  # verifying with those has rejected correct matches
+        again = find_sights(features, size, depth, lenses, is_calibrated)
+        sights = again if len(again.view) else sights
+    is_rough &= ~is_known & (lenses is plain)
+    focal_error = camera_model.focal_errors(camera, is_rough, is_known)
+    first = first.with_lenses(lenses)._replace(focal_error=focal_error)
+
+    counts = np.bincount(sights.view, minlength=views)
+    starts = [start for start in np.argsort(-counts)[: max(1, TRIALS // views)] if counts[start]]
+    total = len(starts) * views
+    with tqdm(total=total, desc="estimate poses", miniters=0, smoothing=0, **BAR) as bar:
+        found = [join_views(start, first, sights, bar) for start in starts]
+    cameras, places, _ = min(found, key=lambda result: result[2])
+    if warn and not is_known.any():
+        if lenses is plain:
+            lines = camera_model.misfits(cameras, places, sights, bool(is_rough.any()))
+        else:
+            lines = camera_model.drifts(lenses, camera)
+        for line in lines:
+            warn(line)
+
+    poses[:, :3, :3] = cameras.rotation
+    poses[:, :3, 3] = cameras.place * unit
+    poses = np.linalg.inv(poses).astype(np.float32)
+    scale = cameras.scale[:, None, None] * bends(cameras, places, sights, size, points.shape[:3])
+    refined, _ = with_known(intrinsics_of(cameras.lenses(), grid, size), intrinsics)
+    out = out | {"camera_poses": poses, "matched": counts > 0}
+    return with_intrinsics(out, refined, points[..., 2] * scale.astype(np.float32))
+
+
+def _find_features(image: np.ndarray, seen: Window) -> tuple[tuple, np.ndarray]:
+    """What `sift` finds in the window of an image that the network saw, and the window's width and
+    height. Both are in square pixels, of which the whole image would have PIXELS.
+    """
+    zoom = (PIXELS / (image.shape[0] * image.shape[1])) ** 0.5
+    size = zoom * np.subtract(seen[2:], seen[:2])
+    width, height = np.rint(size).astype(int).tolist()
+    part = Image.fromarray(image).resize((width, height), Image.Resampling.LANCZOS, seen)
+    places, descriptors = sift(np.asarray(part), FEATURES)
+    places = (places + 0.5) * size / (width, height) - 0.5
+    return (places, descriptors), size
+
+
+def find_sights(
+    features: list[tuple],
+    size: np.ndarray,
+    depth: np.ndarray,
+    focal: float | np.ndarray,
+    is_calibrated: bool = True,
+) -> Sights:
+    """The points that several images share. depth: (N, h, w); size, focal: of all or of each, or
+    lenses (N, 4) for the latter; is_calibrated: see `find_links`.
+    """
+    first = np.cumsum([0] + [len(places) for places, _ in features])  # all features are numbered
+    places = np.concatenate([places for places, _ in features])
+    view_of = np.repeat(np.arange(len(features)), np.diff(first))
+    sizes = np.broadcast_to(size, (len(features), 2))[view_of]
+    centred = places - (sizes - 1) / 2
+    lenses = np.asarray(focal)
+    if lenses.ndim < 2:
+        lenses = plain_lenses(np.broadcast_to(focal, len(features)))
+    usual = float(np.median(lenses[:, :2]))
+    rays = (centred - lenses[view_of, 2:]) / lenses[view_of, :2]
+    a, b = find_links(features, first, usual * rays, usual, is_calibrated)
+    links = sparse.coo_matrix((np.ones(len(a)), (a, b)), (len(places), len(places)))
+    point = sparse.csgraph.connected_components(links, directed=False)[1]
+    seen = np.unique([a, b])
+    view = view_of[seen]
+    # A point that is twice in one image comes from a wrong match.
+    keys = point[seen] * len(features) + view
+    _, inverse, counts = np.unique(keys, return_inverse=True, return_counts=True)
+    kept = ~np.isin(point[seen], point[seen][counts[inverse] > 1])
+    seen = seen[kept]
+    view = view[kept]
+    column, row = pixels(places[seen], sizes[seen], depth.shape)
+    number = np.unique(point[seen], return_inverse=True)[1]
+    return Sights(view, number, centred[seen], depth[view, row, column])
+
+
+def pixels(places: np.ndarray, size: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """Columns and rows (2, n), in depth maps (N, h, w), of places in images of this size."""
+    return (places * shape[:0:-1] / size).astype(int).T
+
+
+def find_links(
+    features: list[tuple],
+    first: np.ndarray,
+    places: np.ndarray,
+    focal: float,
+    is_calibrated: bool = True,
+) -> np.ndarray:
+    """Numbers (2, n) of features that two images share. first: number of the first feature of each
+    image; places: of all features, from the middle; is_calibrated: false verifies matches without
+    the focal length. With `base` on a zoom of 1.6, that raises AUC@30 from 37 to 61 %.
+    """
+    pairs = []
+    in_image = np.concatenate([found for found, _ in features])
+    still = np.zeros(len(places), bool)
+    for i, j in tqdm(list(combinations(range(len(features)), 2)), "match images", **BAR):
+        pair = np.stack(matched(features[i], features[j])) + first[[i, j], None]
+        way = np.linalg.norm(in_image[pair[0]] - in_image[pair[1]], axis=1)
+        # What stands still while the rest moves is fixed to the camera, or drawn over the image.
+        if (way > 5).sum() > 0.3 * len(way):
+            still[pair[:, way < 1.5]] = True
+        pairs.append(pair)
+    links = [np.empty((2, 0), int)]
+    for pair in tqdm(pairs, "verify matches", **BAR):
+        pair = pair[:, ~still[pair].any(0)]
+        if pair.shape[1] < FEWEST:
+            continue
+        a, b = places[pair]
+        if is_calibrated:
+            _, fits = essential_matrix(a / focal, b / focal, RANSAC_ERROR / focal)
+        else:
+            fits = _fundamental_inliers(a, b)
+        if fits.sum() >= FEWEST:
+            links.append(pair[:, fits])
+    return np.concatenate(links, 1)
+
+
+def _fundamental_inliers(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Which matches (n,) between places (n, 2) fit one fundamental matrix."""
+    matrix, fits = cv2.findFundamentalMat(a, b, cv2.USAC_MAGSAC, RANSAC_ERROR, 0.999)
+    return np.zeros(len(a), bool) if matrix is None else fits[:, 0] > 0
+
+
+def bends(
+    cameras: Cameras, points: np.ndarray, sights: Sights, size: np.ndarray, shape: tuple[int, ...]
+) -> np.ndarray:
+    """Factors (N, h, w) that bend the network's depth towards the points around their places."""
+    errors = errors_of(cameras, points, sights)
+    weights = 1 / (1 + np.square(errors).sum(1))  # what fits badly hardly counts
+    # Without parallax a point's depth is noise: such views are bent only towards each other.
+    moved = parallax(cameras, sights)[sights.point]
+    doubt = 1 - np.square(medians(moved, sights.view.tolist()) / _PARALLAX).clip(max=1)
+    errors[:, 2] -= doubt * sights.means(errors)[sights.point, 2]
+    size = np.broadcast_to(size, (shape[0], 2))[sights.view]
+    column, row = pixels(sights.place + (size - 1) / 2, size, shape)
+    sums = np.zeros((2, *shape))  # of the logarithms, and of their weights
+    np.add.at(sums[0], (sights.view, row, column), weights * cameras.depth_error * errors[:, 2])
+    np.add.at(sums[1], (sights.view, row, column), weights)
+    reach = BEND_REACH * shape[2]
+    sums = 2 * np.pi * reach**2 * gaussian_filter(sums, (0, 0, reach, reach), mode="constant")
+    return np.exp(sums[0] / (sums[1] + 1))

@@ -1,0 +1,136 @@
+"""The files that infer.py writes, but for the COLMAP project: see colmap.py."""
+
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from common.draw import colorize, sheet
+from common.files.disk import blame
+from common.files.outputs import Item
+from common.images import read_png16, write_image, write_ply
+from common.inference import progress
+
+from ..draw import depth_limits, top_down
+from ..nets.edges import point_normals
+from .chunks import world_points
+from .lenses import fit_intrinsics
+
+PICTURES = ("overview.jpg", "cameras.png")  # that infer.py writes beside cameras.npz
+
+Arrays = dict[str, np.ndarray]
+
+
+def scene_item(out: Path, names: Iterable[str] | None) -> Item:
+    """The files for images of these names; None: for the frames of a video."""
+    files = ["cameras.npz", "points.ply", *PICTURES, *(f"depth/{it}.png" for it in names or ())]
+    frames = ["depth/" + 6 * "[0-9]" + ".png"] if names is None else []
+    return Item("scene", files, frames, partial(_unrecorded, out))
+
+
+def _unrecorded(out: Path) -> list[str]:
+    """The results of a version without records. Measured depth is not drawn in colours."""
+    with blame(out), np.load(out / "cameras.npz") as arrays:
+        if not {"names", "camera_to_world"} <= set(arrays):
+            return []
+    previews = [f"depth/{path.name}" for path in out.glob("depth/*.png") if _is_preview(path)]
+    return ["cameras.npz", "points.ply", *PICTURES, *previews]
+
+
+def _is_preview(path: Path) -> bool:
+    image, _ = read_png16(path)
+    if image.dtype != np.uint8 or image.ndim != 3:
+        return False
+    colours = colorize(np.append(np.arange(256.0), np.nan)[None], 0, 255)
+    codes = [1, 256, 256**2]
+    return bool(np.isin(image[::8, ::8] @ codes, colours @ codes).all())
+
+
+def write_scene(
+    folder: Path, out: Arrays, about: Arrays, images: np.ndarray, most: int, unit: str
+) -> tuple[Arrays, tuple[np.ndarray, np.ndarray, np.ndarray]]:
+    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first with the
+    "misfit" of `fit_intrinsics`, and the points, colours and poses of the second.
+
+    out: the network's output. about: "names", "keep" (N, H, W) and what else cameras.npz gets.
+    images: (N, H, W, 3) uint8. most: points in the cloud. unit: of lengths, for the colour scale.
+    """
+    names, keep = about["names"].tolist(), about["keep"]
+    depth, poses = out["local_points"][..., 2], out["camera_poses"]
+    points, colours, normals = _cloud(out, images, keep, most)
+    write_ply(folder / "points.ply", points, colours, normals)
+    K, misfit = out.get("intrinsics"), np.zeros(len(depth))  # known, or of the refinement
+    if K is None:
+        K, misfit = fit_intrinsics(out["local_points"])
+        _tell_misfit(float(misfit.mean()))
+    arrays = {"names": about["names"], "camera_to_world": poses, "intrinsics": K}
+    arrays |= {"size": np.array(images.shape[2:0:-1]), "depth": depth} | about
+    np.savez_compressed(folder / "cameras.npz", **arrays)  # pyright: ignore[reportArgumentType]
+
+    kept = depth[keep]
+    near, far = depth_limits(kept)
+
+    def preview(view: int) -> np.ndarray:
+        nearness = -np.log(np.where(keep[view], depth[view], np.nan))
+        return colorize(nearness, -np.log(far), -np.log(near))
+
+    for view, name in enumerate(progress(names, "write", len(names), "image")):
+        write_image(folder / "depth" / f"{name}.png", preview(view))
+    write_image(folder / "cameras.png", top_down(poses, points, colours, size=800, names=names))
+    shown = np.linspace(0, len(images) - 1, min(4, len(images))).astype(int)
+    chosen = images[shown], [preview(view) for view in shown], [names[view] for view in shown]
+    write_image(folder / "overview.jpg", overview(*chosen, kept, unit))
+    return arrays | {"misfit": misfit}, (points, colours, poses)
+
+
+def _tell_misfit(misfit: float) -> None:
+    """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
+    if misfit >= 0.01:
+        fault = (
+            f"depth and intrinsics in cameras.npz give the network's points only to {misfit:.0%}"
+        )
+        remedy = "points.ply has them exactly, and --refine makes both agree"
+        print("WARNING: " * (misfit >= 0.05) + f"{fault}: {remedy}")
+
+
+def _cloud(out: Arrays, images: np.ndarray, keep: np.ndarray, most: int) -> list[np.ndarray]:
+    """Points, colours and normals (n, 3) of at most `most` of the kept pixels, evenly spread."""
+    ends = np.cumsum([np.count_nonzero(mask) for mask in keep])
+    if ends[-1] > most:
+        print(f"points.ply has {most} of {ends[-1]} points: --max_points sets that")
+    chosen = np.linspace(0, ends[-1] - 1, min(most, ends[-1])).astype(int)
+    cloud = [np.empty((len(chosen), 3), kind) for kind in (np.float32, np.uint8, np.float32)]
+    for view, (first, end) in enumerate(zip([0, *ends], ends, strict=False)):
+        mask = keep[view]
+        rows = slice(*np.searchsorted(chosen, (first, end)))
+        normals = world_normals(out["local_points"][view], mask, out["camera_poses"][view])
+        values = world_points(out, view, mask), images[view][mask], normals
+        for whole, part in zip(cloud, values, strict=True):
+            whole[rows] = part[chosen[rows] - first]
+    return cloud
+
+
+def world_normals(points: np.ndarray, mask: np.ndarray, pose: np.ndarray) -> np.ndarray:
+    """Unit normals (n, 3) in the world of a view's local points in `mask` (H, W), facing their
+    camera. A point without neighbours gets the direction to the camera.
+    """
+    normals = point_normals(torch.from_numpy(points), torch.from_numpy(mask))[0].numpy()[mask]
+    to_camera = -points[mask] / np.linalg.norm(points[mask], axis=1, keepdims=True)
+    normals[np.einsum("...i,...i", normals, to_camera) < 0] *= -1
+    is_unit = np.linalg.norm(normals, axis=1, keepdims=True) > 0.999
+    return np.where(is_unit, normals, to_camera) @ pose[:3, :3].T
+
+
+def overview(
+    images: np.ndarray, maps: list[np.ndarray], names: list[str], depth: np.ndarray, unit: str
+) -> np.ndarray:
+    """Up to four images over their maps of depth; depth: all that is shown in them; unit: of it."""
+    shown = np.linspace(0, len(images) - 1, min(4, len(images))).astype(int)
+    pictures = {names[i]: images[i] for i in shown}
+    text = "" if unit else ", up to scale"
+    pictures |= {f"depth of {names[i]}{text}": maps[i] for i in shown}
+    near, far = depth_limits(depth)
+    values = [f"{value:.3g}{unit}" for value in np.geomspace(near, far, 5)]
+    return sheet(pictures, columns=len(shown), scale=values)

@@ -1,0 +1,120 @@
+"""How weights are to be run, and how their training has scored them. They store both under the key
+"inference": see common/options/settings.py.
+"""
+
+import hashlib
+from argparse import Namespace
+from typing import Any
+
+from common import dist
+from common.config import Config
+from common.options import settings
+from common.resume.saved import Saved
+from common.weights import read_tensors
+from common.zoo.find import find_weights
+
+from ..dataset import VALIDATION_SIZE, Mixture
+from ..readers import Reader
+from ..weights import file_of
+from .refine import MOST_VIEWS
+
+DEFAULTS = {"refine": False, "edge": "depth_normal"}  # of weights that store none
+_NAMES = 1000  # of sequences, by which a held-out set is recognised
+
+
+def of_run(
+    cfg: Config, saved: Saved | None, held_out: dict[str, Mixture], published: bool = True
+) -> dict[str, Any]:
+    """The settings that a run stores: those of the weights that it starts or resumes from, and
+    under "table" what eval.py needs to score the samples of its validation again. published: see
+    `eval.validate`.
+    """
+    about = {}
+    if saved is not None:
+        about = saved.about
+    elif cfg.init:
+        about = read_tensors(find_weights(file_of(cfg.init)))[1]
+    found = kept(about.get("inference", {}))
+    for name, samples in held_out.items():
+        reader = samples.readers[0]
+        table = {
+            "sequences": _digest(reader),
+            "samples": cfg.val.samples[name],
+            "views": cfg.val.image_num,
+            "size": list(validation_size(cfg)),
+            "whole_frame": getattr(samples, "whole_frame", False),
+            "z_far": reader.z_far,
+            "mask_prob": reader.mask_prob,
+        }
+        table |= {} if published else {"published": False}
+        found.setdefault("table", []).append(table)
+    return found
+
+
+def of_model(model: object) -> dict[str, Any]:
+    """The settings that `load_model` has found; none for a caller's own network."""
+    return getattr(model, "inference_settings", {})
+
+
+def kept(stored: dict[str, Any]) -> dict[str, Any]:
+    """Those of the settings that hold for whatever is made of these weights."""
+    return {key: value for key, value in stored.items() if key in DEFAULTS}
+
+
+def validation_size(cfg: Config) -> tuple[int, int]:
+    """Width and height of the views that a training scores."""
+    width, height = cfg.val.resolution or cfg.data.resolution or VALIDATION_SIZE
+    return width, height
+
+
+def table_note(stored: dict[str, Any], cfg: Config) -> str:
+    """The line below the final table of a run."""
+    if "table" not in stored:  # a copy of an earlier train.py
+        return ""
+    width, height = validation_size(cfg)
+    note = (
+        f"The table scores samples of {cfg.val.image_num} views of {width}x{height}. Given the"
+        " held-out sequences, eval.py prints the same figures too (--table)."
+    )
+    if stored.get("refine"):
+        note += " They are those of the network alone, as with --no-refine."
+    return note
+
+
+def find_table(stored: dict[str, Any], reader: Reader, asked: bool | None) -> dict[str, Any] | None:
+    """How a run has scored these sequences; None if it has not. asked: --table, which takes the
+    run's first set for other sequences, or --no-table.
+    """
+    tables = stored.get("table", [])
+    if asked and not tables:
+        raise ValueError("--table: these weights store no validation: leave it out")
+    if asked is False or not tables:
+        return None
+    digest = _digest(reader)
+    same = [table for table in tables if table["sequences"] == digest]
+    if same:
+        return same[0]
+    return tables[0] if asked else None
+
+
+def _digest(reader: Reader) -> str:
+    """Of the number of sequences and their names, wherever they lie."""
+    names = [reader.name(item) for item in range(min(len(reader), _NAMES))]
+    return hashlib.sha256(repr((len(reader), names)).encode()).hexdigest()[:16]
+
+
+def tell(stored: dict[str, Any], args: Namespace, *keys: str) -> None:
+    """Print the values of these settings, and where they are from."""
+    if dist.is_main():
+        defaults = {key: DEFAULTS[key] for key in keys}
+        print(settings.describe(defaults, stored, vars(args)), flush=True)
+
+
+def chosen(stored: dict[str, Any], args: Namespace) -> dict[str, Any]:
+    """For each setting the option, or else the value of the weights, or else the default."""
+    return settings.choose(DEFAULTS, stored, vars(args))
+
+
+def refines(stored: dict[str, Any], args: Namespace, views: int) -> bool:
+    """Whether to refine so many views. Beyond MOST_VIEWS it takes --refine."""
+    return chosen(stored, args)["refine"] and (bool(args.refine) or views <= MOST_VIEWS)

@@ -1,0 +1,36 @@
+"""The regions that `compile=true` compiles: the transformer blocks."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from common.config import Config
+from common.state import TrainState
+from common.training.compiling import can_compile, report_failures
+
+from ..nets import blocks, dinov2
+
+
+def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None]) -> None:
+    """Compile as `cfg.compile` says. `tell` gets the lines for the log, now and during the run."""
+    if not (cfg.compile and can_compile(tell)):
+        return
+    report_failures(tell)
+    compile_blocks(state.model)
+    tell("compile: on, for the transformer blocks")
+
+
+def transformer_blocks(model: nn.Module) -> list[nn.Module]:
+    """What is compiled, and split among processes, one by one."""
+    kinds = (dinov2.Block, blocks.Block, blocks.CrossBlock)
+    return [module for module in model.modules() if isinstance(module, kinds)]
+
+
+def compile_blocks(model: nn.Module, **options: Any) -> None:
+    """Compile the blocks one by one: those of a kind share graphs. options: of torch.compile."""
+    # Within views or over them, with gradients or without: more graphs than torch keeps by default
+    torch._dynamo.config.cache_size_limit = 64
+    for block in transformer_blocks(model):
+        block.compile(**options)

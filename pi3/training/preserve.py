@@ -1,0 +1,154 @@
+"""Fine-tuning without damage to the outputs that the data cannot judge.
+
+Where nothing marks the sky, the confidence is trained only on pixels with depth, and can rise on
+the sky: so its head is frozen. Pi3X's metric scale drifts with the layers below it if no data is in
+metres: so it is trained towards that of a frozen copy of the initial weights, the teacher.
+"""
+
+import copy
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from common.checkpoint import Checkpoints
+from common.config import Config
+from common.resume.saved import Saved
+from common.sets.opened import RunData
+from common.state import TrainState
+from common.validation import write_weights
+from common.weights import fit_weights, read_tensors
+
+from ..dataset import Mixture, training_data
+from ..loss import mean_distance
+from ..model import Pi3, Pi3X
+from ..weights import read_network
+
+# Released versions had these here
+from ..dataset import sources_of  # noqa: F401
+from ..formats.user_class import UserClass  # noqa: F401
+from ..readers import Reader, open_reader  # noqa: F401
+
+_HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
+_REASONS = {
+    "confidence": "nothing marks the sky (sky.ckpt)",
+    "metric_scale": "no data has depth in metres",
+}
+
+
+def outputs_to_preserve(
+    model: Pi3, sets: RunData, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> list[str] | None:
+    """`cfg.preserve` if it is given; else as the resumed run began, or the outputs of the initial
+    weights that the data cannot supervise.
+    """
+    outputs = []
+    if cfg.model.train_conf and not cfg.conf_freeze:  # else nothing but the confidence is trained
+        outputs = ["confidence", "metric_scale"] if isinstance(model, Pi3X) else ["confidence"]
+    if cfg.preserve is not None:
+        given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
+        if not isinstance(given, list) or any(it not in outputs for it in given):
+            remedy = f"give a list of what this run could preserve, {outputs}, or []"
+            raise ValueError(f"preserve is {given}: {remedy}")
+        return given
+    if saved and saved.resumes:
+        began_with = saved.record.options.get("preserve") or ()
+        return [name for name in began_with if name in outputs] or None
+    if not (outputs and (saved or cfg.init)):
+        return None
+    weights = saved.weights if saved else read_network(cfg.init)[0]
+    loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
+    preserved = [name for name in loaded if not _is_judged(name, sets, cfg)]
+    for name in preserved:
+        say(f"{name} is preserved, as {_REASONS[name]}; preserve=[] turns that off")
+    return preserved or None
+
+
+def freeze_preserved(model: Pi3, cfg: Config) -> None:
+    """Freeze the confidence head if it is preserved."""
+    if "confidence" in (cfg.preserve or ()):
+        for name, parameter in model.named_parameters():
+            if name.startswith("conf_"):
+                parameter.requires_grad_(False)
+
+
+def _is_loaded(model: Pi3, weights: dict[str, Tensor], prefixes: tuple[str, ...]) -> bool:
+    """Whether the initial weights have these heads, which otherwise have everything to learn."""
+    own = {name: value for name, value in model.state_dict().items() if name.startswith(prefixes)}
+    return all(name in weights and weights[name].shape == own[name].shape for name in own)
+
+
+def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
+    if output == "confidence":
+        return bool(cfg.sky.ckpt) or "sky" in sets.extra_keys()
+    if cfg.data.replay and cfg.data.replay_from == "generated":
+        return True
+    return any(it.source.has_metres() for it in sets.trained)
+
+
+def loss_weights(cfg: Config) -> dict[str, float]:
+    """`cfg.loss`, with 0 for a preserved confidence."""
+    if "confidence" in (cfg.get("preserve") or ()):
+        return cfg.loss | {"confidence": 0.0}
+    return cfg.loss
+
+
+def preserved_heads(cfg: Config) -> Sequence[str]:
+    """Patterns for `UnusedHeads`: LoRA gives these factors, which are meant to stay 0."""
+    return ["conf_*"] if "confidence" in (cfg.preserve or ()) else []
+
+
+def make_teacher(
+    model: Pi3, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> Pi3 | None:
+    """A frozen copy of the run's initial weights, if it preserves the metric scale. It shares the
+    model's frozen parameters. Call it before the model is sharded and restored.
+    """
+    if "metric_scale" not in (cfg.preserve or ()):
+        return None
+    frozen = {id(value): value for value in model.parameters() if not value.requires_grad}
+    teacher = copy.deepcopy(model, frozen).eval().requires_grad_(False)
+    if saved is None:
+        return teacher
+    path = saved.folder / "start.pt" if saved.folder and saved.resumes and saved.step else None
+    if path and path.exists():
+        fit_weights(teacher, read_tensors(path)[0], origin=str(path))
+        return teacher
+    if path:
+        say(f"WARNING: there is no {path}: the metric scale of step {saved.step} is preserved")
+    teacher.load_state_dict(saved.weights, strict=False)
+    return teacher
+
+
+def write_teacher(state: TrainState, checkpoints: Checkpoints) -> None:
+    """Write the teacher of a new run, if any, as start.pt, from where a resumed one takes it."""
+    if state.teacher is not None:
+        write_weights(checkpoints, state.teacher, state.about | {"step": 0}, "start.pt")
+
+
+def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -> Tensor:
+    """Squared difference of the logarithms of the scenes' sizes in metres, by the network and by
+    the teacher. Only "metric" gets its gradient. mask (B, N, H, W): the pixels with depth; all
+    count in a scene that has none.
+    """
+    mask = mask | ~mask.flatten(1).any(1)[:, None, None, None]
+    with torch.no_grad():
+        own_unit = mean_distance(out["local_points"], mask) / out["metric"]
+        wanted = mean_distance(first["local_points"], mask) / own_unit
+    return (out["metric"].log() - wanted.log()).square().mean()
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def choose_preserved(
+    model: Pi3, dataset: Mixture, cfg: Config, saved: Saved | None, say: Callable[[str], None]
+) -> None:
+    cfg.preserve = outputs_to_preserve(model, training_data(dataset, cfg), cfg, saved, say)
+    freeze_preserved(model, cfg)
+
+
+def keep_teacher(teacher: Pi3 | None, state: TrainState, checkpoints: Checkpoints) -> None:
+    state.teacher = teacher
+    if checkpoints.is_new_run:
+        write_teacher(state, checkpoints)

@@ -1,0 +1,93 @@
+"""Scores a run's network with and without bundle adjustment.
+
+The comparison is in common/scoring/refinement_ablation.py.
+"""
+
+import inspect
+import math
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from common.config import Config
+from common.files.faults import noting
+from common.options.settings import Settings
+from common.runtime import watch
+from common.scoring.history import Result
+from common.scoring.refinement_ablation import Refinement
+from common.state import TrainState
+
+from ..dataset import Mixture
+from ..eval import predict_scene, read_views, sample_scores, summary
+from ..inference.refine import refine
+from ..readers import Reader
+from ..weights import stored_arguments
+
+# At most, which bounds the time
+_SAMPLES = 3
+_VIEWS = 10
+
+
+def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> Refinement:
+    def initial() -> Settings:
+        settings = {"refine": state.inference.get("refine")}
+        if settings["refine"] and cfg.init:
+            settings["resolution"] = stored_arguments(cfg.init).get("resolution")
+        return settings
+
+    readers = [samples.readers[0] for samples in sets.values()]
+    return Refinement(initial, partial(_score, state, readers), deciding=["auc@30"])
+
+
+def _score(state: TrainState, readers: list[Reader], settings: Settings) -> list[Result]:
+    """Every rank scores all samples, as a sharded model needs them all."""
+    model: Any = state.model
+    pixels = math.prod(settings.get("resolution", state.config.get("resolution")) or [255_000])
+    published = all(table.get("published", True) for table in state.inference.get("table", []))
+    samples, faults = {}, []
+    for number in range(_SAMPLES):
+        reader = readers[number % len(readers)]
+        item = number * len(reader) // _SAMPLES
+        with noting(faults):
+            frames = _frames(reader, item, np.random.default_rng(number))
+            truth = read_views(reader, item, frames, 0, pixels, published)
+            samples[f"{reader.root}/{reader.name(item)} {frames}"] = reader, item, frames, truth
+    for fault in faults:
+        state.log.text(f"WARNING: validation sample left out: {fault}")
+
+    alone, refined = {}, {}
+    for number, (name, (reader, item, frames, truth)) in enumerate(samples.items()):
+        watch.at(number, "score the refinement")
+        with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
+            out = predict_scene(model, truth["images"], state.dtype)
+        images = (reader.read(item, frame).image for frame in frames)
+        alone[name] = sample_scores(out, truth, published)
+        refined[name] = sample_scores(refine(images, out, warn=None), truth, published)
+    return [Result(summary(list(rows.values())) if rows else {}, rows) for rows in (alone, refined)]
+
+
+def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:
+    """ValueError if a user's `forward` has an input that this call leaves out: whole images have
+    none of a sample's extra keys, and scores without them would say nothing about the run.
+    """
+    signature = inspect.signature(model.forward)
+    passed = signature.bind_partial(*args, **kwargs).arguments
+    for name, parameter in signature.parameters.items():
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        is_input = parameter.default is None or parameter.default is parameter.empty
+        if is_input and not is_variadic and name not in (*passed, "given"):
+            remedy = "pass it in `predict_scene` of eval.py, or choose with --refine or --no-refine"
+            raise ValueError(f"infer.py calls the network without its input `{name}`: {remedy}")
+
+
+def _frames(reader: Reader, item: int, rng: np.random.Generator) -> list[int]:
+    """A short sequence whole; of a long one, views that overlap as those of training do."""
+    frames = reader.numbers(item)
+    if len(frames) > _VIEWS:
+        frames = reader.draw(rng, item, frames, _VIEWS)
+    frames = list(reader.with_poses(item, sorted(set(frames))))
+    if len(frames) < 2:
+        raise ValueError(f"{reader.name(item)}: fewer than 2 usable frames")
+    return frames

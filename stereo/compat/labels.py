@@ -1,0 +1,5 @@
+import sys
+
+from .inference import pseudo_labels
+
+sys.modules[__name__] = pseudo_labels

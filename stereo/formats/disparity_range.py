@@ -1,0 +1,56 @@
+"""The largest disparity that a run trains on and scores, and how many labels lie beyond it."""
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from common.config import Config
+
+from ..readers import read_truth
+
+_PAIRS = 16  # read of the training sets, and as many of the held-out ones
+
+
+def limit_of(cfg: Config) -> float:
+    """Labels from this disparity on are left out. The initial weights set `model.max_disp`."""
+    return cfg.data.max_disparity or cfg.model.max_disp
+
+
+def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) -> str:
+    """One line about the labels beyond the limit in some `StereoSet`s; "" if there are none."""
+    limit = limit_of(cfg)
+    shares = []
+    largest = 0.0
+    for name, sets in (("training", trained), ("validation", held_out)):
+        pairs = _spread(sets)
+        known = beyond = 0
+        for pair in pairs:
+            with suppress(ValueError, OSError):  # reported when the run reads the pair
+                truth = read_truth(pair)
+                known += np.count_nonzero(truth > 0)
+                beyond += np.count_nonzero(truth >= limit)
+                largest = max(largest, float(truth.max()))
+        if beyond:
+            shares.append(f"{100 * beyond / known:.3g} % of those in {len(pairs)} {name} pairs")
+    if not shares:
+        return ""
+    option = "data.max_disparity" if limit != cfg.model.max_disp else "model.max_disp"
+    remedy = f"raise {option}"
+    if cfg.init and option == "model.max_disp":  # a wider range makes trained weights worse
+        option = f"{option} of the initial weights"
+        factor = max(0.01, math.floor(100 * limit / largest) / 100)
+        remedy = f"resize the images to {factor:g} of their size, and scale the disparities alike"
+    fault = f"disparities go up to {largest:.0f} px, and labels from {limit:g} px on are ignored"
+    return f"WARNING: {fault} ({option}): {', '.join(shares)}. To use them, {remedy}"
+
+
+def _spread(sets: Sequence[Any]) -> list[Any]:
+    """Pairs from all over the sets, at least one of each."""
+    pairs = []
+    for source in sets:
+        count = min(len(source.pairs), math.ceil(_PAIRS / len(sets)))
+        pairs += [source.pairs[i * len(source.pairs) // count] for i in range(count)]
+    return pairs

@@ -1,0 +1,188 @@
+"""The files that infer.py writes for a pair."""
+
+from argparse import Namespace
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
+
+from common.draw import colorize, sheet
+from common.files.disk import blame
+from common.files.outputs import Item, Outputs
+from common.files.ply import masked
+from common.files.png import encode_kitti, write_png16
+from common.images import read_png16, write_image, write_ply
+from common.inference import digest_of
+
+from ..draw import disparity_limits, unproject
+from ..formats.codes import encode_pfm, read_disparity
+from ..formats.layouts import Pair
+
+Scene = tuple[np.ndarray, np.ndarray, list[np.ndarray]]  # points, colours and poses
+
+_CODECS = {"pfm": "pfm", "png": "div:256", "npz": ""}  # of the formats
+# Options that name files, that choose what is written, and that change only depth and points
+_FILES = ("images", "left", "right", "intrinsics")
+_FORMATS = ("labels", "format", "get_pc", "low_memory")
+_FORMATS += ("z_far", "denoise_cloud", "denoise_nb_points", "denoise_radius")
+_CAMERA = ("intrinsics_size", "camera", "baseline", "remove_invisible")
+
+
+def check_outputs(
+    args: Namespace, pairs: list[Pair], pixels: int, job: str, weights: str | Path | None = None
+) -> dict[Pair, list[tuple[Outputs, Item]]]:
+    """What is written for each pair: its labels first, if any. Refuses files that are in the way,
+    and results for so many pixels that do not fit on the disk. job: see `job_of`. weights: their
+    file, with which each pair gets a job of its own.
+    """
+    inputs = [*(file for pair in pairs for file in (pair.left, pair.right)), args.intrinsics]
+    results = Outputs(args.out, "stereo/infer.py", inputs, args.overwrite)
+    results.former_jobs = [job]
+    items = [_item(args, pair, weights or job) for pair in pairs]
+    results.check(items)
+    least = 4 * (args.format == "pfm") + 4 * bool(args.intrinsics)  # bytes of a pixel
+    likely = 5 + (4 + 15 * bool(args.get_pc)) * bool(args.intrinsics)
+    remedy = f"use --get_pc 0 or --format {'npz' if args.x_offset else 'png'}"
+    results.check_space(items, least * pixels, likely * pixels, remedy)
+    written = {pair: [(results, item)] for pair, item in zip(pairs, items, strict=True)}
+    if args.labels:
+        labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
+        labels.former_jobs = [job]
+        items = [_labels_item(args, item.name, item.job) for item in items]
+        labels.check(items)
+        for pair, item in zip(pairs, items, strict=True):
+            written[pair].insert(0, (labels, item))
+    return written
+
+
+def write_pair(
+    args: Namespace,
+    name: str,
+    left: np.ndarray,
+    disparity: np.ndarray,
+    camera: dict[str, float] | None,
+    say: Callable[[str], None],
+    folder: Path | None = None,
+) -> Scene | None:
+    """Write a pair's disparity and its preview; with a camera also depth and points, which are
+    returned. say: gets the lines about them. folder: instead of --out.
+    """
+    base = (folder or args.out) / name
+    base.parent.mkdir(parents=True, exist_ok=True)
+    match = np.arange(left.shape[1], dtype=np.float32) - disparity  # its column in the right view
+    visible = (match >= 0) & (match <= left.shape[1] - 1)
+    if args.format == "npz":
+        np.savez_compressed(f"{base}.npz", disparity=disparity, visible=visible)
+    elif args.format == "png":
+        for fault in _beyond_png(disparity):
+            say(f"WARNING: {name}: {fault}: use --format pfm or npz")
+        codes = encode_kitti(disparity)
+        codes[disparity == 0] = 1  # the nearest code that does not mean unknown
+        write_png16(f"{base}.png", codes, level=1)
+    else:
+        Path(f"{base}.pfm").write_bytes(encode_pfm(disparity))
+    finite = disparity[np.isfinite(disparity)]
+    low, high = disparity_limits(disparity)
+    if (finite < 0).any():
+        low, high = np.percentile(finite, (1, 99))
+    values = [f"{value:.3g} px" for value in np.linspace(high, low, 5)]
+    preview = colorize(np.where(disparity != 0, disparity, np.nan), low, high)
+    write_image(f"{base}_disparity.jpg", sheet({name: left, "disparity": preview}, 2, values))
+    say(f"{base}.{args.format}: disparities up to {np.percentile(disparity, 99):.1f} px")
+    if camera is None:
+        return None
+
+    if args.remove_invisible:
+        disparity = np.where(visible, disparity, np.nan)
+    points = unproject(disparity, camera)
+    depth = np.ascontiguousarray(points[..., 2])
+    np.save(f"{base}_depth.npy", depth)
+    points, colours = masked((depth > 0) & (depth <= args.z_far), points, left)
+    left_out = []
+    far = depth[depth > args.z_far]
+    if far.size:
+        beyond = f"beyond {args.z_far:g} m, with a median depth of {np.median(far):.3g} m"
+        left_out.append(f"{far.size} {beyond}: raise --z_far to keep them")
+    if args.remove_invisible and not visible.all():
+        left_out.append(f"{(~visible).sum()} outside the right view (--remove_invisible)")
+    if behind := np.count_nonzero(visible & (depth <= 0)):
+        left_out.append(f"{behind} without depth, as disparity + doffs is not positive")
+    if args.denoise_cloud:
+        kept = _has_neighbours(points, args.denoise_nb_points, args.denoise_radius)
+        points, colours = points[kept], colours[kept]
+        left_out.append(f"{(~kept).sum()} with few neighbours (--denoise_radius)")
+    if args.get_pc:
+        write_ply(f"{base}.ply", points, colours)
+        reasons = f"; left out: {'; '.join(left_out)}" if left_out else ""
+        say(f"{base}.ply: {len(points)} points{reasons}")
+    return points, colours, [np.eye(4)]
+
+
+def _beyond_png(disparity: np.ndarray) -> list[str]:
+    """What a 16-bit PNG loses of these disparities."""
+    faults = []
+    if share := np.mean(disparity >= 256):
+        larger = f"larger ones are cut off ({100 * share:.3g} % of the pixels)"
+        faults.append(f"PNG files store disparities up to 256 px, {larger}")
+    if share := np.mean(disparity < 0):
+        unknown = f"{100 * share:.3g} % of the pixels become 0, which means unknown"
+        faults.append(f"PNG files store no negative disparities, so {unknown}")
+    return faults
+
+
+def _has_neighbours(points: np.ndarray, count: int, radius: float) -> np.ndarray:
+    """Mask of the points (N, 3) that have `count` others within a radius."""
+    bound = np.nextafter(radius, np.inf)
+    last = [max(count, 0) + 1]  # the nearest is the point itself
+    distances, _ = cKDTree(points).query(points, last, distance_upper_bound=bound)
+    return np.isfinite(distances[:, 0])
+
+
+def _item(args: Namespace, pair: Pair, weights: str | Path) -> Item:
+    name = pair.name
+    files = [f"{name}.{args.format}", f"{name}_disparity.jpg"]
+    if args.intrinsics:
+        files += [f"{name}_depth.npy"] + [f"{name}.ply"] * bool(args.get_pc)
+    inputs = [weights, pair.left, pair.right]
+    job = digest_of(args, [*inputs, args.intrinsics], _FILES)
+    disparity = digest_of(args, inputs, _FILES + _FORMATS + _CAMERA)
+    camera = digest_of(args, [args.intrinsics], _FILES + _FORMATS) if args.intrinsics else ""
+    origins = {f"{name}.{kind}": disparity for kind in _CODECS}
+    origins |= dict.fromkeys([f"{name}_depth.npy", f"{name}.ply"], disparity + camera)
+    return Item(name, files, (), partial(_unrecorded, args.out, name), job=job, origins=origins)
+
+
+def _unrecorded(out: Path, name: str) -> list[str]:
+    """The results of a version without records: the preview, and the disparity written with it."""
+    written = (out / f"{name}_disparity.jpg").stat().st_mtime
+    maps = [path for kind in _CODECS if (path := out / f"{name}.{kind}").exists()]
+    maps = [path for path in maps if path.suffix != ".png" or _is_kitti(path)]
+    nearest = min(maps, key=lambda path: abs(path.stat().st_mtime - written))
+    return [f"{name}_disparity.jpg", nearest.name, f"{name}_depth.npy", f"{name}.ply"]
+
+
+def _is_kitti(path: Path) -> bool:
+    values, _ = read_png16(path)
+    return values.dtype == np.uint16 and values.ndim == 2
+
+
+def _labels_item(args: Namespace, name: str, job: str) -> Item:
+    files = [f"{part}/{name}.png" for part in ("left/rgb", "right/rgb", "left/disparity")]
+
+    def unrecorded() -> list[str]:
+        """Labels look like any data set, but have the values of the result in --out."""
+        path = args.out / _unrecorded(args.out, name)[1]
+        codec = _CODECS[path.suffix[1:]]
+        with blame(path):
+            result = read_disparity(path, codec) if codec else np.load(path)["disparity"]
+        labels = read_disparity(args.labels / files[2], "fsd")
+        difference = np.abs(labels - args.x_offset - result)[(labels > 0) & (result > 0)]
+        is_same = difference.max() < 0.01 if difference.size else not labels.any()
+        return files if is_same else []
+
+    # Training would pair these with the new files
+    others = [f"{side}/rgb/{name}.jpg" for side in ("left", "right")]
+    others.append(f"right/disparity/{name}.png")
+    return Item(name, files + others, (), unrecorded, job=job)
