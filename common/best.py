@@ -92,3 +92,8 @@ def match_settings(checkpoints: Checkpoints, inference: dict) -> None:
         content = snapshot(content | {"inference": inference})  # its tensors are part of the file
         checkpoints.write("best.pt", write_file, path, content)
         checkpoints.wait()
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .resume import backups as aside  # noqa: F401

@@ -40,9 +40,6 @@ from .state import TrainState
 from .weights import fit_weights, read_weights
 from .zoo.find import find_checkpoint
 
-# Released versions had these here
-from .optim import REMEDY, numbered  # noqa: F401
-
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
 _DENIED = "permission denied: ask its owner for read access"
@@ -441,3 +438,9 @@ def load_file(path: Path, verify: bool = False):
         known = f"and this version reads up to {FORMAT}: update the code"
         raise ValueError(f"{path} has format {value['format']}, {known}")
     return value
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .optim import REMEDY, numbered  # noqa: F401
+from .resume import backups as aside  # noqa: F401

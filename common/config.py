@@ -585,3 +585,8 @@ def commands(words: list[str], **renamed: str) -> list[str]:
             rest = [*root, *words[i + 1 :]]
             return [renamed.get(command, command), *rest[:1], *words[:i], *rest[1:]]
     return words
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .options import presets as sections  # noqa: F401

@@ -29,11 +29,6 @@ from .runtime.errors import Failure, reason_of, tell
 from .runtime.gpu import check_gpu, configure_allocator, named_device, set_tf32
 from .runtime.rendezvous import group_options, join
 
-# Released versions had these here
-from .runtime.errors import ROOT, is_own, message_for, report  # noqa: F401
-from .runtime.gpu import DRIVER  # noqa: F401
-from .runtime.rendezvous import own_store  # noqa: F401
-
 CALLS = itertools.count()  # of `first`, the same on all ranks
 _OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
 # Variables in which launchers other than torchrun give their number of tasks
@@ -375,3 +370,10 @@ def autocast_dtype(amp: str | bool, device: torch.device) -> torch.dtype | None:
     if amp not in ("on", use) and is_main():
         print(f"amp: {use} instead of {amp} on {device}", flush=True)
     return torch.bfloat16 if use == "bf16" else torch.float16
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .runtime.errors import ROOT, is_own, message_for, report  # noqa: F401
+from .runtime.gpu import DRIVER  # noqa: F401
+from .runtime.rendezvous import own_store  # noqa: F401

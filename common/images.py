@@ -5,7 +5,8 @@ from .files.images import read_image, write_image
 from .files.ply import write_ply
 from .files.video import read_video
 
-# Released versions had these here
+# ------------------------------------------------------------------------------ released names
+
 from .draw import at_height, colorize, contact_sheet
 from .files.disk import safe_join, tell_once, write_bytes
 from .files.images import HEIF, IMAGES, REMEDY, UNREAD, decode, read_png16, read_rgba

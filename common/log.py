@@ -32,11 +32,6 @@ from .files.images import write_image
 from .runtime import system
 from .runtime.errors import reason_of
 
-# Released versions had these here
-from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
-from .forks import decide_by_config  # noqa: F401
-from .resume.backups import keep_config  # noqa: F401
-
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
 _MAX_LOSSES = 2**16  # that wait on the device for a log line; a longer window is read in parts
 _PAUSES = ("validation", "saving", "drawing")  # what a run does between its steps
@@ -595,3 +590,10 @@ def lock(folder: Path):
     file.truncate()
     print(f"host {socket.gethostname()} pid {os.getpid()}", end="", file=file, flush=True)
     return file
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .draw import MAX_POINTS, camera_lines, write_points  # noqa: F401
+from .forks import decide_by_config  # noqa: F401
+from .resume.backups import keep_config  # noqa: F401

@@ -36,7 +36,8 @@ from .resume.saved import Saved
 from .resume.weights_digest import with_digests
 from .runtime import watch
 from .scoring.history import is_out_of_patience
-from .sets.user_set import set_run_mode, source_files
+from .sets.user_code import source_files
+from .sets.user_set import set_run_mode
 from .state import TrainState
 from .training import launch_log, rank_check
 from .training.parameter_table import Parts, describe_parts
@@ -410,3 +411,9 @@ def _began_with_file(record: Record) -> bool:
     """Whether the last starting point that a command has named is a file of weights."""
     name, _ = record.weights.get("checkpoint", (None, ""))
     return name == record.checkpoint
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .resume import backups as aside  # noqa: F401
+from .training import launch_log as launch, rank_check as ranks  # noqa: F401

@@ -244,3 +244,8 @@ class NoValidation:
 
     def finish(self, step: int) -> None:
         """There is nothing to report."""
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .resume import backups as aside  # noqa: F401

@@ -41,9 +41,6 @@ from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
 from .zoo.lora import A
 
-# Released versions had this here
-from .log import warn_if_short  # noqa: F401
-
 BLENDS = 4  # to try: mostly the first or the second one is enough
 _NO_SCORE = (
     "the validation has no score: no held-out sample has labels that the run can use, or the"
@@ -511,3 +508,9 @@ def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *name
         return
     for name in names:
         checkpoints.write(name, write_file, checkpoints.folder / name, value)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .log import warn_if_short  # noqa: F401
+from .resume import backups as aside  # noqa: F401

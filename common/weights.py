@@ -29,11 +29,6 @@ from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
 
-# Released versions had these here
-from .files.pickled import HARMLESS  # noqa: F401
-from .zoo.find import FORMER, find_best, find_checkpoint, scores_of  # noqa: F401
-from .zoo.messages import NAMES, advise, config_of_run, describe, tell_weights  # noqa: F401
-
 # What DistributedDataParallel, torch.compile and Lightning put before every name
 PREFIXES = ("module", "_orig_mod", "model")
 _AS_JSON = ("config", "inference")  # in the metadata of a .safetensors file
@@ -219,3 +214,10 @@ def write_small(
     for key, value in weights.items():
         small[key] = (value.half() if value.is_floating_point() else value).contiguous()
     save_safetensors(small, path, metadata)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .files.pickled import HARMLESS  # noqa: F401
+from .zoo.find import FORMER, find_best, find_checkpoint, scores_of  # noqa: F401
+from .zoo.messages import NAMES, advise, config_of_run, describe, tell_weights  # noqa: F401

@@ -1,17 +1,16 @@
 """The training data: clips with point tracks, from Kubric MOVi-F's folders or a user's class."""
 
-if __name__ == "__main__":  # its commands have moved to tools/data.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
-    raise SystemExit
-
+import runpy
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.dataset", __file__)
 
 import numpy as np
 
@@ -342,3 +341,7 @@ def without_replay(dataset: KubricDataset, log: Logger) -> Callable[..., dict]:
 def reference_set(cfg, log: Logger) -> str | None:
     """The set that `val.keep` names."""
     return replay.reference_set(cfg, log, *reference_source())
+
+
+if __name__ == "__main__":  # its commands have moved to tools/data.py
+    runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)

@@ -44,9 +44,6 @@ from .nets.deform_attn import describe_kernel
 from .readers import MEMORY_SIZE, elements, find_files, make_sample
 from .weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
 
-# Released versions had these here
-from .readers import list_videos, tapvid_share  # noqa: F401
-
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
 
@@ -330,6 +327,11 @@ def main() -> None:
             print(args.out)
         if compared:
             print(comparison(compared))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .readers import list_videos, tapvid_share  # noqa: F401
 
 
 if __name__ == "__main__":

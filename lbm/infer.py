@@ -41,7 +41,7 @@ from common.zoo.messages import NAMES, advise
 from . import baselines
 from .eval import add_model_options, choose_settings, open_model
 from .export import OnnxLBM
-from .inference.results import Results, draw  # noqa: F401 - released versions had `draw` here
+from .inference.results import Results
 from .inference.video import Backwards, Video
 from .model import LBM, MEMORY, Tracks, at_frame, check_points, point_grid
 from .model import track, track_backward, track_frames
@@ -169,12 +169,6 @@ def read_points(path: Path, video: Video) -> np.ndarray:
     return points.astype(np.float32)
 
 
-def mp4_rate(fps: float) -> float:
-    """The nearest rate that OpenCV can write as mp4v. Kept for programs that import it."""
-    rates = (round(fps, digits) for digits in (3, 2, 1, 0) if fps * 10**digits < 2**16)
-    return next(rates, 2**16 - 1)
-
-
 def _unused_options(args: Namespace, queries: np.ndarray) -> dict[str, str]:
     unused = {}
     if args.points:
@@ -230,6 +224,17 @@ def _predict(
     result = follow(video, queries, found)
     if args.backward:
         track_backward(follow, partial(Backwards, video), queries, result)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .inference.results import draw  # noqa: F401
+
+
+def mp4_rate(fps: float) -> float:
+    """The nearest rate that OpenCV can write as mp4v. Kept for programs that import it."""
+    rates = (round(fps, digits) for digits in (3, 2, 1, 0) if fps * 10**digits < 2**16)
+    return next(rates, 2**16 - 1)
 
 
 if __name__ == "__main__":

@@ -77,6 +77,17 @@ def summary(videos: list | dict | None = None, *, sums: dict | None = None) -> d
 # ------------------------------------------------------------------------------ for older programs
 
 
+def summary_of_sums(sums: dict[str, float]) -> dict[str, float]:
+    """As `summary`, but with shares in per cent."""
+    means = {name: sums[f"{name}.sum"] / (sums[f"{name}.count"] or math.nan) for name in AVERAGED}
+    means |= {name: 100 * means[name] for name in REPORTED}
+    fewest = min(sums[f"{name}.count"] for name in REPORTED)
+    return means | {"videos": sums["videos"], "skipped": sums["videos"] - fewest}
+
+
+# ------------------------------------------------------------------------------ released names
+
+
 def new_sums() -> dict[str, float]:
     """Zeros for `add_video`. All ranks have the same keys, so that their sums add up."""
     parts = [f"{name}.{part}" for name in AVERAGED for part in ("sum", "count")]
@@ -91,11 +102,3 @@ def add_video(sums: dict[str, float], result: dict[str, float]) -> None:
         if math.isfinite(means[name]):
             sums[f"{name}.sum"] += means[name]
             sums[f"{name}.count"] += 1
-
-
-def summary_of_sums(sums: dict[str, float]) -> dict[str, float]:
-    """As `summary`, but with shares in per cent."""
-    means = {name: sums[f"{name}.sum"] / (sums[f"{name}.count"] or math.nan) for name in AVERAGED}
-    means |= {name: 100 * means[name] for name in REPORTED}
-    fewest = min(sums[f"{name}.count"] for name in REPORTED)
-    return means | {"videos": sums["videos"], "skipped": sums["videos"] - fewest}

@@ -404,6 +404,9 @@ def load_npy(path):
 # ------------------------------------------------------------------------------ for older programs
 
 
+# ------------------------------------------------------------------------------ released names
+
+
 def load_depth(path: str | Path, depth_range: tuple[float, float]) -> np.ndarray:
     """Depth (H, W) float32 of a 16-bit PNG of Kubric, by the range stored with the tracks."""
     low, high = depth_range

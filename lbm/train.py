@@ -43,21 +43,12 @@ from .formats import held_out
 from .formats.held_out import open_held_out, with_held_out
 from .loss import total_loss, with_balanced_visibility
 from .model import LBM
-from .model import compile_step as compile_step  # earlier versions had it here too
 from .training import old_runs, visibility
 from .training.compiling import compile_regions
 from .training.cuda_graphs import capture_step
 from .training.refinement_ablation import refinement_of
 from .weights import DEFAULTS, file_of, initial_weights, read_network, read_training_file
 from .weights import INPUT_LAYER, PARTS, settings_of_run
-
-# Released versions had these here
-from common.sets.user_set import is_class  # noqa: F401
-from common.state import begins_trained  # noqa: F401
-from common.training.replay import named  # noqa: F401
-from common.zoo.lora import add_lora  # noqa: F401
-from .dataset import reference_source, with_replay, without_replay  # noqa: F401
-from .readers import find_files, list_videos  # noqa: F401
 
 _NULLABLE = (*config.NULLABLE, "backbone_lr")
 _KINDS = OptionKinds(
@@ -326,9 +317,6 @@ def rate_at(step: int, total_steps: int, lr: float) -> float:
     return lr * 0.5 * (1 + math.cos(math.pi * progress))
 
 
-lr_at = rate_at  # its name in earlier versions
-
-
 def train_step(
     net, micro_batches: list[dict], state: TrainState, cfg, step: int, total_steps: int
 ) -> dict:
@@ -364,6 +352,17 @@ def train_step(
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.sets.user_set import is_class  # noqa: F401
+from common.state import begins_trained  # noqa: F401
+from common.training.replay import named  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
+from .dataset import reference_source, with_replay, without_replay  # noqa: F401
+from .model import compile_step  # noqa: F401
+from .readers import find_files, list_videos  # noqa: F401
+from .training import old_runs as earlier  # noqa: F401
+
+lr_at = rate_at
 
 
 def check_held_out(dataset, cfg, log: Logger) -> None:

@@ -22,9 +22,6 @@ from .nets.backbone import from_torchvision
 from .nets.cells import STRIDE
 from .readers import MEMORY_SIZE
 
-# Released versions had this here
-from common.zoo.pretrained import start_lines  # noqa: F401
-
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 PLACES = "backbone.frame_pos_embedding"  # of the cells
@@ -229,3 +226,8 @@ def load_resnet18(model: LBM, path: str | Path) -> None:
     stages = nn.ModuleDict({name: getattr(model.backbone, name) for name in names})
     counts = ["*.num_batches_tracked"]  # older files have none
     fit_weights(stages, weights, allow=counts, origin=path)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.zoo.pretrained import start_lines  # noqa: F401

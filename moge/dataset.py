@@ -1,19 +1,18 @@
 """Training samples of MoGe: random views of the images of several data sets."""
 
-if __name__ == "__main__":  # its commands have moved to tools/data.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
-    raise SystemExit
-
 import itertools
+import runpy
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.dataset", __file__)
 
 import numpy as np
 import torch
@@ -35,11 +34,6 @@ from .augment import AUGMENTATIONS, INTERPOLATIONS, aspect_of, is_same_aspect, t
 from .formats.agreement import check_set
 from .formats.instances import Instances, open_instances
 from .readers import read_index, read_instance, read_meta, unit_of
-
-# Released versions had these here
-from common.files.disk import safe_join  # noqa: F401
-from common.files.packed import address_of  # noqa: F401
-from common.training import replay  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Keys of an entry of `data.datasets`; the shared ones have their defaults in `data`
@@ -343,6 +337,10 @@ def _sizes_of(sample: dict) -> dict[str, int]:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.files.disk import safe_join  # noqa: F401
+from common.files.packed import address_of  # noqa: F401
+from common.training import replay  # noqa: F401
+
 
 def with_replay(dataset: MoGeDataset, cfg, log: Logger) -> Callable[..., dict]:
     sets = training_data(dataset, cfg)
@@ -365,3 +363,7 @@ def completed(
 def _user_sets(dataset: MoGeDataset) -> list[UserSet | None]:
     sources = [*getattr(dataset, "sources", ()), *getattr(dataset, "replayed", ())]
     return [user_set_of(source) for source in sources]
+
+
+if __name__ == "__main__":  # its commands have moved to tools/data.py
+    runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)

@@ -61,7 +61,6 @@ from .inference.mesh import require_trimesh
 from .inference.pseudo_labels import consistent, write_labels
 from .inference.results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
 from .inference.results import write_geometry, write_panorama
-from .inference.results import overview  # noqa: F401 - released versions had it here
 from .inference.video import write_video
 from .model import MoGe
 from .nets.panorama import infer_panorama
@@ -447,6 +446,11 @@ def _report(args: argparse.Namespace, inputs: list[_Work], scenes: dict[str, tup
         print("each frame's depth is estimated separately; pi3/infer.py gives consistent geometry")
     write_points(args.out / "tb", scenes)
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0])
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .inference.results import overview  # noqa: F401
 
 
 if __name__ == "__main__":

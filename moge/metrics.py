@@ -184,6 +184,14 @@ def boundary_f1(
 # ------------------------------------------------------------------------------ for older programs
 
 
+def depth_errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
+    """`errors` of depths of any shape."""
+    return errors(pred.flatten(), gt.flatten())
+
+
+# ------------------------------------------------------------------------------ released names
+
+
 def align_depths(pred: dict, gt: dict, samples: Tensor) -> dict[str, Tensor]:
     """{name: depth (H, W)} after each alignment of depth or disparity, see `align`."""
     return align(pred, gt, samples, "depth") | align_disparity(pred, gt)
@@ -192,11 +200,6 @@ def align_depths(pred: dict, gt: dict, samples: Tensor) -> dict[str, Tensor]:
 def align_points(pred: dict, gt: dict, samples: Tensor) -> dict[str, Tensor]:
     """{name: points (H, W, 3)} after each alignment, see `align`."""
     return align(pred, gt, samples, "points")
-
-
-def depth_errors(pred: Tensor, gt: Tensor) -> dict[str, float]:
-    """`errors` of depths of any shape."""
-    return errors(pred.flatten(), gt.flatten())
 
 
 def point_errors(pred: Tensor, gt: Tensor) -> dict[str, float]:

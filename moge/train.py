@@ -56,14 +56,6 @@ from .training.loss_table import losses_for
 from .training.preserve import has_output, losses_in_use, open_teacher, preserved_heads
 from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
-# Released versions had these here
-from common.state import begins_trained  # noqa: F401
-from common.validation import warn_if_shared  # noqa: F401
-from common.zoo.lora import add_lora  # noqa: F401
-from .dataset import completed, further_keys, with_replay  # noqa: F401
-from .eval import reference_source  # noqa: F401
-from .training.preserve import choose_preserved  # noqa: F401
-
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
 _KINDS = OptionKinds(
@@ -335,6 +327,14 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.state import begins_trained  # noqa: F401
+from common.validation import warn_if_shared  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
+from .dataset import completed, further_keys, with_replay  # noqa: F401
+from .eval import reference_source  # noqa: F401
+from .training import official_configs as official, old_runs as earlier  # noqa: F401
+from .training.preserve import choose_preserved  # noqa: F401
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):

@@ -23,9 +23,6 @@ from .model import MoGe, MoGeV2, kind_and_arguments
 from .nets.dinov2 import SIZES
 from .nets.timm_vit import PREFIX, TimmViT
 
-# Released versions had this here
-from common.zoo.pretrained import start_lines  # noqa: F401
-
 SIZES_OF_ENCODERS = ("embed_dim", "depth", "num_heads", "img_size", "ffn_layer")
 SIZES_OF_ENCODERS += ("mlp_ratio", "num_register_tokens")
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -292,6 +289,11 @@ def sizes_of(name: str, options: dict) -> dict:
 def encoder_section(section: dict) -> dict:
     """Where a config's section `model` describes the encoder: version 2 has a section for it."""
     return section["encoder"] if isinstance(section["encoder"], dict) else section
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.zoo.pretrained import start_lines  # noqa: F401
 
 
 def read_encoder(name: str | Path) -> dict[str, Tensor]:

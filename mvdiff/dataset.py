@@ -1,19 +1,18 @@
 """Objects seen from six views, to train on: from files, a user's data set, the cache or noise."""
 
-if __name__ == "__main__":  # its commands have moved to tools/data.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
-    raise SystemExit
-
+import runpy
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import spec_from_file_location
 from itertools import islice
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.dataset", __file__)
 
 import numpy as np
 from PIL import Image
@@ -40,9 +39,6 @@ from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
 from .readers import Renderings, list_objects, list_pictures, mesh_of, read_input
-
-# Released versions had these here
-from common.state import begins_trained  # noqa: F401
 
 PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
 
@@ -412,6 +408,8 @@ def _reference_scenes(cfg, clip_size: int) -> tuple[str, str, replay.Open]:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.state import begins_trained  # noqa: F401
+
 
 def with_replay(dataset: MultiViewDataset, cfg, log: Logger) -> Callable[..., dict]:
     if not cfg.data.replay or cfg.debug:
@@ -448,3 +446,7 @@ class NoiseDataset(MultiViewDataset):
         names = [str(i) for i in range(300)]
         options = {"background": "white", "clip_size": clip_size}
         super().__init__(None, names, seed, num_views, resolution, **options)
+
+
+if __name__ == "__main__":  # its commands have moved to tools/data.py
+    runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)

@@ -53,9 +53,6 @@ from .model import Frozen, Sampler, sampler
 from .readers import frame_object, list_objects
 from .weights import Networks, folder_of, load_model, round_weights
 
-# Released versions had these here
-from common.options.settings import choose, describe  # noqa: F401
-
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
 NORMAL_METRICS = {"normal_deg": "mean", "normal_median": "median", "within_11.25": "within_11.25"}
@@ -478,6 +475,11 @@ def main() -> None:
                 board.add_text("evaluation", f"```\n{table(results)}\n```")
         if compared:
             print(comparison(compared))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.options.settings import choose, describe  # noqa: F401
 
 
 if __name__ == "__main__":

@@ -60,12 +60,6 @@ from .weights import (
     write_part,
 )
 
-# Released versions had these here
-from common.training.replay import named  # noqa: F401
-from common.validation import warn_if_shared  # noqa: F401
-from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
-from .weights import tell_start  # noqa: F401
-
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 # Sections of other trainers' files that mean nothing here, whatever is in them
 FOREIGN = ("pipe_kwargs", "wandb_args", "validation_dataset", "validation_train_dataset")
@@ -339,9 +333,6 @@ def rate_at(schedule: str, step: int, warmup: int, total: int, default_lr: float
     return 1.0
 
 
-lr_factor = rate_at  # its name in earlier versions
-
-
 def train_step(
     net,
     micro_batches: list[dict],
@@ -392,6 +383,14 @@ def train_step(
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.resume import backups as aside  # noqa: F401
+from common.training.replay import named  # noqa: F401
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
+from .weights import tell_start  # noqa: F401
+
+lr_factor = rate_at
 
 
 def open_validation(held_out, cfg, state: TrainState, frozen: Frozen, checkpoints: Checkpoints):

@@ -43,18 +43,13 @@ from .dataset import PRED_TYPES
 from .draw import to_uint8
 from .inference import settings
 from .model import Frozen, UNet, sampler
-from .nets.camera import DOMAINS  # noqa: F401 - importable from here as before
 from .nets.camera import camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
 from .nets.host import eval_mode, image_array
-from .nets.published import FIXED, RENAMED  # noqa: F401 - importable from here as before
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
 from .readers import OBJECT_SIZE, read_input, read_json
-
-# Released versions had this here
-from common.zoo.lora import add_lora  # noqa: F401
 
 HERE = Path(__file__).parent
 SMALL = HERE / "small.safetensors"
@@ -72,7 +67,6 @@ NETWORKS = [
     Network("variations", START, "Stable Diffusion, to train from", "CreativeML Open RAIL-M"),
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
-PUBLISHED = WEIGHT_FILES  # its name in earlier versions
 TRAINED = ("prediction_type", "guidance", "steps", "object_size")  # stored with a UNet's arguments
 
 
@@ -538,6 +532,12 @@ def write_json(path: Path, value: dict) -> None:
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.zoo.lora import add_lora  # noqa: F401
+from .nets.camera import DOMAINS  # noqa: F401
+from .nets.published import FIXED, RENAMED  # noqa: F401
+
+PUBLISHED = WEIGHT_FILES
 
 
 def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: Logger) -> None:

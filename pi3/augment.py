@@ -12,9 +12,7 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from .nets.geometry import inference_size as inference_size  # their former place
 from .nets.geometry import nearest
-from .nets.geometry import scale_intrinsics as scale_intrinsics
 
 LANCZOS = Image.Resampling.LANCZOS
 BICUBIC = Image.Resampling.BICUBIC
@@ -178,3 +176,8 @@ def blur(image: np.ndarray, ratio: float, method: int) -> np.ndarray:
     height, width = image.shape[:2]
     small = Image.fromarray(image).resize((int(width * ratio), int(height * ratio)), LANCZOS)
     return np.asarray(small.resize((width, height), (LANCZOS, BICUBIC, BILINEAR)[method]))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .nets.geometry import inference_size, scale_intrinsics  # noqa: F401

@@ -3,20 +3,19 @@
 A batch holds samples of one size and one number of views, which change from step to step.
 """
 
-if __name__ == "__main__":  # its commands have moved to tools/data.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
-    raise SystemExit
-
+import runpy
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.dataset", __file__)
 
 import numpy as np
 import torch
@@ -45,10 +44,6 @@ from .nets.segformer import SegFormer
 from .readers import Reader, find_reader, lengths_of, open_reader
 from .training.pi3x_conditions import given
 from .weights import missing_weights
-
-# Released versions had these here
-from common.sets.user_set import is_class  # noqa: F401
-from .formats.user_class import UserClass  # noqa: F401
 
 REFERENCE = 32  # samples of the reference set
 VALIDATION_SIZE = 518, 336  # where the sizes of the training vary
@@ -526,6 +521,10 @@ def _scene_options(cfg) -> str:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.sets import extra_keys as further  # noqa: F401
+from common.sets.user_set import is_class  # noqa: F401
+from .formats.user_class import UserClass  # noqa: F401
+
 
 def with_replay(dataset: Mixture, cfg, log: Logger) -> Callable[..., dict]:
     return training_data(dataset, cfg).mixed(log) if cfg.data.replay else dataset.read
@@ -548,3 +547,7 @@ def sequences_of(samples: Iterable[Mixture]) -> Iterator[str]:
 def reference_set(cfg, log: Logger) -> dict[str, Mixture]:
     """{"reference": the sequences that `val.keep` names}; {} for none."""
     return replay.reference_set(cfg, log, *reference_source()) or {}
+
+
+if __name__ == "__main__":  # its commands have moved to tools/data.py
+    runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)

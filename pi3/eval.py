@@ -71,11 +71,6 @@ from .readers import KINDS, Reader, depth_flags, open_reader
 from .training.pi3x_loss import total_loss
 from .weights import file_of, load_model, round_weights
 
-# Released versions had these here
-from common.files import storage  # noqa: F401
-from .augment import nearest  # noqa: F401
-from .inference.refine import is_wanted  # noqa: F401
-
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views
 METRICS = ("pose", "trajectory", "points", "depth")
@@ -790,6 +785,13 @@ def parse_arguments() -> Namespace:
     add("--clip", type=float, help="depth: upper bound of the aligned prediction; Sintel: 70")
     add_folder_options(parser)
     return parse_with_benchmark(parser, BENCHMARKS)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files import storage  # noqa: F401
+from .augment import nearest  # noqa: F401
+from .inference.refine import is_wanted  # noqa: F401
 
 
 if __name__ == "__main__":

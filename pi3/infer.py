@@ -46,11 +46,6 @@ from .model import Pi3, Pi3X, resized
 from .nets.given import Given
 from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights
 
-# Released versions had these here
-from .inference.chunks import surest  # noqa: F401
-from .inference.refine import is_wanted  # noqa: F401
-from .inference.results import overview  # noqa: F401
-
 _COLMAP_POINTS = 100_000  # at most, as a start for Gaussian splatting; points.ply has the others
 _CHUNK = 1000
 
@@ -159,14 +154,6 @@ def _check_outputs(args: Namespace, inputs: list[Path], count: int) -> tuple[Out
 
 def _scene_item(args: Namespace, inputs: list[Path]) -> Item:
     return scene_item(args.out, None if is_video(inputs) else files_by_name(inputs, args.interval))
-
-
-def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
-    """For programs of released versions: ValueError where a result would replace an input."""
-    results = {(out / name).resolve() for name in PICTURES}
-    for path in inputs:
-        if path.resolve() in results or path.resolve().parent == (out / "depth").resolve():
-            raise ValueError(f"{path} would be overwritten: choose another folder for --out")
 
 
 def _open_model(
@@ -362,6 +349,21 @@ def _write(
         print(f"WARNING: {project.folder} is from an earlier call: --colmap updates it")
     print(f"lengths are in {'metres, or the unit of --conditions' if unit else 'an unknown unit'}")
     write_points(args.out / "tb", {"scene": cloud})
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .inference.chunks import surest  # noqa: F401
+from .inference.refine import is_wanted  # noqa: F401
+from .inference.results import overview  # noqa: F401
+
+
+def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:
+    """For programs of released versions: ValueError where a result would replace an input."""
+    results = {(out / name).resolve() for name in PICTURES}
+    for path in inputs:
+        if path.resolve() in results or path.resolve().parent == (out / "depth").resolve():
+            raise ValueError(f"{path} would be overwritten: choose another folder for --out")
 
 
 if __name__ == "__main__":

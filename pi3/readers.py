@@ -15,12 +15,6 @@ from .formats.folder import RGBDFolder
 from .formats.sampling import Reader, tartanair_frames
 from .formats.user_class import UserClass
 
-# Released versions had these here
-from common.sets.folders import read_frame  # noqa: F401
-from common.sets.rgbd import Frame  # noqa: F401
-from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F401
-from .formats.public import CO3D, ScanNet  # noqa: F401
-
 KINDS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega")
 KINDS += ("sintel", "seven_scenes", "nrgbd", "dtu", "eth3d", "re10k", "folder")
 
@@ -69,3 +63,11 @@ class TartanAir(Reader, tartanair.TartanAir):
 
     z_far = 80.0
     choose = staticmethod(tartanair_frames)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.sets.folders import read_frame  # noqa: F401
+from common.sets.rgbd import Frame  # noqa: F401
+from .formats.folder import AXES, DIRECTIONS, from_opencv, to_opencv  # noqa: F401
+from .formats.public import CO3D, ScanNet  # noqa: F401

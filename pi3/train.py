@@ -48,21 +48,12 @@ from .inference import settings
 from .model import Pi3
 from .readers import depth_flags
 from .training import old_runs, preserve
-from .training.compiling import compile_blocks as compile_blocks  # earlier versions defined it here
 from .training.compiling import compile_regions, transformer_blocks
 from .training.pi3x_conditions import with_conditions
 from .training.pi3x_loss import total_loss
 from .training.refinement_ablation import refinement_of
 from .weights import CONDITIONS, adopt_encoder, build_model, initial_weights, load_segformer
 from .weights import PARTS, file_of, stored_arguments, stored_config
-
-# Released versions had these here
-from common.scoring.history import Measure  # noqa: F401
-from common.validation import warn_if_shared  # noqa: F401
-from common.zoo.lora import add_lora  # noqa: F401
-from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
-from .dataset import with_all_keys, with_replay  # noqa: F401
-from .nets import blocks, dinov2  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 _NULLABLE = (*config.NULLABLE, "clip_loss", "ckpt_interval", "val.samples.*", "*not_to_checkpoint")
@@ -297,9 +288,6 @@ def rate_at(step: int, total_steps: int, lr: float) -> float:
     return lr * (1e-5 + (1 - 1e-5) * (1 + math.cos(math.pi * (step + 1) / total_steps)) / 2)
 
 
-lr_at = rate_at  # its name in earlier versions
-
-
 def beta1_at(step: int, total_steps: int) -> float:
     """AdamW's first beta, from 0.85 to 0.95 while the learning rate falls."""
     return 0.85 + 0.1 * (1 - math.cos(math.pi * (step + 1) / total_steps)) / 2
@@ -361,6 +349,17 @@ def train_step(
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.scoring.history import Measure  # noqa: F401
+from common.validation import warn_if_shared  # noqa: F401
+from common.zoo.lora import add_lora  # noqa: F401
+from .dataset import names_of_sets, reference_source, sequences_of, sources_of  # noqa: F401
+from .dataset import with_all_keys, with_replay  # noqa: F401
+from .nets import blocks, dinov2  # noqa: F401
+from .training import old_runs as earlier  # noqa: F401
+from .training.compiling import compile_blocks  # noqa: F401
+
+lr_at = rate_at
 
 
 def open_validation(dataset, held_out, ready, cfg, state: TrainState, checkpoints: Checkpoints):

@@ -1,17 +1,16 @@
 """Weights of Pi3: ours, published ones, official training folders; those of VGGT and SegFormer."""
 
-if __name__ == "__main__":  # its commands have moved to tools/convert.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.convert", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("weights.py", "tools/convert.py"), run_name="__main__")
-    raise SystemExit
-
+import runpy
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.weights", __file__)
 
 import torch
 from torch import nn
@@ -30,9 +29,6 @@ from common.zoo.pretrained import fitting
 from .model import Pi3, Pi3X, freeze
 from .nets.published import from_vggt
 from .nets.segformer import SegFormer
-
-# Released versions had this here
-from common.zoo.pretrained import start_lines  # noqa: F401
 
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
@@ -312,3 +308,12 @@ def load_segformer(path: str | Path) -> SegFormer:
     model = SegFormer()
     fit_weights(model, read_weights(path)[0], origin=path)
     return model
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.zoo.pretrained import start_lines  # noqa: F401
+
+
+if __name__ == "__main__":  # its commands have moved to tools/convert.py
+    runpy.run_module(f"{__package__}.tools.convert", run_name="__main__", alter_sys=True)

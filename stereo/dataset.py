@@ -1,18 +1,17 @@
 """Stereo pairs for training: augmented crops, as functions of (seed, position)."""
 
-if __name__ == "__main__":  # its commands have moved to tools/data.py
-    import runpy
-
-    if __package__:
-        runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(__file__.replace("dataset.py", "tools/data.py"), run_name="__main__")
-    raise SystemExit
-
+import runpy
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from importlib.util import spec_from_file_location
 from pathlib import Path
+
+if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    __package__ = Path(__file__).resolve().parent.name
+    __spec__ = spec_from_file_location(f"{__package__}.dataset", __file__)
 
 import numpy as np
 
@@ -31,12 +30,6 @@ from .formats.disparity_range import limit_of
 from .formats.user_pairs import UserPairs
 from .readers import Pair, PairNames, check_pairs, check_size, list_pairs, mean_fit, path_of
 from .readers import left_images, read_further, read_truth, read_views, spread
-
-# Released versions had these here
-from common import dist  # noqa: F401
-from common.files.packed import address_of  # noqa: F401
-from common.sets.extra_keys import with_all_keys  # noqa: F401
-from common.state import begins_trained  # noqa: F401
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 AUGMENTATIONS = (
@@ -386,6 +379,12 @@ def reference_source() -> tuple[str, str, replay.Open]:
 
 # ------------------------------------------------------------------------------ released names
 
+from common import dist  # noqa: F401
+from common.files.packed import address_of  # noqa: F401
+from common.sets.extra_keys import with_all_keys  # noqa: F401
+from common.state import begins_trained  # noqa: F401
+from .formats import extra_keys as further  # noqa: F401
+
 
 def with_replay(dataset: StereoDataset, cfg, pairs: int, log: Logger) -> Callable[..., dict]:
     return training_data(dataset, cfg, pairs).reader(log)
@@ -398,3 +397,7 @@ def names_to_compare(dataset: StereoDataset, held_out: list, cfg) -> dict[str, P
 def reference_set(cfg, log: Logger) -> list[StereoSet]:
     """The set that `val.keep` names; [] for none."""
     return replay.reference_set(cfg, log, *reference_source()) or []
+
+
+if __name__ == "__main__":  # its commands have moved to tools/data.py
+    runpy.run_module(f"{__package__}.tools.data", run_name="__main__", alter_sys=True)

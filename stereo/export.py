@@ -105,5 +105,10 @@ def main() -> None:
     export_model(model, args.out, args.size, args.iters, str(args.checkpoint))
 
 
+# ------------------------------------------------------------------------------ released names
+
+from .weights import load_model  # noqa: F401
+
+
 if __name__ == "__main__":
     dist.run(main)

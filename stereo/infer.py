@@ -356,5 +356,10 @@ def write_results(
     return work.scene
 
 
+# ------------------------------------------------------------------------------ released names
+
+from .weights import load_model  # noqa: F401
+
+
 if __name__ == "__main__":
     dist.run(main)

@@ -67,6 +67,18 @@ def pixel_means(pred: Tensor, truth: Tensor, mask: Tensor) -> dict[str, Tensor]:
     return {name: values[name] for name in NAMES} | {"rmse": values["rmse"].square()}
 
 
+def summary_of_sums(sums: dict[str, float]) -> dict:
+    """As `summary`."""
+    per_image = {name: sums[f"per_image.{name}"] / (sums["images"] or math.nan) for name in NAMES}
+    per_pixel = {name: sums[f"per_pixel.{name}"] / (sums["pixels"] or math.nan) for name in NAMES}
+    per_pixel["rmse"] = math.sqrt(per_pixel["rmse"])
+    counts = {name: int(sums[name]) for name in ("images", "pixels")}
+    return {"per_image": per_image, "per_pixel": per_pixel} | counts
+
+
+# ------------------------------------------------------------------------------ released names
+
+
 def new_sums() -> dict[str, float]:
     """Zeros for `add_image`. All ranks have the same keys, so that their sums add up."""
     names = [f"{mean}.{name}" for name in NAMES for mean in ("per_image", "per_pixel")]
@@ -83,12 +95,3 @@ def add_image(sums: dict[str, float], pred: Tensor, truth: Tensor, mask: Tensor)
     for name, mean in pixel_means(pred, truth, mask).items():
         sums[f"per_image.{name}"] += math.sqrt(mean) if name == "rmse" else mean.item()
         sums[f"per_pixel.{name}"] += pixels * mean.item()
-
-
-def summary_of_sums(sums: dict[str, float]) -> dict:
-    """As `summary`."""
-    per_image = {name: sums[f"per_image.{name}"] / (sums["images"] or math.nan) for name in NAMES}
-    per_pixel = {name: sums[f"per_pixel.{name}"] / (sums["pixels"] or math.nan) for name in NAMES}
-    per_pixel["rmse"] = math.sqrt(per_pixel["rmse"])
-    counts = {name: int(sums[name]) for name in ("images", "pixels")}
-    return {"per_image": per_image, "per_pixel": per_pixel} | counts

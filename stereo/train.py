@@ -51,11 +51,6 @@ from .training.compiling import compile_regions
 from .training.refinement_ablation import refinement_of
 from .weights import DEFAULTS, PARTS, build_model, file_of, stored_settings
 
-# Released versions had these here
-from common.validation import warn_if_shared  # noqa: F401
-from .dataset import names_to_compare, reference_source, with_replay as replay_pairs  # noqa: F401
-from .readers import left_images  # noqa: F401
-
 FREE = ("data.datasets", "val.datasets", "loss", "optimizer", "lr_scheduler")
 _COUNTS = ("train_iters", "val.iters")
 _UNUSED = 2**40  # a position of the data that no step of the training reaches
@@ -291,6 +286,11 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.validation import warn_if_shared  # noqa: F401
+from .dataset import names_to_compare, reference_source, with_replay as replay_pairs  # noqa: F401
+from .readers import left_images  # noqa: F401
+from .training import old_runs as earlier  # noqa: F401
 
 
 def with_replay(dataset: StereoDataset, cfg, log: Logger) -> Callable[..., dict]:

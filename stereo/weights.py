@@ -24,10 +24,6 @@ from common.zoo.pretrained import fitting
 from .model import FoundationStereo
 from .nets.shared_norm import share_batch_norms
 
-# Released versions had these here
-from common.zoo.lora import add_lora  # noqa: F401
-from common.zoo.pretrained import start_lines  # noqa: F401
-
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 PAGE = "https://github.com/NVlabs/FoundationStereo"
@@ -245,3 +241,9 @@ def _fetch_branch(name: str, kind: str) -> str:
     except FileNotFoundError as error:
         remedy = f"or start from random weights with --allow_random_{kind}"
         raise FileNotFoundError(f"{error}; {remedy}") from None
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.zoo.lora import add_lora  # noqa: F401
+from common.zoo.pretrained import start_lines  # noqa: F401

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import cv2
 import numpy as np
 
-from synth.meshes import Mesh, fit, read_mesh  # noqa: F401 - fit stood here before
+from synth.meshes import Mesh, read_mesh
 from synth.polygons import face_normals, unit
 from synth.scene import Camera, pixel_centres, truth_of
 
@@ -181,3 +181,8 @@ def render_mesh(
 
     rgb = image((np.clip(colour * light, 0, 1) * 255 + 0.5).astype(np.uint8), 0)
     return {"rgb": rgb, **truth_of(camera, depth, image(points, np.nan), image(normal, 0), hit)}
+
+
+# ------------------------------------------------------------------------------ released names
+
+from synth.meshes import fit  # noqa: F401

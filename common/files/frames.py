@@ -8,7 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from . import storage
-from .images import HEIF, IMAGES, REMEDY, UNREAD  # noqa: F401 - released versions had HEIF here
+from .images import IMAGES, REMEDY, UNREAD
 
 DOTTED = re.compile(r"(.*?\d)\.(\d+)")  # the start of scene1.12, and of 17.25
 
@@ -65,3 +65,8 @@ def unread(folder: str | Path) -> str:
     if not names:
         return ""
     return f"{folder}: {len(names)} images left out, first {names[0]}: {REMEDY}"
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .images import HEIF  # noqa: F401

@@ -14,10 +14,6 @@ from ..runtime import system
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
-# Released versions had these here
-from .images import read_rgba  # noqa: F401
-from .video import read_video  # noqa: F401
-
 MAPS = "mask|matte|alpha|depth|disparity|normals?|segmentation"  # in names of files beside others
 MAP_NAME = re.compile(f"(?<![a-z])({MAPS})(?![a-z])", re.IGNORECASE)
 KIND = re.compile(f"[-_. ]*(?<![a-z])({MAPS}|rgb|colou?r)(?![a-z])[-_. ]*", re.IGNORECASE)
@@ -98,3 +94,9 @@ def relative_paths(paths: list[Path]) -> list[str]:
     whole = [re.sub(r"^(\w):|^//", r"/\1", path) for path in whole]
     root = posixpath.commonpath([posixpath.dirname(path) for path in whole])
     return [path.removeprefix(root).lstrip("/") for path in whole]
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .images import read_rgba  # noqa: F401
+from .video import read_video  # noqa: F401

@@ -17,14 +17,10 @@ import numpy as np
 from tqdm import tqdm
 
 from ..runtime import watch
-from .disk import blame, decode_text, read_file
+from .disk import blame, decode_text, read_file, tell_once
 from .mapped import load_numpy
 from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
-
-# Released versions had these here
-from .disk import tell_once, write_whole  # noqa: F401
-from .packed import CACHE, PACKED, use_cache  # noqa: F401
 
 _T = TypeVar("_T")
 PATIENCE = 60  # seconds that a training waits for data that has disappeared
@@ -205,3 +201,9 @@ def add_command(add_parser: Callable) -> None:
     command.add_argument("root")
     command.add_argument("out")
     add_overwrite(command)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .disk import write_whole  # noqa: F401
+from .packed import CACHE, PACKED, use_cache  # noqa: F401

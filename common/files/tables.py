@@ -16,12 +16,6 @@ from . import storage
 from .cells import UNIT, Rows, cells_of, is_number, matrix_of, read_numbers, split
 from .disk import tell_once
 
-# Released versions had these here
-from .calibration import NAMES  # noqa: F401
-from .cameras import HALF, Camera, normalised, pinhole  # noqa: F401
-from .cameras import read_camera, read_intrinsics, scale_camera  # noqa: F401
-from .cells import COMMENT, NUMBER, THOUSANDS, fields_of, numbers_in, words_of  # noqa: F401
-
 TITLES = {"name", "names", "pair", "pairs", "file", "path", "image", "scene"}  # in a list of names
 # Other titles of the columns of points. An id or an index may count the points, and is no frame.
 SYNONYMS = {
@@ -179,3 +173,11 @@ def is_pose(matrix: np.ndarray) -> bool:
     square = matrix[:3, :3] @ matrix[:3, :3].T
     size = np.trace(square) / 3
     return np.abs(square - size * np.eye(3)).max() < 0.01 * size and not matrix[3:, :3].any()
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .calibration import NAMES  # noqa: F401
+from .cameras import HALF, Camera, normalised, pinhole  # noqa: F401
+from .cameras import read_camera, read_intrinsics, scale_camera  # noqa: F401
+from .cells import COMMENT, NUMBER, THOUSANDS, fields_of, numbers_in, words_of  # noqa: F401

@@ -26,11 +26,6 @@ class Resumed(NamedTuple):
     first_format: int  # see `Record.first_format`
 
 
-def choose(options: _Options, read: _Read, ancestor_of: Callable[[str], str] | None) -> str:
-    """One of NAMES, or "none". options: the top-level ones of a command, without any section."""
-    return section_of(options, resumed_run(options, read), ancestor_of)
-
-
 def section_of(
     options: _Options, run: Resumed | None, ancestor_of: Callable[[str], str] | None
 ) -> str:
@@ -134,3 +129,11 @@ def _merged(tree: _Options, over: _Options) -> dict[str, Any]:
         are_sections = isinstance(value, dict) and isinstance(tree.get(key), dict)
         merged[key] = _merged(tree[key], value) if are_sections else value
     return merged
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def choose(options: _Options, read: _Read, ancestor_of: Callable[[str], str] | None) -> str:
+    """One of NAMES, or "none". options: the top-level ones of a command, without any section."""
+    return section_of(options, resumed_run(options, read), ancestor_of)

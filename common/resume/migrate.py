@@ -11,9 +11,6 @@ from torch import Tensor, nn
 
 from ..optim import REMEDY, numbered
 
-# Released versions had this here
-from ..optim import optimizer_state  # noqa: F401
-
 
 def migrate(saved: dict, model: nn.Module, optimizer: torch.optim.Optimizer) -> dict:
     """The checkpoint with all that today's have. ValueError for the moments of other parameters."""
@@ -82,3 +79,8 @@ def order_in_8b84466(saved: dict, model: nn.Module, optimizer: torch.optim.Optim
     if len(trained) != sum(len(group["params"]) for group in groups):
         raise ValueError(f"the checkpoint's optimizer trained other parameters: {REMEDY}")
     return trained
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..optim import optimizer_state  # noqa: F401

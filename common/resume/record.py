@@ -10,9 +10,6 @@ from typing import Any
 from .. import config, dist
 from ..weights import matches
 
-# Released versions had this here
-from ..commands import began_with  # noqa: F401 - in compat/
-
 FORMAT = 7  # of checkpoints; docs/contributing.md says what the earlier ones lack
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
@@ -143,3 +140,8 @@ def earlier_configs(workspace: Path) -> list[Path]:
     """The files config_until_STEP.yaml, which a run leaves when its options change."""
     paths = workspace.glob("config_until_*.yaml")
     return [path for path in paths if path.stem.rpartition("_")[2].isdigit()]
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..commands import began_with  # noqa: F401 - in compat/

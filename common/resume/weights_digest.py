@@ -63,3 +63,8 @@ def _files_of(name: str | Path) -> list[Path]:
         return [find_weights(name)]
     except (FileNotFoundError, ValueError):  # perhaps a folder with several networks
         return sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..files import pickled  # noqa: F401

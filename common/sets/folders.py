@@ -114,14 +114,6 @@ def without_skew(
     return _remap(photo, K, lens, upright), _remap(depth, small[0], lens, small[1]), upright
 
 
-@lru_cache(maxsize=4096)
-def has_cut_outs(folder: Path) -> bool:
-    """Whether the first image of a folder has transparent parts. Kept for released programs."""
-    with suppress(OSError, ValueError):  # it is named when it is read
-        return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
-    return False
-
-
 def read_view(
     path: Path, camera: Camera, shape: tuple[int, ...] = ()
 ) -> tuple[np.ndarray, np.ndarray]:
@@ -164,3 +156,14 @@ def _remap(
         shown = cv2.fillPoly(np.zeros(picture.shape, np.uint8), [outline], (1,)) > 0
         note_left_out("outside the undistorted images", is_known(picture), shown)
     return cv2.remap(picture, x, y, cv2.INTER_NEAREST)
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+@lru_cache(maxsize=4096)
+def has_cut_outs(folder: Path) -> bool:
+    """Whether the first image of a folder has transparent parts. Kept for released programs."""
+    with suppress(OSError, ValueError):  # it is named when it is read
+        return any(read_alpha(path) is not None for path in list_frames(folder)[:1])
+    return False

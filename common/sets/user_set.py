@@ -18,7 +18,6 @@ from .. import dist
 from ..files.disk import tell_once
 from . import user_code, visits
 from .item import Form, Item, Mistake
-from .user_code import source_files as source_files
 from .vocabulary import misnamed_keys
 
 T = TypeVar("T")
@@ -301,3 +300,8 @@ def _values_of(raw: Any) -> Any:
     if not isinstance(raw, Mapping):
         return raw
     return {str(key): Item.loaded(value) for key, value in raw.items()}
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .user_code import source_files  # noqa: F401

@@ -13,12 +13,6 @@ from ..scoring.history import aligned
 from ..weights import matches
 from ..zoo.origins import UNTRAINED, origins_of
 
-# Released versions had these here
-from ..resume.saved import Saved  # noqa: F401
-from ..zoo.lora import add_lora  # noqa: F401
-from ..zoo.origins import COPY, NEW, WIDENED, Origins  # noqa: F401
-from ..zoo.origins import new_parameters, start_lora, train_whole  # noqa: F401
-
 _FACTORS = "LoRA factors"
 # Where frozen, these affect no output: most exist only so that the published files load
 _UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
@@ -84,3 +78,11 @@ def _peak_rate(group: dict[str, Any], rate: _Rate | None, steps: int) -> float:
     sampled = {0, *(round(steps ** (i / 200)) - 1 for i in range(201) if steps)}
     peak = max(rate(step, base, group.get("entry", 0)) for step in sampled)
     return base if 0.9 * base <= peak <= base else peak  # a decay often overlaps the warm-up
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..resume.saved import Saved  # noqa: F401
+from ..zoo.lora import add_lora  # noqa: F401
+from ..zoo.origins import COPY, NEW, WIDENED, Origins  # noqa: F401
+from ..zoo.origins import new_parameters, start_lora, train_whole  # noqa: F401

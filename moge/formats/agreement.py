@@ -21,10 +21,6 @@ from ..draw import normals_of, unproject
 from ..readers import CONFIRM_CAMERA, read_instance, read_normal
 from .instances import Instances, open_instances
 
-# Released versions had these here
-from common.files import storage  # noqa: F401
-from common.files.disk import safe_join  # noqa: F401
-
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
 USUAL = (0.5, 15.0)  # and where that of most lies
 KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
@@ -229,3 +225,9 @@ def kinect_units(codes: np.ndarray) -> float | None:
     if np.median((steps / expected)[expected > 4 * steps.min()]) < 0.7:  # a few gaps in other depth
         return None
     return float(middle) if values[-1] < 1.5 * REACH * middle else None
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files import storage  # noqa: F401
+from common.files.disk import safe_join  # noqa: F401

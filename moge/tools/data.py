@@ -51,9 +51,6 @@ from ..readers import CONFIRM_CAMERA, read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
-# Released versions had these here
-from common.files.disk import safe_join  # noqa: F401
-
 
 def check(
     root: str,
@@ -305,6 +302,11 @@ def main() -> None:
         with check_files.writing(argparse.Namespace(**args)):
             problems = check(*given, scope)
     sys.exit(int(bool(problems)))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files.disk import safe_join  # noqa: F401
 
 
 if __name__ == "__main__":

@@ -29,9 +29,6 @@ from ..loss import lacking_labels
 from ..model import MoGe
 from ..readers import unit_of
 
-# Released versions had these here
-from ..dataset import open_replay  # noqa: F401
-
 _LOSSES_OF = {
     "mask": ("mask_l2_loss", "mask_bce_loss"),
     "normal": ("normal_map_loss",),
@@ -182,6 +179,10 @@ def open_teacher(
 
 
 # ------------------------------------------------------------------------------ released names
+
+from ..dataset import open_replay  # noqa: F401
+from ..model import MoGeV2  # noqa: F401
+
 
 _LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
 _LOOKED_AT = 32  # instances of each data set

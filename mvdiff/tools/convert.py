@@ -31,9 +31,6 @@ from ..nets.camera import VIEWS
 from ..weights import complete_config, folder_of, folders_of, load_frozen, part_folder, read_trained
 from ..weights import pipeline_item, start_pipeline, unet_arguments, unet_file, write_part
 
-# Released versions had these here
-from ..weights import read_config, read_unet, write_json  # noqa: F401
-
 _FILE_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 _CODE = "https://github.com/xxlong0/Wonder3D"
 _SYSTEM = card.System(
@@ -122,6 +119,13 @@ def _write_file(path: Path, unet: UNet, about: dict[str, Any]) -> None:
         return
     with replacing(path) as new:
         torch.save({"model": unet.state_dict()} | about, new)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.zoo.find import find_checkpoint  # noqa: F401
+from ..nets.vae import AutoencoderKL  # noqa: F401
+from ..weights import read_config, read_unet, write_json  # noqa: F401
 
 
 if __name__ == "__main__":

@@ -25,12 +25,6 @@ from .bundle import Cameras, Sights, errors_of, join_views, parallax
 from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
 from .lenses import plain_lenses, simplest, with_intrinsics, with_known
 
-# Released versions had these here
-from ..baselines import motion  # noqa: F401
-from .bundle import DEPTH_ERROR, DEPTH_PIXELS, FOCAL_ERROR, PIXEL_ERROR, SCALE_ERROR  # noqa: F401
-from .bundle import derivatives, fit, logarithms, move, place_view  # noqa: F401
-from .bundle import places_of_points, project  # noqa: F401
-
 PIXELS = 307_200  # of the images in which SIFT looks, at most
 FEATURES = 2000  # of an image, at most
 RANSAC_ERROR = 1.0  # in pixels, of matches that two views share
@@ -40,11 +34,6 @@ _PARALLAX = 10.0  # median of a view, in pixels, from which the matches determin
 TRIALS = 40  # views that are joined in all, as several are tried as the first
 MOST_VIEWS = 30  # by default: the time grows with their square
 BAR = {"delay": 1, "leave": False}  # options of tqdm: seconds until it appears; it goes at the end
-
-
-def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
-    """For programs of released versions; the scripts ask the weights, by `settings.refines`."""
-    return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked
 
 
 def refine(
@@ -250,3 +239,17 @@ def bends(
     reach = BEND_REACH * shape[2]
     sums = 2 * np.pi * reach**2 * gaussian_filter(sums, (0, 0, reach, reach), mode="constant")
     return np.exp(sums[0] / (sums[1] + 1))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..baselines import motion  # noqa: F401
+from ..nets.geometry import transform, unproject  # noqa: F401
+from .bundle import DEPTH_ERROR, DEPTH_PIXELS, FOCAL_ERROR, PIXEL_ERROR, SCALE_ERROR  # noqa: F401
+from .bundle import derivatives, fit, logarithms, move, place_view  # noqa: F401
+from .bundle import places_of_points, project  # noqa: F401
+
+
+def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:
+    """For programs of released versions; the scripts ask the weights, by `settings.refines`."""
+    return checkpoint == "base" and views <= MOST_VIEWS if asked is None else asked

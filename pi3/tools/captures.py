@@ -32,7 +32,7 @@ from common.sets.rgbd import Frame
 from ..formats.folder import RGBDFolder, to_opencv
 from ..formats.tum import FREIBURG
 from ..formats.listed import without_depth
-from .colmap import Capture, colmap, make_pose  # noqa: F401 - colmap stood here before
+from .colmap import Capture, make_pose
 
 
 def count_missing(source: Path, usable: int, every: int, reason: str) -> None:
@@ -205,3 +205,8 @@ def plain_folder(source: Path, **form) -> Capture:
         return frame._replace(depth=reader.depth(frame.depth))
 
     return shot, {f"{number:06d}": number for number in reader.numbers(0)}
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .colmap import colmap  # noqa: F401

@@ -22,7 +22,6 @@ from common.sets.proof import note_left_out
 from common.sets.rgbd import Frame
 
 from ..formats.colmap_text import Registered, lines_of, make_pose, read_cameras, read_images
-from ..formats.colmap_text import image_lines  # noqa: F401 - it stood here before
 
 SIDE = 800  # pixels, the longer side of an image that is written, where nothing else is asked for
 
@@ -213,3 +212,8 @@ def read_dense(path: Path) -> np.ndarray:
         start = sum(len(word) + 1 for word in header)
         depth = np.fromfile(path, "<f4", offset=start).reshape(height, width, channels)[..., 0]
     return in_metres(depth)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..formats.colmap_text import image_lines  # noqa: F401

@@ -24,11 +24,6 @@ from ..loss import mean_distance
 from ..model import Pi3, Pi3X
 from ..weights import read_network
 
-# Released versions had these here
-from ..dataset import sources_of  # noqa: F401
-from ..formats.user_class import UserClass  # noqa: F401
-from ..readers import Reader, open_reader  # noqa: F401
-
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
 _REASONS = {
     "confidence": "nothing marks the sky (sky.ckpt)",
@@ -139,6 +134,10 @@ def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -
 
 
 # ------------------------------------------------------------------------------ released names
+
+from ..dataset import sources_of  # noqa: F401
+from ..formats.user_class import UserClass  # noqa: F401
+from ..readers import Reader, open_reader  # noqa: F401
 
 
 def choose_preserved(

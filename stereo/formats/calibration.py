@@ -15,13 +15,10 @@ import numpy as np
 
 from common.files import storage
 from common.files.calibration import Section, ambiguous, by_name, is_left
-from common.files.calibration import named_size, numbered, sections_in
+from common.files.calibration import ZED, named_size, numbered, sections_in
 from common.files.cameras import normalised, pinhole, scale_camera
 from common.files.cells import is_number, matrix_of, read_numbers
 from common.files.lenses import check_lens
-
-# Released versions had these here
-from common.files.calibration import ZED, key_of, sections_of  # noqa: F401
 
 # The matrices of the left and the right view: KITTI, OpenCV, Middlebury
 PAIRS = (("p2", "p3"), ("prect02", "prect03"), ("p0", "p1"), ("p1", "p2"), ("cam0", "cam1"))
@@ -217,3 +214,8 @@ def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
     if abs(x - y) < 0.1 * max(x, y) and not 0.35 < (x + y) / 2 < 0.65:
         return f"{point} fits images of about {x + y:.2g} times this size: {option}"
     return ""
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files.calibration import key_of, sections_of  # noqa: F401

@@ -26,10 +26,6 @@ from common.sets.proof import is_counting, note_left_out
 
 from .hdf5 import decode_hdf5
 
-# Released versions had these here
-from common.files.depth import decode_pfm  # noqa: F401
-from common.files.png import encode_fsd, encode_kitti, in_steps  # noqa: F401
-
 FLOATS = (".npy", ".npz", ".pfm", ".exr", ".dsp5")  # files of numbers, not pictures
 # Factors of R, G and B, and a divisor. All sums are whole numbers that a float32 holds exactly.
 COLOURS = {
@@ -166,3 +162,9 @@ def read_floats(path: Path) -> np.ndarray:
 def decode_fsd(rgb: np.ndarray, channels: str = "RGB") -> np.ndarray:
     """(H, W, 3) uint8 -> disparities (H, W) float32. channels: their order in the file."""
     return decode(rgb, "fsd" if channels == "RGB" else f"fsd:{channels}")
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.files.depth import decode_pfm  # noqa: F401
+from common.files.png import encode_fsd, encode_kitti, in_steps  # noqa: F401

@@ -97,11 +97,6 @@ def pairs_item(source: str | Path | None = None) -> Item:
     return Item("pairs", patterns=patterns, source=source)
 
 
-def check_new(out: Path) -> None:
-    """For programs of released versions: FileExistsError where a folder holds pairs."""
-    Outputs(out, "this program", option="folder").check([pairs_item()])
-
-
 def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
     """Write pairs in FSD's layout, `val` of them into OUT/val. Returns the faults. ValueError if
     nothing can be trained on.
@@ -294,6 +289,14 @@ def main() -> None:
         print(line)
     print(f"{len(bad)} faults in {len(pairs) + len(pairs.lacking)} pairs")
     sys.exit(int(bool(bad)))
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def check_new(out: Path) -> None:
+    """For programs of released versions: FileExistsError where a folder holds pairs."""
+    Outputs(out, "this program", option="folder").check([pairs_item()])
 
 
 if __name__ == "__main__":

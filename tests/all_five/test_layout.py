@@ -144,7 +144,9 @@ def test_no_file_imports_a_private_name_of_another():
 
 
 def test_no_module_answers_to_every_name():
-    """A module's __getattr__ would hide typos from type checkers."""
+    """A module's __getattr__ would hide typos from type checkers. They do not see the one with
+    which a package finds its moved modules.
+    """
     for module, tree in modules().items():
         for node in tree.body:
             names = [target.id for target in getattr(node, "targets", []) if hasattr(target, "id")]
@@ -152,7 +154,7 @@ def test_no_module_answers_to_every_name():
 
 
 def test_old_module_paths_are_real_modules():
-    assert importlib.util.find_spec("pi3.sampling").origin == str(ROOT / "pi3/compat/sampling.py")
+    assert Path(importlib.util.find_spec("pi3.sampling").origin).name == "sampling.py"
     assert importlib.util.find_spec("moge.decoder") is None  # it never existed
     names = {}
     exec("from common.guard import *", names)
@@ -169,17 +171,61 @@ def test_imports_point_down():
                 assert other.startswith("common") or other.split(".")[1] not in upper, module
 
 
-def test_all_folders_have_the_same_shape():
-    for name in FOLDERS:
-        files = {path.name for path in (ROOT / name).iterdir()}
-        expected = (
-            "README.md plain.py train.py eval.py infer.py model.py loss.py metrics.py dataset.py"
-            " weights.py draw.py"
-        )
-        assert {*expected.split(), "nets", "tools", "configs"} <= files, name
-        assert (ROOT / name / "tools" / "data.py").exists()
-        if name != "mvdiff":
-            assert "export.py" in files, name
+# A new module at the top of a folder is a decision: most belong into a subfolder
+TOP = "plain train eval infer model loss metrics dataset augment readers weights draw baselines"
+TOP += " command_line"
+SCRIPTS = {  # which cannot move, as commands name their paths
+    "lbm": "export",
+    "stereo": "export codec textures",
+    "moge": "export vis_data",
+    "pi3": "export",
+    "mvdiff": "",
+}
+SUBFOLDERS = "nets training inference formats tools compat"
+COMMON = "best checkpoint command_line config data dist draw export images inference log optim run"
+COMMON += " schedule source state validation vendored weights"
+# Each may import those before it
+SUBJECTS = ["runtime", "files", "options", "zoo", "resume", "scoring", "training", "sets"]
+
+
+def top_of(name: str) -> tuple[set[str], set[str]]:
+    """The modules at the top of a folder, and its subfolders with Python files."""
+    files = {path.stem for path in (ROOT / name).glob("*.py")} - {"__init__"}
+    return files, {path.parent.name for path in (ROOT / name).glob("*/*.py")}
+
+
+@pytest.mark.parametrize("name", FOLDERS)
+def test_all_folders_have_the_same_shape(name):
+    assert top_of(name) == ({*TOP.split(), *SCRIPTS[name].split()}, set(SUBFOLDERS.split()))
+    for file in ("README.md", "configs/default.yaml", "tools/data.py", "tools/convert.py"):
+        assert (ROOT / name / file).exists()
+
+
+def test_common_is_grouped_by_subject():
+    assert top_of("common") == (set(COMMON.split()), {*SUBJECTS, "compat"})
+    assert len(COMMON.split()) < 20
+    for subject in SUBJECTS:
+        assert len(ast.get_docstring(modules()[f"common.{subject}.__init__"]).splitlines()) == 2
+
+
+def test_imports_point_one_way_between_the_subjects():
+    for module, tree in modules().items():
+        package, subject, *_ = module.split(".")
+        if package == "common" and subject in SUBJECTS:
+            later = SUBJECTS[SUBJECTS.index(subject) + 1 :]
+            wrong = [name for name in own_imports(module, tree) if name.split(".")[1] in later]
+            assert not wrong, module
+
+
+def test_released_imports_stand_at_the_end():
+    for module in modules():
+        if module.split(".")[0] in (*FOLDERS, "common"):
+            text = (ROOT / f"{module.replace('.', '/')}.py").read_text()
+            above = text.partition("-- released names\n")[0]
+            assert not re.search(r"^from .*noqa: F401", above, re.M), module
+            first = modules()[module].body[1:2]
+            is_former_script = module in ("stereo.codec", "stereo.textures")
+            assert is_former_script or not any(isinstance(node, ast.If) for node in first), module
 
 
 def test_packages_for_export_are_optional():
@@ -326,13 +372,9 @@ def test_a_copied_folder_takes_every_kind_of_import(tmp_path):
     assert output == "ExtensionFileLoader\n"
 
 
-def test_the_manual_lists_every_file_of_common():
-    """And every subfolder. It refers to the files' docstrings, so each needs one."""
-    tables = section("contributing", "The files of common/").split("\n|", 1)[1]
-    listed = set(re.findall(r"`(\w+\.py|\w+/)`", tables))
-    folders = {f"{path.parent.name}/" for path in ROOT.glob("common/*/*.py")}
-    files = {path.name for path in ROOT.glob("common/*.py")} - {"__init__.py"}
-    assert listed == files | folders
-    for path in ROOT.glob("common/**/*.py"):
-        if "compat" not in path.parts and path.name != "__init__.py":
-            assert ast.get_docstring(ast.parse(path.read_text())), path
+def test_the_manual_explains_the_layout():
+    """It names the top of the five folders and the subfolders. Docstrings explain the others."""
+    listed = set(re.findall(r"`(\w+)(?:\.py|/)`", section("contributing", "Files")))
+    assert listed >= {*f"{TOP} {SUBFOLDERS} {' '.join(SCRIPTS.values())}".split(), *SUBJECTS}
+    for module, tree in modules().items():
+        assert ast.get_docstring(tree), module

@@ -18,7 +18,8 @@ from common.options import settings
 from common.runtime.errors import message_for
 from common.sets.extra_keys import with_all_keys
 from common.sets.item import Item, Mistake
-from common.sets.user_set import UserSet, is_class, source_files
+from common.sets.user_code import source_files
+from common.sets.user_set import UserSet, is_class
 
 HEAD = "import os, random\nimport numpy as np\nimport torch\n"
 RGB = np.random.default_rng(0).integers(0, 256, (6, 8, 3), np.uint8)

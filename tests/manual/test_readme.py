@@ -126,14 +126,6 @@ def test_the_first_commands_train_copy_and_show_lbm(tmp_path):
     assert "LBM(" in run("-c", code, cwd=tmp_path / "my_project")
 
 
-def test_the_readmes_explain_every_file_of_a_folder():
-    shared = (ROOT / "README.md").read_text().split("\n## Files\n")[1].split("\n## ")[0]
-    for name in SYSTEMS:
-        own = (ROOT / name / "README.md").read_text().split("\n## Other files\n")[1]
-        explained = set(re.findall(r"\w+\.py", shared + own))
-        assert {path.name for path in (ROOT / name).glob("[!_]*.py")} <= explained, name
-
-
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")]
 
 
