@@ -119,10 +119,6 @@ def train(system: str, out: Path, recipe: str, seed: int, options: list[str]) ->
     result = folder / "progress.json"
     if not result.exists() or "verdict" not in json.loads(result.read_text(encoding="utf-8")):
         folder.mkdir(parents=True, exist_ok=True)
-        for old in ("generated", "replay"):  # the same for all runs
-            (out / old).mkdir(exist_ok=True)
-            if not (folder / old).exists():
-                (folder / old).symlink_to((out / old).resolve())
         words = [f"{system}/train.py", "--config", f"{system}/configs/own.yaml", "--init", "small"]
         words += ["patience=0", f"seed={seed}", f"workspace={folder}", *options]
         print(f"training with {recipe}, seed {seed}: see {folder}/output.txt", flush=True)

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from ..runtime import system
+from .disk import tell_once
 from .mapped import load_bytes
 
 _PIECE = 2**20  # bytes that are read at a time
@@ -57,10 +58,15 @@ class Lines(Sequence):
 
 
 def home() -> Path:
-    """The user's folder for what is known of data sets; a temporary one where there is no home."""
+    """The user's cache folder, for lists of data sets and for generated scenes. Where that cannot
+    be written: a temporary one, with a warning.
+    """
     with suppress(OSError, RuntimeError):
         folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "vision_data")
         folder.mkdir(parents=True, exist_ok=True)
         if os.access(folder, os.W_OK):
             return folder
-    return Path(tempfile.gettempdir(), f"vision_data_{system.user()}")
+    folder = Path(tempfile.gettempdir(), f"vision_data_{system.user()}")
+    fault = f"cannot write to {os.environ.get('XDG_CACHE_HOME') or '~/.cache'}"
+    tell_once(f"WARNING: {fault}, so the cache is in {folder}: XDG_CACHE_HOME sets another folder")
+    return folder

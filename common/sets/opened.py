@@ -8,8 +8,8 @@
     run.compare(model, sets.names())
     batches = data.Batches(sets.reader(log), ...)
 
-Generated scenes are written to the workspace, so they are opened only after the run has been
-accepted: those to replay by `reader`, those to score by the validation.
+Generating scenes takes a while, so those are opened only after the run has been accepted: those to
+replay by `reader`, those to score by the validation.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -86,6 +86,9 @@ class RunData:
         self._sizes_of = sizes_of
         self._lead = lead
         self.opened += sets_of(dataset)
+        if self._replay_scenes and self.cfg.data.replay_from is None:
+            remedy = "name a data set or `generated`, or set data.replay=0"
+            raise ValueError(f"'data.replay_from' is empty: {remedy}")
         if self._replay_scenes and self.cfg.data.replay_from != "generated":
             self._open_replay(Path(self.cfg.data.replay_from), False)
 
@@ -103,7 +106,7 @@ class RunData:
         if not held_out:
             return
         self.opened += [it._replace(role="val") for it in sets_of(held_out)]
-        is_named = self.cfg.val.keep not in ("auto", "off", "generated")
+        is_named = self.cfg.val.keep not in ("auto", "off", "generated", None)
         if is_named and is_scored and begins_trained(self.cfg):
             self._open_reference(Path(self.cfg.val.keep), False)
 

@@ -1,20 +1,28 @@
 """Data of the kind that a model's weights were trained on, beside new data: to score on both
 (`val.keep`), and to mix some into the training (`data.replay`), so that nothing is forgotten.
+
+Generated scenes are kept in the user's cache folder, for all runs.
 """
 
-from collections.abc import Callable
-from contextlib import suppress
+import hashlib
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module, util
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from .. import data, dist
+from ..files.lines import home
 from ..log import Logger
+from ..runtime.system import lock_file
 
 # In the folder above: `synth` in a checkout, `trainers3d.synth` in the installed package
 SYNTH = __name__.removesuffix("common.training.replay") + "synth"
 STREAM = -2  # of random numbers, which no sample has
+_WITHOUT = "--data.replay 0 --val.keep off"
 Open = Callable[[Path, bool], Any]  # opens a folder, given whether its scenes are generated
 
 
@@ -28,7 +36,7 @@ def with_replay(
     if not 0 <= share <= 1:
         raise ValueError(f"data.replay is {share}: it is a share of the samples, such as 0.5")
     source = cfg.data.replay_from
-    folder = folder_of(source, log.folder / "replay", log, "to mix in", system, options)
+    folder = _find(source, log.folder / "replay", log, "to mix in", system, options)
     if folder is None:
         return read
     other = open_other(folder, source == "generated").read
@@ -72,10 +80,29 @@ def reference_set(cfg: Any, log: Logger, system: str, options: str, open_set: Op
     source = cfg.val.keep
     if source == "auto":
         source = "generated" if "small" in (cfg.init, cfg.get("init_section")) else "off"
-    if source == "off":
+    if source in ("off", None):
         return None
-    folder = folder_of(source, log.folder / "generated", log, "to score", system, options)
+    folder = _find(source, log.folder / "generated", log, "to score", system, options)
     return folder and open_set(folder, source == "generated")
+
+
+def _find(
+    source: str, in_workspace: Path, log: Logger, purpose: str, system: str, options: str
+) -> Path | None:
+    """`folder_of`, in the cache. A workspace of version 0.11 or earlier keeps its own scenes."""
+    folder = in_workspace
+    if source == "generated" and not (in_workspace / "done").exists():
+        folder = home() / "scenes" / f"{system}_{_digest(options)}"
+    return folder_of(source, folder, log, purpose, system, options)
+
+
+def _digest(options: str) -> str:
+    """Of what decides the scenes: the options, and the code of `synth`."""
+    digest = hashlib.sha256(options.encode())
+    synth = util.find_spec(SYNTH)
+    for file in sorted(Path(synth.origin).parent.glob("*.py")) if synth and synth.origin else ():
+        digest.update(file.read_bytes().replace(b"\r\n", b"\n"))
+    return digest.hexdigest()[:16]
 
 
 def folder_of(
@@ -87,13 +114,49 @@ def folder_of(
     if util.find_spec(SYNTH) is None:
         log.text(f"no scenes {purpose}: there is no `synth` here to generate them with")
         return None
-    is_there = (folder / "done").exists()
-    log.text(f"generated scenes {purpose}: {folder}{'' if is_there else ', which takes a while'}")
+    log.text(f"generated scenes {purpose}: {folder}")
 
     def write() -> None:
-        if not is_there:
-            import_module(f"{SYNTH}.__main__").main([system, str(folder), *options.split()])
-            (folder / "done").touch()
+        try:
+            _generate(folder, log, system, options)
+        except OSError as error:
+            remedy = f"set XDG_CACHE_HOME to a writable folder with free space, or add {_WITHOUT}"
+            raise OSError(f"cannot generate scenes in {folder} ({error}): {remedy}") from None
 
     dist.first(write)
+    dist.first(write, on_each_machine=True)  # for those that do not see the first one's folder
     return folder
+
+
+def _generate(folder: Path, log: Logger, system: str, options: str) -> None:
+    """Write the scenes that are missing: `synth` keeps those of an interrupted attempt."""
+    done = folder / "done"
+    if done.exists():
+        return
+    say = log.text if dist.is_main() else log.warn
+    say(f"generating them takes a while, but only once; {_WITHOUT} trains without them")
+    with _locked(folder, say):
+        if not done.exists():
+            import_module(f"{SYNTH}.__main__").main([system, str(folder), *options.split()])
+            done.touch()
+
+
+@contextmanager
+def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
+    """A block for one process at a time. The lock ends with its process."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with open(folder.with_name(f".{folder.name}.lock"), "a", encoding="utf-8") as file:
+        for attempt in count():
+            try:
+                lock_file(file)
+                break
+            except (BlockingIOError, PermissionError):
+                if attempt == 0:
+                    say("waiting for another run that is generating them")
+                time.sleep(0.2)
+            except (
+                OSError
+            ) as error:  # the file system has no locks; each scene is written atomically
+                say(f"WARNING: {folder} is not locked: {error}")
+                break
+        yield

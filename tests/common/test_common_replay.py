@@ -1,5 +1,6 @@
 """Data of the old kind: made on demand, and mixed into the new one."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -21,9 +22,9 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     )
     assert found(init="model.pt") is None  # whose scenes it never saw
     assert found(val={"keep": "mine"}) == ("mine", False)
-    assert found() == (str(tmp_path / "generated"), True)
-    assert (tmp_path / "generated" / ".val.txt").read_text() == "val/0000\n"
-    assert log.early_lines[-1].endswith("which takes a while")
+    folder, is_generated = found()
+    assert is_generated and Path(folder, ".val.txt").read_text() == "val/0000\n"
+    assert f"generated scenes to score: {folder}" in log.early_lines
     monkeypatch.setattr("common.training.replay.util.find_spec", lambda name: None)
     assert found() is None
     assert "no scenes to score: there is no `synth`" in log.early_lines[-1]

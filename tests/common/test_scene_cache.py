@@ -1,0 +1,173 @@
+"""Generated scenes are made once for a user, whatever else runs or has failed."""
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import forks
+import pytest
+import runs
+
+from common import config
+from common.log import Logger
+from common.sets.opened import RunData
+from common.training.replay import reference_set
+from synth import moge
+
+OPTIONS = "--scenes 0 --val_scenes 3 --size 16x16"
+# Prints where a run finds its scenes. The argument "apart" gives each rank a machine of its own.
+FIND = f"""
+import os, sys
+from common import config, dist
+from common.log import Logger
+from common.training.replay import reference_set
+
+def main():
+    dist.start()
+    if "apart" in sys.argv:
+        os.environ["XDG_CACHE_HOME"] += f"/{{dist.rank()}}"
+        os.environ["LOCAL_RANK"] = "0"
+    cfg = config.Config({{"val": {{"keep": "generated"}}}})
+    folder = reference_set(cfg, Logger(sys.argv[1]), "moge", "{OPTIONS}", lambda path, _: path)
+    sys.stdout.write(f"found {{len(list(folder.rglob('image.jpg')))}} in {{folder}}\\n")
+
+dist.run(main)
+"""
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return tmp_path / "cache" / "vision_data" / "scenes"
+
+
+@pytest.fixture
+def rendered(monkeypatch):
+    """The names of the scenes that are written."""
+    names = []
+    write = moge.write_instance
+
+    def noting(folder, view):
+        write(folder, view)
+        names.append(folder.name.partition(".")[0])
+
+    monkeypatch.setattr(moge, "write_instance", noting)
+    return names
+
+
+def find(workspace: Path, options: str = OPTIONS, keep: str | None = "generated") -> Path | None:
+    cfg = config.Config({"val": {"keep": keep}})
+    return reference_set(cfg, Logger(workspace), "moge", options, lambda folder, _: folder)
+
+
+def files(folder: Path) -> dict[Path, bytes]:
+    found = [path for path in folder.rglob("*") if path.is_file() and path.name != "done"]
+    return {path.relative_to(folder): path.read_bytes() for path in found}
+
+
+def test_a_second_workspace_generates_nothing(tmp_path, cache, rendered, capsys):
+    first = find(tmp_path / "a")
+    assert first.parent == cache and len(rendered) == 3
+    assert "--data.replay 0 --val.keep off" in capsys.readouterr().out
+    assert find(tmp_path / "b") == first and len(rendered) == 3
+    assert capsys.readouterr().out == f"generated scenes to score: {first}\n"
+    assert not (tmp_path / "a").exists()
+    runs.script("-m", "synth", "moge", tmp_path / "direct", *OPTIONS.split())
+    assert files(first) == files(tmp_path / "direct")
+
+
+def test_other_options_give_other_scenes(tmp_path):
+    assert files(find(tmp_path)) != files(find(tmp_path, f"{OPTIONS} --seed 1"))
+
+
+def test_another_version_of_synth_gives_other_scenes(tmp_path):
+    copy = tmp_path / "copy"
+    for name in ("common", "synth"):
+        shutil.copytree(runs.ROOT / name, copy / name)
+    (copy / "find.py").write_text(FIND)
+    same = find(tmp_path)
+    assert f"found 3 in {same}\n" in runs.run("find.py", "run", cwd=copy)
+    writer = copy / "synth" / "moge.py"
+    writer.write_text(writer.read_text().replace('("val", 21,', '("val", 22,'))
+    other = Path(runs.run("find.py", "run", cwd=copy).rpartition("found 3 in ")[2].strip())
+    assert files(other).keys() == files(same).keys() and files(other) != files(same)
+
+
+def test_a_workspace_of_an_earlier_version_keeps_its_scenes(tmp_path, cache, rendered):
+    (tmp_path / "generated").mkdir()
+    (tmp_path / "generated" / "done").touch()
+    assert find(tmp_path) == tmp_path / "generated"
+    assert not rendered and not cache.exists()
+
+
+def test_an_interrupted_generation_is_completed(tmp_path, rendered, monkeypatch):
+    write = moge.write_instance
+
+    def until_the_second(folder, view):
+        if rendered:
+            raise KeyboardInterrupt
+        write(folder, view)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(moge, "write_instance", until_the_second)
+        find(tmp_path / "a")
+    assert len((find(tmp_path / "b") / ".val.txt").read_text().split()) == 3
+    assert rendered == ["val_0000", "val_0001", "val_0002"]
+
+
+def test_a_run_waits_for_another_that_generates(tmp_path, cache, monkeypatch):
+    (tmp_path / "find.py").write_text(FIND)
+    write = moge.write_instance
+    others = []
+
+    def after_the_other_has_begun(folder, view):
+        if not others:
+            words = [tmp_path / "find.py", tmp_path / "b"]
+            others.append(forks.start(*words, output=tmp_path / "out", PYTHONPATH=str(runs.ROOT)))
+            while "waiting for another run" not in others[0].output():
+                assert others[0].running(wait=0.05), others[0].output()
+        write(folder, view)
+
+    monkeypatch.setattr(moge, "write_instance", after_the_other_has_begun)
+    folder = find(tmp_path / "a")
+    assert f"found 3 in {folder}" in others[0].end(0, 120)
+
+
+@pytest.mark.parametrize("machines", ["shared", "apart"])
+def test_every_rank_finds_them(machines, tmp_path):
+    (tmp_path / "find.py").write_text(FIND)
+    words = [tmp_path / "find.py", tmp_path / "run", machines]
+    output = runs.run(*words, ranks=2, PYTHONPATH=str(runs.ROOT))
+    assert output.count("found 3 in") == 2
+    copies = 1 if machines == "shared" else 2
+    assert output.count("generating them") == len(list(tmp_path.rglob("done"))) == copies
+
+
+def test_a_cache_that_cannot_be_written_is_replaced_with_a_warning(tmp_path, monkeypatch, capsys):
+    (tmp_path / "cache").write_text("no folder")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    temporary = tmp_path / f"vision_data_{os.getuid()}"
+    assert find(tmp_path / "run").is_relative_to(temporary)
+    warning = f"WARNING: cannot write to {tmp_path / 'cache'}, so the cache is in {temporary}"
+    assert warning in capsys.readouterr().out
+
+
+def test_a_failed_write_names_the_remedy(tmp_path, cache):
+    cache.parent.mkdir(parents=True)
+    cache.write_text("no folder")
+    with pytest.raises(OSError, match=r"cannot generate scenes in .*: set XDG_CACHE_HOME"):
+        find(tmp_path)
+
+
+def test_val_keep_null_means_off(tmp_path):
+    cfg = config.Config({"val": {"keep": None, "first": True}})
+    sets = RunData(cfg)
+    sets.hold_out(["held out"], lambda _: [], ("moge", OPTIONS, lambda *_: "opened"))
+    assert sets.reference is None and find(tmp_path, keep=None) is None
+
+
+def test_replay_from_null_is_refused():
+    sets = RunData(config.Config({"data": {"replay": 0.5, "replay_from": None}}))
+    with pytest.raises(ValueError, match=r"'data.replay_from' is empty: name a data set"):
+        sets.train_on("data", print, lambda _: [], ("moge", OPTIONS, lambda *_: "opened"))
