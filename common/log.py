@@ -75,6 +75,8 @@ class Logger:
         self._reported = -math.inf  # when a failed write was last reported
         self._has_skipped_plot = False
         self.early_lines = []
+        self._created = time.time()
+        self._early_times: dict[str, float] = {}  # when each of `early_lines` was first printed
         self.lock: Any = None  # an open file, see `lock`
         self.board: Any = None  # TensorBoard
         self.bar = None
@@ -153,8 +155,12 @@ class Logger:
         """Write the lines so far, and note what is about to happen."""
         try:
             self.started = True
-            for line in self.early_lines:
-                self.write_line(line)
+            when = self._created
+            for (
+                line
+            ) in self.early_lines:  # one that was not printed gets the time of the one before
+                when = max(when, self._early_times.get(line, when))
+                self._append("log.txt", _stamped(line, when))
         except OSError as error:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
@@ -164,8 +170,10 @@ class Logger:
 
         steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} samples"
         if self.samples > cfg.batch_size:
-            processes = f"{dist.world_size()} processes"
-            steps += f" ({cfg.batch_size} a batch x {processes} x {cfg.accumulation} batches)"
+            processes = f"{dist.world_size()} processes" if dist.world_size() > 1 else "1 process"
+            steps += (
+                f" (batch size {cfg.batch_size} x {processes} x accumulation {cfg.accumulation})"
+            )
         self.text(steps)
 
     def open_board(self, text: str, changed: dict) -> None:
@@ -266,9 +274,10 @@ class Logger:
             self.write_line(line)
         else:
             self.early_lines.append(line)
+            self._early_times.setdefault(line, time.time())
 
     def write_line(self, line: str) -> None:
-        self._append("log.txt", f"{time.strftime('%F %T')} {line}\n")
+        self._append("log.txt", _stamped(line, time.time()))
 
     def warn(self, line: str) -> None:
         """One line from whichever rank has something to report."""
@@ -293,12 +302,13 @@ class Logger:
             self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
 
     def has_only_zero_loss(self) -> bool:
-        """Whether metrics.jsonl has losses, and all of them are 0."""
+        """Whether metrics.jsonl has losses, and all of them and their gradients are 0."""
         has_zero = False
         with suppress(OSError), open(self.folder / "metrics.jsonl", encoding="utf-8") as lines:
             for line in lines:
                 with suppress(ValueError, KeyError):  # cut short, or a line of scores
-                    if json.loads(line)["loss/loss"] != 0:
+                    row = json.loads(line)
+                    if row["loss/loss"] != 0 or row.get("train/grad_norm"):
                         return False
                     has_zero = True
         return has_zero
@@ -397,8 +407,8 @@ class Logger:
             self._spent[name] = self._spent.get(name, 0.0) + seconds
 
     def begin_step(self, step: int) -> None:
-        """Move the bar. Without one, print the speed after 5 seconds without a line, or after a
-        twentieth of the time so far if that is longer.
+        """Move the bar. Without one, print the loss and the speed after 5 seconds without a line,
+        or after a twentieth of the time so far if that is longer.
         """
         if step == self.first_step:  # a validation before it does not count
             self.began = self.seen_time = time.perf_counter()
@@ -407,7 +417,15 @@ class Logger:
         if self.bar:
             self.bar.update(step - self.bar.n)
         elif step > self.first_step and seconds - self.printed > max(5, seconds / 20):
-            self.print_step(step, f"{seconds / (step - self.first_step):.2g} s a step")
+            pace = f"{seconds / (step - self.first_step):.2g} s a step"
+            self.print_step(step, f"{self._loss_so_far()}{pace}")
+
+    def _loss_so_far(self) -> str:
+        """The main rank's own mean loss since the last log line, as a part of a line."""
+        if not self.main or "loss/loss" not in self.window:
+            return ""
+        total, count = self.window["loss/loss"].tolist()
+        return f"loss {total / count if count else math.nan:.4g}  "
 
     def step(self, step: int, state, batches) -> None:
         """Log means, rates, speed and memory. All ranks call it; their weights must agree."""
@@ -499,6 +517,10 @@ def _write_hparams(path: Path, hparams: dict) -> None:
     for event in events:
         RecordWriter(content).write(event.SerializeToString())
     write_whole(path, [content.getvalue()])
+
+
+def _stamped(line: str, when: float) -> str:
+    return f"{time.strftime('%F %T', time.localtime(when))} {line}\n"
 
 
 def _print(line: str, stream: TextIO) -> None:

@@ -271,34 +271,50 @@ class Validation:
         self.log.text(f"{label(step)}: {', '.join(text)}")
         self.draw(step, own.pictures, own.names)
 
-    def run(self, step: float) -> None:
-        """Score the weights, and keep the best. step: also a share of the way, see `blend`."""
+    def run(self, step: int) -> None:
+        """Score the weights of a step, log their scores, and keep them if they are the best."""
+        if isinstance(step, float):  # as released versions took a blend
+            return self.run_blend(step)
         with self.log.timed("validation"):
-            self._run(step)
-
-    def _run(self, step: float) -> None:
-        self._confirm_scores(int(step))
-        results = self._score()
-        is_best = self.progress.add(step, results)
-        own = results["own"]
-        if step == 0 and not own.samples and not any(map(math.isfinite, own.means.values())):
-            raise dist.Failure(_NO_SCORE)
-        self._show(step, own)
-        if isinstance(step, int):
-            charts = {f"val/{name}": value for name, value in own.means.items()}
-            if "reference" in results:
-                means = results["reference"].means
-                charts |= {f"reference/{name}": value for name, value in means.items()}
-            self._log_best(step, charts)
-        if is_best or step == 0:
-            about = self.state.about | {"step": step}
-            about |= {"run": self.progress.run} if self.progress.run else {}
-            if isinstance(step, float):
-                about |= {"step": self.progress.last_scored, "share": step}
+            self._confirm_scores(step)
+            results = self._score()
+            is_best = self.progress.add(step, results)
+            own = results["own"]
+            if step == 0 and not own.samples and not any(map(math.isfinite, own.means.values())):
+                raise dist.Failure(_NO_SCORE)
+            self._show(step, own)
+            self._log_scores(step, results)
             names = ["best.pt"] if is_best else []
             names += ["start.pt"] if step == 0 else []
-            write_weights(self.checkpoints, self.model, about, *names)
-        self.save()
+            if names:
+                self._keep({"step": step}, *names)
+            self.save()
+
+    def run_blend(self, share: float) -> None:
+        """Score weights that lie a share of the way from the first to the last ones, see `blend`,
+        and keep them if they are the best.
+        """
+        with self.log.timed("validation"):
+            self._confirm_scores(0)
+            results = self._score()
+            is_best = self.progress.add(share, results)
+            self._show(share, results["own"])
+            if is_best:
+                self._keep({"step": self.progress.last_scored, "share": share}, "best.pt")
+            self.save()
+
+    def _log_scores(self, step: int, results: dict[str, Result]) -> None:
+        charts = {f"val/{name}": value for name, value in results["own"].means.items()}
+        if "reference" in results:
+            means = results["reference"].means
+            charts |= {f"reference/{name}": value for name, value in means.items()}
+        self._log_best(step, charts)
+
+    def _keep(self, place: dict, *names: str) -> None:
+        """Write the model's weights under these names. place: their step, and a blend's share."""
+        about = self.state.about | place
+        about |= {"run": self.progress.run} if self.progress.run else {}
+        write_weights(self.checkpoints, self.model, about, *names)
 
     def save(self, verdict: str = "") -> None:
         """Write progress.json, after the weights that it names."""
@@ -379,7 +395,7 @@ class Validation:
                 if value.is_floating_point() and not name.endswith(A):
                     value.copy_(first[name] + share * (last[name] - first[name]))
             if share not in self.progress.scores:  # of an earlier start
-                self.run(share)
+                self.run_blend(share)
             if not self.progress.forgets(share):
                 return
             lost = self.progress.lost(share)
@@ -393,11 +409,15 @@ class Validation:
         ending = f"no better validation {self.progress.patience} times in a row: it ends"
         lines = [ending] if self.ended else []
         lines += aligned(self.progress.table())
-        scores = self.progress.scores
-        is_scored = lambda it: any(math.isfinite(self.progress.score(s, "own", it)) for s in scores)
-        if undefined := [it.title for it in self.measures if not is_scored(it)]:
+        lines.append(self.progress.legend())
+        undefined = [it.title for it in self.measures if not self._is_scored(it)]
+        if undefined:
             lines.append(f"left out, undefined for this data or network: {'; '.join(undefined)}")
         return [*lines, self.note] if self.note else lines
+
+    def _is_scored(self, measure: Measure) -> bool:
+        scores = [self.progress.score(step, "own", measure) for step in self.progress.scores]
+        return any(map(math.isfinite, scores))
 
     def _conclude(self, last: int) -> None:
         """What follows the table: the scores with refinement, the verdict, and the picture."""
@@ -407,9 +427,9 @@ class Validation:
             found = Comparison(**self.progress.compared)
             table += aligned(found.table(self.measures))
             if found.step:  # else no weights have beaten the initial ones, and the verdict says why
-                verdict = found.verdict(self.measures) + self.progress.doubts(with_own=False)
+                verdict = found.verdict(self.measures, last) + self.progress.doubts(with_own=False)
             elif not found.refine:
-                table.append(found.verdict(self.measures))
+                table.append(found.verdict(self.measures, last))
         for line in filter(None, [*table, verdict]):
             self.log.text(line)
         self.save(verdict)

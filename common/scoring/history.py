@@ -23,6 +23,7 @@ from ..config import flatten
 
 NOTICEABLE = 0.01  # share by which a score must change to count as changed
 FEW = 10  # samples: what fewer say is mostly chance
+_FEW_STEPS = 50  # a shorter run is a trial
 SETS = {"own": "own samples", "reference": "reference"}
 Scores = dict[str, dict[str, float]]  # {"own" or "reference", or a sample: {measure: score}}
 
@@ -265,6 +266,15 @@ class Progress:
                     rows.append(["" if cell.startswith("nan") else cell for cell in row])
         return rows
 
+    def legend(self) -> str:
+        """What the terms in the table mean."""
+        parts = ["own samples: your validation set"]
+        if self.count["reference"]:
+            parts.append("reference: data like the initial weights' training data (val.keep)")
+        if any("±" in cell for row in self.table() for cell in row):
+            parts.append("±: standard error of the change since step 0")
+        return "; ".join(parts)
+
     def verdict(self) -> str:
         """What the table says, in a few sentences; nothing without a score after the start."""
         if self.best is None or self.steps == [0]:
@@ -285,8 +295,10 @@ class Progress:
                 f" {self.allowed:.0%}, so best.pt holds the weights of {label(self.best)}: lower"
                 f" the learning rate, or raise val.keep_within{self.doubts()}"
             )
-        remedy = "docs/fine-tuning.md lists what to check, under `If nothing improved`"
-        return f"NOTHING IMPROVED: {remedy}{self.doubts()}"
+        kept = "the initial weights were kept"
+        if self.best:
+            kept = f"the best weights, of {label(self.best)}, gained less than {NOTICEABLE:.0%}"
+        return f"NOTHING IMPROVED: {kept}; {advice(self.steps[-1])}{self.doubts()}"
 
     def doubts(self, with_own: bool = True) -> str:
         """What speaks against the best weights: scores that fell, a rival, too few samples.
@@ -314,6 +326,14 @@ class Progress:
             few = f"only {self.count['own']} own samples are held out"
             text += f". WARNING: {few}, and the scores of fewer than {FEW} are mostly chance"
         return text
+
+
+def advice(steps: int | None = None) -> str:
+    """For a run in which nothing has improved. steps: its length, if that is known."""
+    if steps is not None and steps < _FEW_STEPS:
+        too_few = "1 step is" if steps == 1 else f"{steps} steps are"
+        return f"{too_few} too few to expect a gain: raise --steps, or --max_steps if it is set"
+    return "docs/fine-tuning.md lists what to check, under `If nothing improved`"
 
 
 def names_digest(results: dict[str, Result]) -> str:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ..options.settings import Settings
-from .history import NOTICEABLE, Measure, Result, label
+from .history import NOTICEABLE, Measure, Result, advice, label
 
 _Means = dict[str, float]
 WAYS = ("alone", "refined")
@@ -51,8 +51,8 @@ class Comparison:
                 rows.append([f"{measure.title}, {way}", *map(measure.text, scores)])
         return rows
 
-    def verdict(self, measures: Sequence[Measure]) -> str:
-        """What infer.py gave before, against what it gives now."""
+    def verdict(self, measures: Sequence[Measure], steps: int | None = None) -> str:
+        """What infer.py gave before, against what it gives now. steps: that the run has made."""
         first, *others = measures
         before = self.before["refined"]
         now = self.best["refined" if self.refine else "alone"]
@@ -67,8 +67,7 @@ class Comparison:
         if gain >= NOTICEABLE:
             text += f", {gain:.0%} better than before"
         else:
-            remedy = "docs/fine-tuning.md lists what to check, under `If nothing improved`"
-            text = f"NOTHING IMPROVED: {text}; {remedy}"
+            text = f"NOTHING IMPROVED: {text}; {advice(steps)}"
         worse = [change(it) for it in others if _loss(it, before, now) >= NOTICEABLE]
         return f"{text}. Worse than before: {'; '.join(worse)}" if worse else text
 

@@ -148,7 +148,7 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         if readings and len(matches) > 2:
             proven = verdict.proves(given, fit.agreeing(better, matches, posed=False)[0], points)
         compared = f"{len(matches)} pairs of neighbours compared"
-        line += f", {compared if matches else 'no two show the same'}"
+        line += f", {compared if matches else 'no overlapping views'}"
     angles = []
     for instance in instances:
         if "normal" in instance:

@@ -118,7 +118,7 @@ def test_what_is_forgotten_is_told():
     assert "error of own samples: 20% better than before at step 1, but 50% worse there" in verdict
     assert "best.pt holds the weights of step 0" in verdict
     verdict = scored((0, 0.30, 0.20), (1, 0.31, 0.20)).verdict()
-    assert verdict.startswith("NOTHING IMPROVED: docs/fine-tuning.md lists what to check")
+    assert verdict.startswith("NOTHING IMPROVED: the initial weights were kept; 1 step is too few")
 
 
 def test_what_is_no_fair_validation_is_told(tmp_path):

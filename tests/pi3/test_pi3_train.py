@@ -111,7 +111,7 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
         script = tmp_path / "train.py"
         script.write_text(TWO_MACHINES)
     output = run(script, *words, ranks=ranks)
-    batch = f"6 a batch x {ranks} processes x {4 // ranks} batches"
+    batch = f"batch size 6 x {ranks} processes x accumulation {4 // ranks}"
     assert f"each of 24 samples ({batch})" in output
     mine, theirs = metrics(tmp_path), metrics(straight)
     for step in (1, 2):

@@ -1,0 +1,51 @@
+"""The last lines of a run: its resulting weights, and the command that runs them."""
+
+from pathlib import Path
+
+from .. import dist
+from ..checkpoint import load_file
+from ..runtime import system
+from ..state import TrainState
+from ..zoo.find import find_checkpoint, find_weights
+
+# What contains the folders: "trainers3d." in the installed package, "" in a checkout
+_PACKAGE = __name__.removesuffix("common.training.result")
+
+
+def log_result(state: TrainState, script: str, inputs: str) -> None:
+    """Name the weights that the workspace stands for, unless the run was interrupted.
+    script: the path of train.py. inputs: placeholders for those of the infer.py beside it.
+    """
+    log = state.log
+    folder = log.folder / "checkpoint"
+    if state.guard.stopping or not dist.is_main() or not find_checkpoint(folder):
+        return
+    try:
+        weights = find_weights(folder)
+        log.text(f"resulting weights: {weights} ({_describe(weights)})")
+    except (OSError, ValueError) as error:
+        log.text(f"WARNING: cannot read the resulting weights: {error}")
+        return
+    options = system.command_line(["--checkpoint", weights, "--out", log.folder / "results"])
+    log.text(f"to run them: {_infer_command(Path(script).resolve().parent)} {inputs} {options}")
+
+
+def _describe(weights: Path) -> str:
+    if weights.name != "best.pt":
+        step, _, ema = weights.stem.partition("_")
+        return f"the last, step {int(step)}{', averaged' if ema else ''}"
+    about = load_file(weights)
+    if about.get("share"):
+        return f"the best, {about['share']:.0%} of the way from the initial weights to the last"
+    if about["step"] == 0:
+        return "the initial weights, which remain the best"
+    return f"the best, step {about['step']}"
+
+
+def _infer_command(folder: Path) -> str:
+    """The words that start a folder's infer.py from the working directory."""
+    if _PACKAGE:
+        return f"python -m {_PACKAGE}{folder.name}.infer"
+    if folder.is_relative_to(Path.cwd()):
+        folder = folder.relative_to(Path.cwd())
+    return f"python {system.quote(folder / 'infer.py')}"
