@@ -126,7 +126,7 @@ def check_loss_rows(cfg: Config) -> None:
     """Refuse loss.NAME=WEIGHT, as other trainers take it, where `loss` is a table."""
     for label, row in cfg.loss.items():
         if row is not None and not isinstance(row, dict | list):
-            remedy = "weights are set as loss.LABEL_TYPE.TERM.weight, see --help"
+            remedy = "weights are set as loss.LABEL_TYPE.TERM.weight, see `--help all`"
             raise ValueError(f"'loss.{label}' must be a section of loss terms, not {row}: {remedy}")
 
 

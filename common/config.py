@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -45,6 +46,7 @@ class Config(dict):
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
     given: tuple[Given, ...] = ()  # in the order in which they override each other
     kept: tuple[str, ...] = ()  # keys of own.yaml for which a resumed run has its own values
+    parse_as_new: "Callable[[], Config] | None" = None  # set if `parse` has assumed a resume
     as_parsed: "Config | None" = None  # a copy from before the program changed any option
     defaults: "Config"
 
@@ -287,6 +289,10 @@ def parse(
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     object.__setattr__(config, "free_sections", tuple(free))
+    if resumed:
+        without_run = [*argv, f"workspace={os.devnull}"]
+        again = partial(parse, without_run, doc, defaults_file, free, nullable, counts, shared)
+        object.__setattr__(config, "parse_as_new", again)
     ignored = []  # options that mean nothing here
     for path, tree in files.items():
         if path.resolve() == defaults_file.with_name("own.yaml").resolve():

@@ -21,18 +21,18 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import numpy as np
 import torch
-from tqdm import tqdm
 
 from common import config, dist
 from common.files import storage
 from common.files.results import check_results
 from common.options import settings
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
 from common.sets import verdict
-from common.zoo.messages import NAMES, tell_weights
+from common.zoo.messages import NAMES, REFINE_DEFAULT, tell_weights
 
 from . import baselines
 from .command_line import SHARED
@@ -140,7 +140,7 @@ def score(
     rows, pictures, names = [], {}, {}
     frames, seconds = 0, 0.0
     first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
-    for name, sample in tqdm(videos, desc=f"evaluate {dataset}", unit="video", disable=not bar):
+    for name, sample in progress_bar(videos, f"evaluate {dataset}", unit="video", disable=not bar):
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
         points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
@@ -202,15 +202,16 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     """The options of a network, the same in eval.py and infer.py. amp: the default precision."""
     add = parser.add_argument
     add("--config", help="config file of the training, for weights that do not include it")
-    add("--vis_threshold", type=config.number(float, 0, 1), help="visible above this probability")
+    words = "a point counts as visible above this probability; default: the model's own"
+    add("--vis_threshold", type=config.number(float, 0, 1), help=words)
     words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
-    words += " the model's own, 100 for base; inf: do not"
+    words += " the model's own, 100 for base; inf: no preference"
     add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
-    words = "refine the tracks by Lucas-Kanade (OpenCV); default: as the weights say, which is"
-    words += " on for base and what is trained from it"
+    words = f"refine the tracks by Lucas-Kanade (OpenCV); {REFINE_DEFAULT}"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
-    add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=f"default: {amp}")
+    words = f"mixed precision on a GPU; default: {amp}"
+    add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
 
 
 def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = print) -> None:

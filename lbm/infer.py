@@ -36,7 +36,7 @@ from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
 from common.zoo import hub
 from common.zoo.find import find_weights
-from common.zoo.messages import NAMES, advise
+from common.zoo.messages import INFER_NAMES, advise
 
 from . import baselines
 from .eval import add_model_options, choose_settings, open_model
@@ -93,17 +93,19 @@ def main() -> None:
 
 def _parse_arguments() -> Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
+    parser.usage = "%(prog)s VIDEO --out OUT [options]"
     add = parser.add_argument
     positive = config.number(int, 1)
-    add("video", type=Path, nargs="?", help="video file or folder of frames")
-    add("--video", type=Path, dest="named", help="same as the positional argument")
+    add("video", type=Path, nargs="?", metavar="VIDEO", help="video file or folder of frames")
+    add("--video", type=Path, dest="named", metavar="VIDEO", help="same as the positional argument")
     network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", default="base", help=NAMES)
-    network.add_argument("--onnx", help="an ONNX file from export.py, with its own memory size")
+    network.add_argument("--checkpoint", default="base", help=INFER_NAMES)
+    network.add_argument("--onnx", help="run an ONNX file from export.py; it sets the memory size")
     add("--out", required=True, type=Path, help="output folder")
     words = "also write the results there as training data, without the uncertain ones"
     add("--labels", type=Path, metavar="FOLDER", help=words)
-    add("--grid", type=positive, default=10, help="track GRID x GRID points of the first frame")
+    words = "track GRID x GRID points of the first frame; default: 10"
+    add("--grid", type=positive, default=10, help=words)
     words = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
     add("--points", type=Path, help=f"track these points instead: {words}")
     words = "also track each point through the frames before its query"

@@ -38,6 +38,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.log import Logger
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
@@ -317,7 +318,7 @@ def score(
     mine = entry["images"][dist.rank() :: dist.world_size()]
     bar = bar and dist.is_main()
     location = instances_of(entry).location
-    for number, image in tqdm(mine, entry["name"], unit="image", disable=not bar):
+    for number, image in progress_bar(mine, entry["name"], unit="image", disable=not bar):
         watch.at(number, f"evaluate {image}")
         rng = None if crop_seed is None else data.rng(crop_seed, number)
         about = {"set": entry["name"], "image": image}
@@ -546,7 +547,8 @@ def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     add = parser.add_argument
     add("--version", choices=["v1", "v2"], help="fail if the weights are of another version")
     level = config.number(float, 0, 9)
-    add("--resolution_level", type=level, default=9, help="of the network: 0, fast, to 9, fine")
+    words = "the network's resolution, from 0 (fastest) to 9 (finest); default: 9"
+    add("--resolution_level", type=level, default=9, help=words)
     words = "image patches, instead of --resolution_level; default: the most that was trained"
     add("--num_tokens", type=config.number(int, 4), help=words)
     add("--device", help=DEVICES)

@@ -51,7 +51,7 @@ from common.runtime.io_threads import in_threads
 from common.runtime.memory import free_memory
 from common.zoo import hub
 from common.zoo.find import find_weights
-from common.zoo.messages import NAMES, advise
+from common.zoo.messages import INFER_NAMES, advise
 from common.zoo.pretrained import included
 
 from .draw import depth_edges
@@ -129,11 +129,13 @@ def main() -> None:
 
 def _parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
+    parser.usage = "%(prog)s IMAGE [IMAGE ...] --out OUT [options]"
     add = parser.add_argument
-    add("images", nargs="*", action="extend", type=Path, help="images, their folders, or videos")
-    add("-i", "--input", dest="images", nargs="+", action="extend", type=Path, help="the same")
+    images = {"action": "extend", "type": Path, "metavar": "IMAGE"}
+    add("images", nargs="*", help="images, their folders, or videos", **images)
+    add("-i", "--input", dest="images", nargs="+", help="same as the positional argument", **images)
     network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", "--pretrained", help=NAMES)
+    network.add_argument("--checkpoint", "--pretrained", help=INFER_NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("-o", "--out", "--output", required=True, type=Path, help="output folder")
     words = "also write the results there as training data, without the uncertain ones"

@@ -25,7 +25,6 @@ import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
-from tqdm import tqdm
 
 from common import config, data, dist
 from common.draw import sample_sheet, sheet_item, with_captions
@@ -35,6 +34,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.options.settings import fill_in
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
@@ -85,7 +85,7 @@ def evaluate(
     root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
     mine = range(len(dataset))[:limit][dist.rank() :: dist.world_size()]
     rows = []
-    for start in tqdm(range(0, len(mine), batch_size), desc=bar, disable=not bar):
+    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=not bar):
         watch.at(start, "evaluate")
         samples = []
         for i in mine[start : start + batch_size]:
@@ -304,21 +304,22 @@ def _about_framing(dataset: MultiViewDataset, stored: dict, count: int) -> str:
     return f"{fault}: infer.py would reframe them, so its results differ from those scored here"
 
 
-def add_network_options(add: Callable) -> None:
+def add_network_options(add: Callable, names: str = NAMES) -> None:
     """The options of eval.py and infer.py that say how the networks are run."""
     count = config.number(int, 1)
-    words = f"{NAMES}; also a folder with unet/ vae/ image_encoder/ scheduler/"
+    words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
     add("--checkpoint", "--weights", default="base", help=words)
     add("--unet", help="take the UNet from another folder or checkpoint")
     add("--variant", help="has no effect: files named .fp16 are found without it")
     add("--resolution", type=count, help="side of the images; default: as trained")
-    add("--steps", type=count, help="of the sampler; default: that of the weights, or 50")
-    words = "0: deterministic sampler; default: that of the weights, or 1"
+    add("--steps", type=count, help="sampling steps; default: that of the weights, or 50")
+    words = "noise of the sampler, 0 for none; default: that of the weights, or 1"
     add("--eta", type=float, default=1.0, help=words)
-    add("--seed", type=int, default=42)
+    add("--seed", type=int, default=42, help="random seed; default: 42")
     add("--batch", type=count, default=4, help="objects that are sampled together")
     add("--device", help=DEVICES)
-    add("--amp", choices=["off", "on", "bf16", "fp16"], help="default: on, if there is a GPU")
+    words = "mixed precision; default: on, if there is a GPU"
+    add("--amp", choices=["off", "on", "bf16", "fp16"], help=words)
 
 
 def open_networks(

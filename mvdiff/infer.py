@@ -32,7 +32,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
 from common.inference import about_unfinished, digest_of, interruptible, progress
 from common.zoo import hub
-from common.zoo.messages import advise
+from common.zoo.messages import INFER_NAMES, advise
 
 from .augment import background_color
 from .dataset import PRED_TYPES
@@ -108,17 +108,19 @@ def find_pictures(paths: list[Path]) -> dict[str, Path]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
+    parser.usage = "%(prog)s IMAGE [IMAGE ...] --out OUT [options]"
     add = parser.add_argument
     words = "images, or folders of them"
     add("pictures", nargs="*", action="extend", type=Path, metavar="IMAGE", help=words)
     images = {"dest": "pictures", "action": "extend", "type": Path, "metavar": "IMAGE"}
-    add("--image", nargs="+", help="the same", **images)
-    add_network_options(add)
+    add("--image", nargs="+", help="same as the positional argument", **images)
+    add_network_options(add, INFER_NAMES)
     parser.set_defaults(eta=None)
     add("--out", required=True, type=Path, help="output folder")
     words = "pixels to scale the object to; -1: leave it; 0 or unset: as large as in training"
     add("--crop_size", type=int, help=words)
-    add("--bg_color", default="white", help="white, gray, black or 0 to 1")
+    words = "background colour: white, gray, black, or a grey level from 0 to 1; default: white"
+    add("--bg_color", default="white", help=words)
     add("--assume_foreground", action="store_true", help="accept images without an alpha channel")
     words = "prepare images and cameras and write folders exactly as the published sampler does"
     former = ("--published_folders", "--quantise", "--sampler_cameras", "--no-crop_inclusive")
@@ -129,7 +131,8 @@ def parse_arguments() -> argparse.Namespace:
     add("--domain", choices=PRED_TYPES, help=words)
     words = "the view that the images are taken for; default: that of the weights, or front"
     add("--condition_view", choices=VIEWS, help=words)
-    add("--guidance", type=float, help="default: that of the weights, or 3")
+    words = "scale of the classifier-free guidance; default: that of the weights, or 3"
+    add("--guidance", type=float, help=words)
     words = "also reconstruct a mesh from the views; needs requirements-meshes.txt"
     add("--mesh", action="store_true", help=words)
     add_overwrite(parser)

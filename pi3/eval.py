@@ -45,6 +45,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.inference import tell_unused
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
@@ -157,7 +158,8 @@ def _has_baseline(truth: dict[str, np.ndarray]) -> np.ndarray:
 
 def _pose_summary(rows: list[dict], method: str) -> dict[str, float]:
     """Scores of all pairs together. Directions count only for the pairs that have one."""
-    rotation, translation = (np.concatenate([row[method + name] for row in rows]) for name in PAIRS)
+    rotation = np.concatenate([row[method + "rotation"] for row in rows])
+    translation = np.concatenate([row[method + "translation"] for row in rows])
     flags = [row.get("has_baseline", [True] * len(row[method + "rotation"])) for row in rows]
     moved = np.concatenate(flags)
     scores = metrics.pose_accuracy(rotation, np.where(moved, translation, 0.0))
@@ -293,7 +295,7 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
     published = table.get("published", True)
     rows = []
     positions = range(dist.rank(), table["samples"], dist.world_size())
-    for position in tqdm(positions, "table", disable=not dist.is_main(), delay=1):
+    for position in progress_bar(positions, "table", disable=not dist.is_main(), delay=1):
         watch.at(position, "table")
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
@@ -663,7 +665,7 @@ def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]
     """({name: score(item)} of all items, which the ranks share, a line for each that fails)."""
     rows, problems = {}, []
     mine = list(items)[dist.rank() :: dist.world_size()]
-    for number, name in enumerate(tqdm(mine, "evaluate", disable=not dist.is_main())):
+    for number, name in enumerate(progress_bar(mine, "evaluate", disable=not dist.is_main())):
         watch.at(number, f"evaluate {name}")
         with noting(problems, name):
             rows[name] = score(items[name])

@@ -30,7 +30,7 @@ from common.runtime.gpu import DEVICES
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
 from common.zoo import hub
-from common.zoo.messages import NAMES, advise, tell_weights
+from common.zoo.messages import INFER_NAMES, REFINE_DEFAULT, advise, tell_weights
 from common.zoo.pretrained import included
 
 from .export import OnnxPi3
@@ -92,39 +92,41 @@ def main() -> None:
 
 def parse_arguments() -> Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
+    parser.usage = "%(prog)s INPUT [INPUT ...] --out OUT [options]"
     add = parser.add_argument
     count = config.number(int, 1)
     words = "image files, a folder of them, or a video"
-    add("input", nargs="*", action="extend", type=Path, help=words)
-    add("--data_path", dest="input", action="append", type=Path, help="the same")
+    add("input", nargs="*", action="extend", type=Path, metavar="INPUT", help=words)
+    words = "same as the positional argument"
+    add("--data_path", dest="input", action="append", type=Path, help=words)
     network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", "--ckpt", help=NAMES)
+    network.add_argument("--checkpoint", "--ckpt", help=INFER_NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("--out", "--save_path", required=True, type=Path, help="output folder")
-    add("--conditions", type=Path, metavar="FOLDER", help="depth and cameras for Pi3X: a sequence")
-    add("--camera", metavar="NAME", help="which camera of its camera file, if that has several")
-    words = "return lengths in the unit of these, not in the network's own metres; default: yes"
+    words = "for Pi3X: a sequence with the known depth and cameras of the images"
+    add("--conditions", type=Path, metavar="FOLDER", help=words)
+    add("--camera", metavar="NAME", help="the camera to use, if --conditions has several")
+    words = "return lengths in the unit of --conditions, not in the network's metres; default: on"
     add("--given_unit", action=BooleanOptionalAction, default=True, help=words)
     add("--interval", type=count, help="use every INTERVAL-th image; default: 1, for a video 10")
     add("--conf", type=float, default=0.1, help="keep points with at least this confidence, 0 to 1")
     words = "also write OUT/colmap: the full-size images, cameras and points as a COLMAP project"
     add("--colmap", action="store_true", help=words)
-    words = (
-        f"bundle adjustment by SIFT matches; default: for up to {MOST_VIEWS} images, if the weights"
-        " say so, as do `base` and those fine-tuned from it"
-    )
+    words = f"bundle adjustment by SIFT matches; {REFINE_DEFAULT}; off above {MOST_VIEWS} images"
     add("--refine", action=BooleanOptionalAction, help=words)
     words = "a focal length for each image, as for a zoom, in the refinement and in --colmap"
     add("--focal_per_view", action="store_true", help=words)
     words = "remove points at edges of this kind; default: as the weights say, or depth_normal"
     add("--edge", choices=["depth", "depth_normal", "none"], help=words)
-    add("--pixel_limit", type=config.number(int, 196), help="default: as in training, <= 255,000")
+    words = "resize images to at most this many pixels; default: as in training, up to 255,000"
+    add("--pixel_limit", type=config.number(int, 196), help=words)
     words = f"images that are processed together; default: {_CHUNK}, or as many as fit into memory"
     add("--chunk", type=count, default=_CHUNK, help=words)
     add("--overlap", type=count, default=6, help="images shared by two consecutive chunks")
-    add("--max_points", type=count, default=5_000_000, help="points in the cloud, at most")
+    add("--max_points", type=count, default=5_000_000, help="largest number of points in the cloud")
     add("--device", help=DEVICES)
-    add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
+    words = "mixed precision on a GPU; default: on"
+    add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help=words)
     add_overwrite(parser)
     args = parser.parse_args()
     if not args.input:

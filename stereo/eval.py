@@ -31,6 +31,7 @@ from common.files.outputs import add_overwrite
 from common.files.results import check_results
 from common.options import settings
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import DEVICES
 from common.runtime.memory import free_memory
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
@@ -39,7 +40,7 @@ from common.sets import check_files
 from common.sets.proof import Proof, note_left_out
 from common.sets.user_set import is_class
 from common.validation import chosen
-from common.zoo.messages import NAMES, tell_weights
+from common.zoo.messages import NAMES, REFINE_DEFAULT, tell_weights
 
 from . import baselines
 from .dataset import StereoSet
@@ -214,7 +215,7 @@ def score(
     labels = Proof("pairs")
     seconds = 0.0
     mine = pairs[dist.rank() :: dist.world_size()]
-    for number, pair in enumerate(tqdm(mine, desc="evaluate", unit="pair", disable=not bar)):
+    for number, pair in enumerate(progress_bar(mine, "evaluate", unit="pair", disable=not bar)):
         watch.at(number, f"evaluate {pair.name}")
         try:
             left, right, truth, counts = storage.read_patiently(root, read, pair)
@@ -343,21 +344,28 @@ def _about_range(scored: dict, searched: int, scale: float | None) -> str:
     return f"WARNING: {reach}: {beyond}: use --scale {fitting:g}, or leave --scale out"
 
 
+def add_switch(add: Callable, name: str, default: int, words: str) -> None:
+    """An option of the official scripts that takes 0 or 1. Without a value it means 1."""
+    words = f"{words}; default: {'on' if default else 'off'}"
+    add(name, type=int, nargs="?", const=1, default=default, metavar="0|1", help=words)
+
+
 def add_network_options(add: Callable) -> None:
     """The options of eval.py and infer.py that say how the network is run."""
-    add("--x_offset", type=config.number(int, 0), default=0, help="how far disparities go below 0")
+    words = "also find negative disparities, down to -X_OFFSET pixels; default: 0"
+    add("--x_offset", type=config.number(int, 0), default=0, help=words)
     words = "iterations of the network; default: as the weights were validated, else 32"
     add("--iters", "--valid_iters", type=config.number(int, 1), default=32, help=words)
     words = "resize the images by this factor first; default: 1, or less if memory is short or"
     words += " disparities exceed the range of the network"
     add("--scale", type=config.number(float, 0.01), help=words)
-    add("--hiera", type=int, default=0, help="1: from coarse to fine, for images over 1000 pixels")
+    add_switch(add, "--hiera", 0, "run from coarse to fine, for images over 1000 pixels")
     add("--max_disp", type=int, help="largest disparity to search; default: that of the weights")
-    words = "take the disparities of OpenCV's SGBM where it is certain; default: as the weights"
-    words += " say, which is on for base and what was fine-tuned from it"
+    words = f"take the disparities of OpenCV's SGBM where it is certain; {REFINE_DEFAULT}"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
-    add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
+    words = "mixed precision on a GPU; default: on"
+    add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help=words)
     add("--low_memory", type=int, default=0, help=argparse.SUPPRESS)
 
 

@@ -41,10 +41,17 @@ from common.inference import tell_unused, unused_amp
 from common.runtime.io_threads import in_threads
 from common.zoo import hub
 from common.zoo.find import find_weights
-from common.zoo.messages import NAMES, advise, tell_weights
+from common.zoo.messages import INFER_NAMES, advise, tell_weights
 
 from . import baselines
-from .eval import add_network_options, choose_scale, choose_settings, load_with_range, predictor
+from .eval import (
+    add_network_options,
+    add_switch,
+    choose_scale,
+    choose_settings,
+    load_with_range,
+    predictor,
+)
 from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
@@ -122,18 +129,20 @@ def main() -> None:
 
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__, hub.table(NETWORKS))
+    parser.usage = "%(prog)s LEFT RIGHT --out OUT [options]"
     add = parser.add_argument
     add("images", nargs="*", type=Path, metavar="LEFT RIGHT", help="two images, or two folders")
     add("--left", "--left_file", type=Path, help="same as the positional argument")
     add("--right", "--right_file", type=Path, help="same as the positional argument")
     network = parser.add_mutually_exclusive_group()
-    network.add_argument("--checkpoint", "--ckpt_dir", default="base", help=NAMES)
+    network.add_argument("--checkpoint", "--ckpt_dir", default="base", help=INFER_NAMES)
     words = "run an ONNX file from export.py instead, which has its own --iters and --max_disp"
     network.add_argument("--onnx", help=words)
     add("--out", "--out_dir", required=True, type=Path, help="output folder")
     words = "also write the results there as training data, without the uncertain ones"
     add("--labels", type=Path, metavar="FOLDER", help=words)
-    add("--format", default="pfm", choices=["pfm", "png", "npz"], help="of the disparity")
+    words = "file format of the disparity; default: pfm"
+    add("--format", default="pfm", choices=["pfm", "png", "npz"], help=words)
     add_network_options(add)
     words = "calibration file; also writes depth and a point cloud"
     add("--intrinsics", "--intrinsic_file", type=Path, help=words)
@@ -142,13 +151,15 @@ def parse_arguments() -> argparse.Namespace:
     add("--intrinsics_size", **size, help=words)
     add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
     add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
-    add("--get_pc", type=int, default=1, help="0: do not write a point cloud")
+    add_switch(add, "--get_pc", 1, "write a point cloud, if there is a calibration")
     words = "largest depth in the point cloud, in metres; default: 10; inf keeps all points"
     add("--z_far", type=float, default=10.0, help=words)
-    add("--remove_invisible", type=int, default=1, help="1: no depth outside the right view")
-    add("--denoise_cloud", type=int, default=0, help="1: remove points with few neighbours,")
-    add("--denoise_nb_points", type=int, default=30, help="that is, fewer than this ...")
-    add("--denoise_radius", type=float, default=0.03, help="... within this distance in metres")
+    add_switch(add, "--remove_invisible", 1, "give no depth to pixels outside the right view")
+    add_switch(add, "--denoise_cloud", 0, "remove points with few neighbours")
+    words = "neighbours that --denoise_cloud requires of a point; default: 30"
+    add("--denoise_nb_points", type=int, default=30, help=words)
+    words = "radius in which --denoise_cloud counts neighbours, in metres; default: 0.03"
+    add("--denoise_radius", type=float, default=0.03, help=words)
     add_overwrite(parser)
     parser.set_defaults(iters=None)  # see `choose_settings`
     args = parser.parse_args()

@@ -9,9 +9,15 @@ from ..runtime import system
 from . import hub
 from .find import find_checkpoint, find_weights, scores_of
 
-NAMES = (  # for --help
-    "weights: small, or base where there is one, which are included; a published network, as"
-    " infer.py --help names them; a file; a run's folder; FOLDER:STEP; owner/name on Hugging Face"
+# For --help
+_NAMES = (
+    "weights: small or base (included), a published network ({}), a file, a run's folder,"
+    " FOLDER:STEP, or owner/name on Hugging Face"
+)
+NAMES = _NAMES.format("listed by infer.py --help")
+INFER_NAMES = _NAMES.format("listed below") + "; default: base"
+REFINE_DEFAULT = (
+    "default: as the weights say: on for base, and after fine-tuning it only if it helped"
 )
 
 

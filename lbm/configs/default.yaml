@@ -1,5 +1,5 @@
 # LBM, the published recipe: an ImageNet ResNet-18, 16 clips a step (4 a GPU on 4 GPUs), 150 epochs of Kubric MOVi-F, two days on four H800.
-# Every option is here; `python lbm/train.py --help` prints this file.
+# Every option is here; `python lbm/train.py --help all` prints this file.
 
 data:
   root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy; or FILE.py:NAME, a data set class
@@ -78,14 +78,14 @@ grad_clip: 1.0                       # global norm of the gradient; 0: no clippi
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: false                 # gradient checkpointing: less memory (docs/planning.md), for a third more time
+checkpointing: false                 # gradient checkpointing: less memory, more time (docs/planning.md)
 compile: auto                        # torch.compile of the work for each frame: on | off | auto: on a GPU
 cuda_graphs: false                   # record the forward and backward pass once, and replay them; not yet run on a real GPU
 
 # Run
 workspace: workspace/lbm             # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-init: null                           # weights to start from
+init: null                           # weights to start from: small | base | official | owner/name on Hugging Face | a file | a run's folder
 init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen

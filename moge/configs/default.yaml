@@ -1,6 +1,6 @@
 # MoGe-1 with the defaults of the official trainer: ViT-L, float32, a million steps of 8 images a GPU. The papers' runs differ:
 # --total_batch_size 256 --steps 160000 with v1.json, --total_batch_size 128 --steps 120000 with v2.json.
-# Every option is here; `python moge/train.py --help` prints this file.
+# Every option is here; `python moge/train.py --help all` prints this file.
 
 data:
   # A path, here and below, is a folder, or FILE.py:NAME for a data set class of yours (docs/changing.md), which needs no index.
@@ -98,9 +98,9 @@ total_batch_size: null               # images of one step on all GPUs together; 
 freeze_encoder: null                 # true | false | null: as encoder_options.trained_blocks in `model` or `init` says
 grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
 amp: "off"                           # fp16, the fastest | bf16, with points decoded in float32 | on (bf16 where the device has it) | off
-allow_tf32: true                     # a GPU's float32 products in TF32: 3 times as fast a step, three digits; false: as published
+allow_tf32: true                     # on a GPU, float32 matrix products in TF32: faster, accurate to three digits; false: as published
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: "on"                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time; off | backbone | head;
+checkpointing: "on"                  # gradient checkpointing: less memory, more time (docs/planning.md); off | backbone | head;
                                      # features: keep those of a frozen encoder, for `data.samples`
 compile: false                       # torch.compile of the encoder's blocks and the losses
 ema: true                            # average the weights; the average is validated, plotted and saved as {step}_ema.pt
@@ -110,7 +110,7 @@ ema_warmup: false                    # true: average over at most a tenth of the
 # Run
 workspace: workspace/moge            # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-init: null                           # weights to start from
+init: null                           # weights to start from: small | base | official | owner/name on Hugging Face | a file | a run's folder
 init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 preserve: null                       # outputs that stay as in `init`, of mask, normal, metric_scale: the data does not train them, and

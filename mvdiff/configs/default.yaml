@@ -1,5 +1,5 @@
 # The published first stage: 32 objects a GPU on 8 GPUs, twice a step. image.yaml, joint.yaml and variation.yaml say what
-# their recipes change. Every option is here; `python mvdiff/train.py --help` prints this file.
+# their recipes change. Every option is here; `python mvdiff/train.py --help all` prints this file.
 
 data:
   root: data/mvdiff                  # renderings, <name[:3]>/<name>/rgb_000_<view>.png ..., prepared or packed ones;
@@ -38,7 +38,7 @@ val:
   keep_within: 0.05                  # the best weights may be worse there by this share
 
 # Weights to start from: folders with unet/ vae/ image_encoder/ scheduler/
-init: null                           # for all parts: image-variation or Wonder3D weights, a run's folder, or small: that of configs/small.yaml
+init: null                           # weights of all parts: small | base | official | variations | owner/name on Hugging Face | their folder | a run's folder
 init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
@@ -95,9 +95,9 @@ grad_clip: 1.0                       # global norm of the gradient; 0: no clippi
 ema: true                            # moving average of the weights: validated, and written to pipeline/
 ema_decay: 0.9999                    # at most; (1 + n) / (10 + n) at first
 amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
-allow_tf32: true                     # a GPU's float32 products in TF32: several times as fast, three digits
+allow_tf32: true                     # on a GPU, float32 matrix products in TF32: faster, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), for a fifth more time
+checkpointing: true                  # gradient checkpointing: less memory, more time (docs/planning.md)
 compile: false                       # torch.compile of the UNet
 
 # Run

@@ -1,4 +1,4 @@
-# Pi3: every option, with the values of stage 1, lowres. `python pi3/train.py --help` prints this file.
+# Pi3: every option, with the values of stage 1, lowres. `python pi3/train.py --help all` prints this file.
 # The stages, in order: train_pi3_lowres.yaml, train_pi3_highres.yaml, train_pi3_conf.yaml.
 # Out of memory? Lower batch_size, then data.pixel_count_range, then model.num_dec_blk_not_to_checkpoint;
 # on several GPUs take parallel: fsdp as well.
@@ -206,14 +206,14 @@ clip_loss: 10.0                      # a batch with a larger loss gives no gradi
 amp: bf16                            # bf16 | fp16 | off
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), a fifth slower
+checkpointing: true                  # gradient checkpointing: less memory, more time (docs/planning.md)
 compile: false                       # torch.compile of the transformer blocks
 parallel: ddp                        # several GPUs: ddp | fsdp, which splits weights, gradients and optimizer among them
 
 # Run
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
 auto_resume: true                    # false: checkpoint none
-init: null                           # weights to start from; small: those of the small network in this folder
+init: null                           # weights to start from: small | base | official | owner/name on Hugging Face | a file | a run's folder
 init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 preserve: null                       # outputs that stay as in `init`: confidence, whose head is then frozen, and Pi3X's metric_scale, for

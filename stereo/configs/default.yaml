@@ -1,5 +1,5 @@
 # FoundationStereo, the published recipe: 200,000 steps of 128 pairs, ViT-L. On fewer than 32 GPUs, add --total_batch_size 128.
-# Every option is here; `python stereo/train.py --help` prints this file.
+# Every option is here; `python stereo/train.py --help all` prints this file.
 
 data:
   # Keys of an entry: path, a folder or a data set class as FILE.py:NAME (see stereo/README.md); name, in the log; weight, its share
@@ -85,13 +85,13 @@ amp: "on"                            # bf16 | fp16 | off | on: bf16 if the devic
 amp_dtype: null                      # ... or this one
 allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
 bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: less memory (docs/planning.md), for a quarter more time
+checkpointing: true                  # gradient checkpointing: less memory, more time (docs/planning.md)
 compile: false                       # torch.compile of the iterations, in training
 
 # Run
 workspace: workspace/stereo_train    # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-init: null                           # weights to start from
+init: null                           # weights to start from: small | base | owner/name on Hugging Face | a file | a run's folder
 init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
 init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
 init_strict: true                    # false: the same as init_allow ["*"]
