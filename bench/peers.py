@@ -41,10 +41,10 @@ import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor, nn
-from tqdm import trange
 
 from bench.imagined_gpu import Probe
 from common import config
+from common.runtime.bars import progress_bar
 from common.zoo.pretrained import published_names
 from lbm.nets.deform_attn import DeformableAttention
 from moge.loss import planes, total_loss
@@ -302,7 +302,7 @@ def race(
     name: str, ours: Callable, theirs: Callable, device: torch.device, rounds: int
 ) -> dict[str, list[float]]:
     """Time both by turns, after a round that does not count."""
-    turns = trange(rounds + 1, desc=name, unit="round", leave=False)
+    turns = progress_bar(range(rounds + 1), name, unit="round", leave=False)
     times = [(seconds(ours, device), seconds(theirs, device)) for _ in turns][1:]
     middle = lambda values: [statistics.median(values), min(values), max(values)]
     ratios = [other / mine for mine, other in times]

@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,14 +12,12 @@ from pathlib import Path
 from typing import TypeVar
 
 import torch
-from tqdm import tqdm
 
 from . import dist
 from .files.outputs import Item, Outputs
+from .runtime.bars import progress_bar
 
 T = TypeVar("T")
-
-_LOG_EVERY = 30.0  # seconds between two lines of progress, where there is no terminal
 
 
 def tell_unused(unused: dict[str, str], where: str = "") -> None:
@@ -38,17 +35,7 @@ def unused_amp(args: Namespace, device: torch.device) -> dict[str, str]:
 
 def progress(items: Iterable[T], title: str, total: int, unit: str) -> Iterator[T]:
     """The items, with a bar on a terminal. A log file gets a line every 30 seconds instead."""
-    if sys.stderr.isatty():
-        yield from tqdm(items, title, total, unit=unit, leave=False, delay=1)
-        return
-    start = shown = time.monotonic()
-    for done, item in enumerate(items, 1):
-        yield item
-        now = time.monotonic()
-        if now - shown >= _LOG_EVERY:
-            shown = now
-            left = tqdm.format_interval((now - start) / done * max(total - done, 0))
-            print(f"{title}: {done} of {total} {unit}s, {left} left", file=sys.stderr, flush=True)
+    yield from progress_bar(items, title, total, unit=unit, leave=False, delay=1)
 
 
 @contextmanager

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-from tqdm import tqdm
 
 from common.files.disk import write_whole
 from common.runtime import system
+from common.runtime.bars import progress_bar
 from synth.scene import RENDERER
 
 JPEG = (cv2.IMWRITE_JPEG_QUALITY, 96)
@@ -84,7 +84,7 @@ def write_folder(out: Path, name: str, fill: Callable[[Path], None]) -> None:
 
 def over(function: Callable, items: Sequence, workers: int, what: str) -> list:
     """[function(item) for item in items] in `workers` processes, with a bar."""
-    bar = partial(tqdm, total=len(items), desc=what, unit="scene", disable=not items)
+    bar = partial(progress_bar, title=what, total=len(items), unit="scene", disable=not items)
     if workers <= 1:
         return list(bar(map(function, items)))
     with ProcessPoolExecutor(workers, get_context("spawn"), cv2.setNumThreads, (1,)) as pool:

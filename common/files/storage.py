@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
-from tqdm import tqdm
 
 from ..runtime import watch
+from ..runtime.bars import progress_bar
 from .disk import blame, decode_text, read_file, tell_once
 from .mapped import load_numpy
 from .outputs import Item, Outputs, add_overwrite
@@ -127,7 +127,7 @@ def walk(root: str | Path) -> tuple[list[str], list[Path]]:
     files = []
     folders = {}  # by where they really are: links may lead in a circle
     waiting = [""]
-    with tqdm(desc=f"{root}: listing", unit="file", delay=1) as bar:
+    with progress_bar(None, f"{root}: listing", unit="file", delay=1) as bar:
         while waiting:
             below = waiting.pop()
             folder = Path(root, below)
@@ -173,7 +173,7 @@ def _write_shards(root: Path, files: list[str], out: Path) -> None:
     lines = []
     total = 0
     shards = 0
-    waiting = iter(tqdm(files, "pack", unit="file"))
+    waiting = iter(progress_bar(files, "pack", unit="file"))
     while len(lines) < len(files):
         name = f"{shards:05d}.tar"
         shards += 1

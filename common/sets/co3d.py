@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from tqdm import tqdm
 
 from ..files import storage
 from ..files.depth import read_depth
@@ -17,6 +16,7 @@ from ..files.images import read_image
 from ..files.index import Listing
 from ..files.storage import list_files, list_folders
 from ..runtime import watch
+from ..runtime.bars import progress_bar
 from .rgbd import Frame, Reader, line_of
 
 _FRAMES = "frame_annotations.jgz"  # in the folder of a category: its cameras
@@ -56,7 +56,8 @@ class CO3D(Reader):
 
     def _lines(self, files: list[Path]) -> Iterator[str]:
         """A category at a time: the whole list has nearly 2 GB."""
-        for done, file in enumerate(tqdm(files, f"{self.root}: cameras", unit="category", delay=1)):
+        bar = progress_bar(files, f"{self.root}: cameras", unit="file", delay=1)
+        for done, file in enumerate(bar):
             watch.note(f"listing {self.root}: {done} of {len(files)} categories")
             yield from co3d_lines(file, self.split, self.curated)
 

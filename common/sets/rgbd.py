@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from tqdm import tqdm
 
 from ..files import storage
 from ..files.depth import in_metres
 from ..files.index import InScenes, Listing, listed
 from ..runtime import watch
+from ..runtime.bars import progress_bar
 
 
 class Frame(NamedTuple):
@@ -71,7 +71,7 @@ class Reader:
         watched = [self.root, *(folder.parent for folder in folders if folder != self.root)]
         lines = []
         inner = InScenes()
-        for folder in tqdm(folders, f"{self.root}: frames", unit="sequence", delay=1):
+        for folder in progress_bar(folders, f"{self.root}: frames", unit="sequence", delay=1):
             watch.note(f"listing {self.root}: {len(lines)} of {len(folders)} sequences")
             usable, faults = self.frames_in(folder)
             lines.append(line_of(self.root, folder, usable, faults))

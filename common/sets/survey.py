@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import cv2
-from tqdm import tqdm
 
 from .. import config
 from ..files.storage import tell_once
 from ..files.tables import read_names
+from ..runtime.bars import progress_bar
 from ..runtime.system import CAN_FORK
 from . import verdict
 from .verdict import Examine, Finding
@@ -85,7 +85,7 @@ def read_all(
     parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]
     outcomes = chain.from_iterable(_map(lambda items: list(map(attempt, items)), parts, scope))
     results, unusable = [], {}
-    for item, (result, error) in enumerate(tqdm(outcomes, "check", count, unit=unit)):
+    for item, (result, error) in enumerate(progress_bar(outcomes, "check", count, unit=unit)):
         if error is not None:
             unusable[item] = error
         elif result is not None:
@@ -124,7 +124,7 @@ def work(items: list[int]) -> list:
 
 def collect(parts: Iterable[list[Finding]], count: int) -> dict[int, Finding]:
     findings: list[Finding] = []
-    with tqdm(total=count, desc="compare", unit="scene") as bar:
+    with progress_bar(None, "compare", count, unit="scene") as bar:
         for part in parts:
             findings += part
             bar.update(len(part))

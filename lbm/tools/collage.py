@@ -15,10 +15,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import cv2
 import numpy as np
-from tqdm import tqdm
 
 from common import config, dist
 from common.files.outputs import Item, Outputs, add_overwrite
+from common.runtime.bars import progress_bar
 from common.sets.collage import detailed_place, read_photos
 
 from .data import write_sequence
@@ -177,7 +177,7 @@ def main() -> None:
     folders = read_photos(args.photos)
     size = args.height, args.width
     with outputs.converting(item) as stage:
-        for number in tqdm(range(args.clips), unit="clip"):
+        for number in progress_bar(range(args.clips), "collage", unit="clip"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many clips
             video, coords, hidden = clip(rng, photos, args.frames, size)

@@ -8,7 +8,6 @@ from typing import Any
 import cv2
 import numpy as np
 from PIL import Image
-from tqdm import tqdm
 
 from common.files.depth import (
     STRETCHED,
@@ -26,6 +25,7 @@ from common.files.outputs import Item, Outputs
 from common.files.png import TINIEST
 from common.files.storage import list_folders, read_json, tell_once
 from common.files.tables import Camera, normalised
+from common.runtime.bars import progress_bar
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
 from common.sets.proof import Proof, note_left_out
@@ -174,7 +174,7 @@ def convert_folder(
     names, nearest, farthest = [], math.inf, 0.0
     has_begun = False
     with ExitStack() as stack:
-        for name, image, depth in tqdm(frames, folder.name, unit="frame"):
+        for name, image, depth in progress_bar(frames, folder.name, unit="frame"):
             with proof.counting():
                 try:
                     jpeg, metres, K, has_size = read(name, image, depth)

@@ -8,12 +8,12 @@ from inspect import signature
 from pathlib import Path
 
 import numpy as np
-from tqdm import tqdm
 
 from common.files.faults import noting
 from common.files.outputs import Item, Outputs
 from common.files.storage import read_json
 from common.files.tables import normalised
+from common.runtime.bars import progress_bar
 from common.sets.co3d import CO3D
 from common.sets.proof import Proof
 from common.sets.rgbd import Reader
@@ -53,7 +53,8 @@ def convert_scenes(
         new, left_out = [], []
         with noting(failed):
             with outputs.converting(_item(reader, item, out, stride), left_out) as folder:
-                for number in tqdm(reader.numbers(item)[::stride], reader.name(item), unit="frame"):
+                numbers = reader.numbers(item)[::stride]
+                for number in progress_bar(numbers, reader.name(item), unit="frame"):
                     name = f"{reader.name(item)}/{number:06d}"
                     with noting(left_out, name), proof.counting():
                         depth, K = _write_frame(reader, item, number, folder / name)

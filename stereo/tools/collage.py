@@ -17,10 +17,10 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import cv2
 import numpy as np
 from numpy.random import Generator
-from tqdm import tqdm
 
 from common import config, dist
 from common.files.outputs import Outputs, add_overwrite
+from common.runtime.bars import progress_bar
 from common.sets.collage import detailed_place, read_photos
 
 from .data import noise, pairs_item, write_pair
@@ -191,7 +191,7 @@ def main() -> None:
     folders = read_photos(args.photos)
     size = args.height, args.width
     with outputs.converting(pairs_item()) as target:
-        for number in tqdm(range(args.pairs), unit="pair"):
+        for number in progress_bar(range(args.pairs), "collage", unit="pair"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many pairs
             write_pair(target, f"{number:05d}", *collage(rng, photos, size))

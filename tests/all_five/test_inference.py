@@ -23,7 +23,6 @@ from runs import run, script
 from scipy.spatial import cKDTree
 from videos import make_video, moving
 
-from common import inference
 from common.files import storage
 from common.files.faults import in_one_line
 from common.files.video import VideoReader
@@ -571,7 +570,7 @@ def test_a_folder_of_16_bit_images_is_listed_once(tmp_path, monkeypatch):
     ],
 )
 def test_a_log_shows_done_total_and_time_left(name, options, lines, home, tmp_path, monkeypatch):
-    monkeypatch.setattr(inference, "_LOG_EVERY", 0)
+    monkeypatch.setattr("common.runtime.bars._LOG_EVERY", 1e-9)
     output = script(*command(name, home, tmp_path), *options.split())
     for title in lines:
         total = 12 if name in ("lbm", "moge-video") else 2 if title == "predict" else 8

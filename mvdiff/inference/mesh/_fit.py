@@ -10,6 +10,8 @@ from scipy import ndimage
 from torch import Tensor
 from tqdm import tqdm
 
+from common.runtime.bars import progress_bar
+
 from ._cameras import Cameras, align_cameras, look_up, shift_cameras, to_coordinates
 from ._grid import Grid, empty_grid, trace
 from ._views import IMAGE_WIDTH, Views
@@ -79,7 +81,7 @@ def fit(
     grid = _visual_hull(grids[0], targets.outlines, cameras)
     rng = np.random.default_rng(0)
     total = sum(stage.steps for stage in stages)
-    with tqdm(desc="mesh", total=total, unit="step", disable=not progress) as bar:
+    with progress_bar(None, "mesh", total, unit="step", disable=not progress) as bar:
         for stage, finer in zip(stages, grids, strict=True):
             grid = finer._replace(distances=grid.at(finer.nodes()) * grid.cell / finer.cell)
             rays = _draw_rays(outlines < RAY_MARGIN * grid.cell, stage.steps, rng).to(device)
