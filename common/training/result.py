@@ -24,7 +24,7 @@ def log_result(state: TrainState, script: str, inputs: str) -> None:
         weights = find_weights(folder)
         log.text(f"resulting weights: {weights} ({_describe(weights)})")
     except (OSError, ValueError) as error:
-        log.text(f"WARNING: cannot read the resulting weights: {error}")
+        log.text(f"WARNING: cannot read the resulting weights: {str(error).splitlines()[0]}")
         return
     options = system.command_line(["--checkpoint", weights, "--out", log.folder / "results"])
     log.text(f"to run them: {_infer_command(Path(script).resolve().parent)} {inputs} {options}")
