@@ -77,19 +77,19 @@ class Run:
             pickled.stop_warning()
 
         self.saved, found_in, self._continues = self._find_start()
-        self._source: Source = found_in
-        self.is_new = self._source in ("none", "elsewhere")
-        self._then = self._record_of(self.saved)
+        self._start_kind: Source = found_in
+        self.is_new = self._start_kind in ("none", "elsewhere")
+        self._stored = self._record_of(self.saved)
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
-        self._now = self._ask(self.saved)
+        self._requested = self._ask(self.saved)
         self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
-        self._now.class_mode = self._then.class_mode if self.resumed_folder else "fixed"
+        self._requested.class_mode = self._stored.class_mode if self.resumed_folder else "fixed"
         # By which a script keeps the earlier behaviour for a run that an earlier version began
-        self.first_format = self._then.first_format if self.resumed_folder else FORMAT
-        self._now.first_format = self.first_format
-        self._now.init_section = cfg.get("init_section")
-        set_run_mode(self._now.class_mode, config.flatten(cfg, lists=True).values())
-        self.checkpoints.run = self._now
+        self.first_format = self._stored.first_format if self.resumed_folder else FORMAT
+        self._requested.first_format = self.first_format
+        self._requested.init_section = cfg.get("init_section")
+        set_run_mode(self._requested.class_mode, config.flatten(cfg, lists=True).values())
+        self.checkpoints.run = self._requested
         self.checkpoints.is_new_run = self.is_new  # where forks of train.py read it
         self.samples_a_step = self._fit_batch()
 
@@ -165,7 +165,7 @@ class Run:
         cfg = self.cfg
         data.fit_accumulation(cfg)
         given = cfg.accumulation
-        total = self._now.samples_a_step or 1
+        total = self._requested.samples_a_step or 1
         cfg.accumulation = max(1, round(total / (cfg.batch_size * dist.world_size())))
         reached = data.samples_a_step(cfg)
         if reached != total:
@@ -199,7 +199,7 @@ class Run:
         """The steps of an epoch: as when the run began, so that its schedule stays the same.
         today: those of a pass over the data, at `samples_a_step`.
         """
-        steps = self._now.steps_per_epoch = self._then.steps_per_epoch or today
+        steps = self._requested.steps_per_epoch = self._stored.steps_per_epoch or today
         if steps != today:
             self._notes.append(f"an epoch stays {steps} steps; a pass over the data takes {today}")
         return steps
@@ -209,22 +209,27 @@ class Run:
         script that does not ask for it keeps "fixed".
         """
         if not self.resumed_folder:
-            self._now.class_mode = "varied"
-        return self._now.class_mode
+            self._requested.class_mode = "varied"
+        return self._requested.class_mode
 
     def protected(self, outputs: Sequence[str]) -> list[str]:
         """`Record.protected`: these outputs in a new run, else as when the run began."""
-        self._now.protected = list(self._then.protected if self.resumed_folder else outputs)
-        return self._now.protected
+        self._requested.protected = list(self._stored.protected if self.resumed_folder else outputs)
+        return self._requested.protected
+
+    @property
+    def protected_outputs(self) -> list[str]:
+        """What `protected` has returned."""
+        return self._requested.protected
 
     def decide(self, length: int, samples: int | None = None) -> int:
         """Say what the command does with the workspace, and return the step at which it ends.
         ValueError if it is refused. length: steps of the schedule. samples: of the training set.
         """
-        cfg, saved, then, now = self.cfg, self.saved, self._then, self._now
+        cfg, saved, then, now = self.cfg, self.saved, self._stored, self._requested
         is_file = saved is not None and not (saved.resumes and saved.folder)
         if saved and saved.resumes and is_file:  # train.py has read an official training file
-            self._step, self._source = saved.step, "elsewhere"
+            self._step, self._start_kind = saved.step, "elsewhere"
         as_asked = {"accumulation": now.options["accumulation"]}
         now.options = training_options(cfg, self.kinds.free) | as_asked  # as completed by train.py
         now.length, now.samples = length, samples
@@ -232,9 +237,11 @@ class Run:
 
         last_step = min(length, cfg.max_steps or length)
         scores = self.log.folder / "progress.json"
-        ended = self._source == "newest" and is_out_of_patience(scores, cfg.patience, self._step)
+        ended = self._start_kind == "newest" and is_out_of_patience(
+            scores, cfg.patience, self._step
+        )
         reasons = tuple(self._reasons)
-        start = Start(str(cfg.workspace), self._source, self._step, last_step, ended, reasons)
+        start = Start(str(cfg.workspace), self._start_kind, self._step, last_step, ended, reasons)
         decision = self.decision = dist.gather(decide(then, now, self.command, start))[0]
         if decision.action == "refuse":
             raise ValueError(decision.reason)
@@ -286,13 +293,13 @@ class Run:
         saved, self.saved = self.saved, None  # its tensors are parts of files
         if saved and not self.is_new:
             is_early = saved.about.get("format", 1) < 5
-            self._now.stores_settings = self._then.stores_settings and not is_early
+            self._requested.stores_settings = self._stored.stores_settings and not is_early
             state.provenance = saved.about.get("provenance", {})
         if saved:
             self._restored = self.command.checkpoint
             origin = f"step {saved.step}" if saved.resumes else self.command.checkpoint
             origins_of(state.model).sources = dict.fromkeys(saved.weights, origin)
-        if not self._now.stores_settings:
+        if not self._requested.stores_settings:
             state.inference = {}
         return self.checkpoints.restore(saved, state)
 
@@ -321,7 +328,7 @@ class Run:
         """
         if data.overfits(self.cfg):
             return 0, 1
-        return self._step + self._now.shift, last_step + self._now.shift
+        return self._step + self._requested.shift, last_step + self._requested.shift
 
     # ------------------------------------------------------------------------------ the workspace
 
@@ -340,7 +347,7 @@ class Run:
             start = self._restored, self.kinds.locate
             state.provenance = provenance.of_new_run(state.model, others, *start)
         dist.first(self._take_workspace)
-        length = self._now.length or last_step
+        length = self._requested.length or last_step
         for line in describe_parts(state.model, state.optimizer, parts or Parts(), length):
             self.log.text(line)
         samples = data.samples_a_step(self.cfg)

@@ -16,10 +16,8 @@ import numpy as np
 
 from common import data
 from common.files.packed import address_of
-from common.log import Logger
 from common.sets import survey, verdict
 from common.sets.dataloader import EpochDataset, as_tensors
-from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
 from common.training import replay
@@ -328,6 +326,9 @@ def sample_queries(tracks: np.ndarray, visible: np.ndarray, rng: np.random.Gener
 
 
 # ------------------------------------------------------------------------------ released names
+
+from common.log import Logger
+from common.sets.extra_keys import with_all_keys
 
 
 def with_replay(dataset: KubricDataset, cfg, log: Logger) -> Callable[..., dict]:

@@ -8,6 +8,7 @@ resume         the same command again
 
 import math
 import sys
+from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -31,15 +32,14 @@ from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
-from common.validation import Validation, check_outcome, warn_if_shared
+from common.validation import Validation, check_outcome
 from common.zoo.origins import new_parameters, start_lora, train_whole
 
 from .baselines import lucas_kanade
 from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor
-from .dataset import open_data, training_data, videos_in
+from .dataset import open_data, training_data
 from .draw import draw_batch
 from .eval import check, table, tell_kernel, validate
-from .formats import held_out
 from .formats.held_out import open_held_out, with_held_out
 from .loss import total_loss, with_balanced_visibility
 from .model import LBM
@@ -75,20 +75,15 @@ def main() -> None:
 
     # Model
     model = _build_model(cfg, run, steps_per_epoch)
-    cfg.train_visibility = visibility.is_trained(cfg, run.saved, log)
-    protected = run.protected(visibility.outputs_to_protect(cfg, run.saved))
     last_step = 0 if cfg.validation else run.decide(total_steps, samples)
     _initialise(model, cfg, run, sets.train)
     keeping = _freeze(model, cfg, run.saved)
     tell_kernel(cfg.model.msda, device, log.text)
 
     # Optimizer
-    warn_of_idle(cfg, idle_options(cfg), log.text)
-    warn_if_frozen(cfg, model.backbone, log.text)
-    warn_of_frozen_resnet(cfg, log.text)
     state = build_state(model.to(device), cfg, log)
-    state.protected = protected if cfg.train_visibility is None else []
-    visibility.describe(state)
+    _warn_of_options(state, cfg)
+    rate = partial(rate_at, total_steps=total_steps, lr=cfg.lr)
 
     # Resume
     step = run.restore(state)
@@ -98,7 +93,7 @@ def main() -> None:
         return
 
     # Loop
-    warn_if_short(log, lambda step: rate_at(step, total_steps, cfg.lr), last_step)
+    warn_if_short(log, rate, last_step)
     compile_regions(state, cfg, log.text)
     model.train()
     for part in keeping:
@@ -106,14 +101,10 @@ def main() -> None:
     if cfg.cuda_graphs:
         log.text(capture_step(model, cfg.batch_size, cfg.data.frames, cfg.data.points, state.dtype))
     net = dist.parallel(model, device, cfg.bf16_gradients)
-    read = sets.reader(log)
-    if cfg.train_visibility is False:
-        read = visibility.untrained(read)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    batches = data.Batches(read, keys, step, cfg, log, state.guard)
+    batches = _open_batches(sets, cfg, run, state, step, last_step)
     run.start(state, last_step, Parts(PARTS))
+    idle_heads = visibility.protect_outputs(state, cfg, run)  # for data with missing labels
     validation = _build_validation(sets, cfg, state, checkpoints)
-    idle_heads = ["*.vis_head."] if cfg.train_visibility is False else []
     unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
@@ -131,7 +122,7 @@ def main() -> None:
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             with log.timed("drawing"), log.drawing():
-                log.image(step, "train/tracks", draw_batch(micro_batches[-1], out))
+                _draw(log, micro_batches[-1], out, step)
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -140,6 +131,69 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+
+
+def train_step(
+    net, micro_batches: list[dict], state: TrainState, cfg, step: int, total_steps: int
+) -> dict:
+    """One optimizer step. Returns the network's last output; nothing here waits for the device."""
+    device = next(state.model.parameters()).device
+    count = len(micro_batches)
+    loss = 0.0
+    state.optimizer.zero_grad()
+    for i, batch in enumerate(micro_batches):
+        batch = data.to_device(batch, device)
+        video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
+        with dist.accumulate(net, more=i < count - 1):
+            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+                out = net(video, batch["queries"], batch["tracks"])
+            if "visibility" in state.protected:  # in fine-tuning, hidden points may be missing
+                batch = with_balanced_visibility(out, batch, cfg.model.visibility_threshold)
+            losses = total_loss(out, batch, cfg.loss, cfg.loss_after_query)
+            state.scaler.scale(losses["loss"] / count).backward()
+        loss = loss + losses["loss"].detach() / count
+        state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, micro_batches[i], losses["loss"])
+
+    state.scaler.unscale_(state.optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
+    state.log.add({"train/grad_norm": grad_norm})
+    lr = rate_at(state.guard.done(step), total_steps, cfg.lr)
+    for group in state.optimizer.param_groups:
+        group["lr"] = lr * group["factor"]
+    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
+    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
+    state.scaler.update()
+    return out
+
+
+def rate_at(step: int, total_steps: int, lr: float) -> float:
+    """Learning rate of step 0, 1, ...: 1 % of linear warm-up, then a cosine to 0."""
+    warmup = max(1, int(0.01 * total_steps))
+    if step <= warmup:
+        return lr * (1e-5 + (1 - 1e-5) * step / warmup)
+    progress = (step - warmup) / (total_steps - warmup)
+    return lr * 0.5 * (1 + math.cos(math.pi * progress))
+
+
+def build_optimizer(model: LBM, cfg) -> torch.optim.Optimizer:
+    """AdamW over all parameters in the order of official states; the backbone perhaps apart."""
+    groups = [{"params": list(model.parameters()), "factor": 1.0}]
+    if cfg.backbone_lr != 1:
+        groups[0]["params"] = list(model.transformer.parameters())
+        backbone = list(model.backbone.parameters())
+        groups.append({"params": backbone, "factor": cfg.backbone_lr, "name": "backbone"})
+    return torch.optim.AdamW(groups, lr=cfg.lr, weight_decay=cfg.weight_decay, fused=True)
+
+
+def build_state(model: LBM, cfg, log: Logger) -> TrainState:
+    """All that a checkpoint holds, at step 0."""
+    state = new_state(cfg, model, build_optimizer(model, cfg), log)
+    state.inference = model.inference_settings
+    return state
+
+
+# ------------------------------------------------------------------------------ set-up
 
 
 def parse(words: list[str]) -> config.Config:
@@ -167,6 +221,13 @@ def _complete_options(cfg, run: Run) -> None:
     if cfg.init:
         about = run.saved.about if run.saved and run.saved.folder else read_network(cfg.init)[1]
         config.adopt(cfg.model, cfg.defaults.model, about.get("config", {}) | {"msda": "auto"})
+
+
+def _names_other_weights(cfg, saved: Saved | None) -> bool:
+    """Whether `init` is not just that of the command which trained the workspace's run."""
+    if not (cfg.init and saved and cfg.checkpoint == "latest"):
+        return False
+    return cfg.init != saved.record.options.get("init")
 
 
 def _open_run_data(cfg, run: Run) -> RunData:
@@ -203,6 +264,7 @@ def _build_model(cfg, run: Run, steps_per_epoch: int) -> LBM:
     model.inference_settings = settings_of_run(cfg, run.saved)
     if run.saved and not run.saved.folder:  # weights, or an official training file
         run.saved = read_training_file(cfg.checkpoint, model, steps_per_epoch)
+    visibility.choose_rule(cfg, run)
     return model
 
 
@@ -235,11 +297,12 @@ def _freeze(model: LBM, cfg, saved: Saved | None) -> list[nn.Module]:
     return keeping
 
 
-def _names_other_weights(cfg, saved: Saved | None) -> bool:
-    """Whether `init` is not just that of the command which trained the workspace's run."""
-    if not (cfg.init and saved and cfg.checkpoint == "latest"):
-        return False
-    return cfg.init != saved.record.options.get("init")
+def _warn_of_options(state: TrainState, cfg) -> None:
+    """Warn of options that have no effect, or probably not the intended one."""
+    model, say = state.model, state.log.text
+    warn_of_idle(cfg, idle_options(cfg), say)
+    warn_if_frozen(cfg, model.backbone, say)
+    warn_of_frozen_resnet(cfg, say)
 
 
 def _score_only(model: LBM, sets: RunData, cfg, step: int, log: Logger) -> None:
@@ -249,6 +312,17 @@ def _score_only(model: LBM, sets: RunData, cfg, step: int, log: Logger) -> None:
         raise ValueError("validation needs val.root, and a checkpoint or init to score")
     result = validate(model, sets.held_out, cfg)
     log.text(table({cfg.val.dataset: result.means}))
+
+
+def _open_batches(
+    sets: RunData, cfg, run: Run, state: TrainState, step: int, last_step: int
+) -> data.Batches:
+    """This rank's micro-batches, from `step` on."""
+    read = sets.reader(run.log)
+    if cfg.train_visibility is False:
+        read = visibility.untrained(read)
+    keys = data.plan(cfg, *run.data_steps(last_step))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard)
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
@@ -291,64 +365,8 @@ def _validation_note(cfg, settings: dict) -> str:
     return f"validation {differences}: `eval.py {' '.join(options)}` reproduces this table"
 
 
-def build_state(model: LBM, cfg, log: Logger) -> TrainState:
-    """All that a checkpoint holds, at step 0."""
-    state = new_state(cfg, model, build_optimizer(model, cfg), log)
-    state.inference = model.inference_settings
-    return state
-
-
-def build_optimizer(model: LBM, cfg) -> torch.optim.Optimizer:
-    """AdamW over all parameters in the order of official states; the backbone perhaps apart."""
-    groups = [{"params": list(model.parameters()), "factor": 1.0}]
-    if cfg.backbone_lr != 1:
-        groups[0]["params"] = list(model.transformer.parameters())
-        backbone = list(model.backbone.parameters())
-        groups.append({"params": backbone, "factor": cfg.backbone_lr, "name": "backbone"})
-    return torch.optim.AdamW(groups, lr=cfg.lr, weight_decay=cfg.weight_decay, fused=True)
-
-
-def rate_at(step: int, total_steps: int, lr: float) -> float:
-    """Learning rate of step 0, 1, ...: 1 % of linear warm-up, then a cosine to 0."""
-    warmup = max(1, int(0.01 * total_steps))
-    if step <= warmup:
-        return lr * (1e-5 + (1 - 1e-5) * step / warmup)
-    progress = (step - warmup) / (total_steps - warmup)
-    return lr * 0.5 * (1 + math.cos(math.pi * progress))
-
-
-def train_step(
-    net, micro_batches: list[dict], state: TrainState, cfg, step: int, total_steps: int
-) -> dict:
-    """One optimizer step. Returns the network's last output; nothing here waits for the device."""
-    device = next(state.model.parameters()).device
-    count = len(micro_batches)
-    loss = 0.0
-    state.optimizer.zero_grad()
-    for i, batch in enumerate(micro_batches):
-        batch = data.to_device(batch, device)
-        video = batch["video"].permute(0, 1, 4, 2, 3)  # (B, T, H, W, 3) uint8 -> (B, T, 3, H, W)
-        with dist.accumulate(net, more=i < count - 1):
-            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                out = net(video, batch["queries"], batch["tracks"])
-            if "visibility" in state.protected:
-                batch = with_balanced_visibility(out, batch, cfg.model.visibility_threshold)
-            losses = total_loss(out, batch, cfg.loss, cfg.loss_after_query)
-            state.scaler.scale(losses["loss"] / count).backward()
-        loss = loss + losses["loss"].detach() / count
-        state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, micro_batches[i], losses["loss"])
-
-    state.scaler.unscale_(state.optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
-    state.log.add({"train/grad_norm": grad_norm})
-    lr = rate_at(state.guard.done(step), total_steps, cfg.lr)
-    for group in state.optimizer.param_groups:
-        group["lr"] = lr * group["factor"]
-    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
-    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
-    state.scaler.update()
-    return out
+def _draw(log: Logger, batch: dict, out: dict, step: int) -> None:
+    log.image(step, "train/tracks", draw_batch(batch, out))
 
 
 # ------------------------------------------------------------------------------ released names
@@ -356,11 +374,15 @@ def train_step(
 from common.sets.user_set import is_class  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from common.training.replay import named  # noqa: F401
+from common.validation import warn_if_shared
 from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import reference_source, with_replay, without_replay  # noqa: F401
+from .dataset import videos_in
+from .formats import held_out
 from .model import compile_step  # noqa: F401
 from .readers import find_files, list_videos  # noqa: F401
 from .training import old_runs as earlier  # noqa: F401
+
 
 lr_at = rate_at
 

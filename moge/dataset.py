@@ -20,7 +20,7 @@ import torch
 from common import config, data
 from common.files import storage
 from common.files.disk import tell_once
-from common.log import Logger, set_of
+from common.log import set_of
 from common.options import hints
 from common.options.precedence import yield_to
 from common.sets import verdict, visits
@@ -339,6 +339,7 @@ def _sizes_of(sample: dict) -> dict[str, int]:
 
 from common.files.disk import safe_join  # noqa: F401
 from common.files.packed import address_of  # noqa: F401
+from common.log import Logger
 from common.training import replay  # noqa: F401
 
 

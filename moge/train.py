@@ -46,14 +46,13 @@ from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import changing_first, open_held_out, predictor, validate, validation_note, with_held_out
 from .formats.extra_inputs import further_inputs, warn_of_unlisted
-from .loss import check_table, preserving_losses, protecting_losses, sample_losses, total_loss
-from .loss import with_sky_protected
+from .loss import check_table, sample_losses, total_loss
 from .model import MoGe
 from .nets.regions import running
 from .training import official_configs, old_runs, preserve
 from .training.compiling import compile_regions
 from .training.loss_table import losses_for
-from .training.preserve import has_output, losses_in_use, open_teacher, preserved_heads
+from .training.preserve import has_output
 from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
@@ -77,44 +76,38 @@ def main() -> None:
 
     # Data
     sets = _open_run_data(cfg, run)
-    samples = sum(len(source.names) for source in sets.train.sources)
+    samples = len(sets.train)
+    total_steps = cfg.steps
 
     # Model
-    _describe_inputs(model, sets, log)
-    cfg.preserve = preserve.outputs_to_preserve(model, cfg, run.saved)
-    protected = run.protected(preserve.outputs_to_protect(model, sets, cfg, run.saved, log.text))
-    last_step = run.decide(cfg.steps, samples)
+    _fit_to_data(model, sets, cfg, run)
+    last_step = run.decide(total_steps, samples)
     _initialise(model, cfg, run)
 
     # Optimizer
-    warn_of_idle(cfg, idle_options(cfg, model, sets), log.text)
-    warn_if_frozen(cfg, model.backbone, log.text)
     state = build_state(model.to(device), cfg, log)
-    state.protected = protected if cfg.preserve is None else []
-    preserve.describe_preserved(cfg, state)
-    warn_of_idle_rate(cfg, state.optimizer, log.text)
-    warn_of_single_rate(cfg, model, log.text)
+    _warn_of_options(state, sets, cfg)
+    rate = partial(rate_at, cfg)
 
     # Resume
     step = run.restore(state)
     run.compare(model, sets.names())
 
     # Loop
-    warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
+    warn_if_short(log, rate, last_step)
     compile_regions(state, cfg, log.text)
+    model.train()
     net = dist.parallel(model, device, cfg.bf16_gradients)
-    read = sets.reader(log)
-    keys = sets.train.plan(cfg, *run.data_steps(last_step))
-    batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step, Parts(PARTS, partial(rate_at, cfg)))
-    state.teacher = open_teacher(cfg, state, checkpoints, step, run.resumed_folder)
+    batches = _open_batches(sets, cfg, run, state, step, last_step)
+    run.start(state, last_step, Parts(PARTS, rate))
+    idle_heads = preserve.protect_outputs(state, cfg, run, step)  # for data with missing labels
     validation = _build_validation(sets, cfg, state, checkpoints)
     shown = _samples_to_show(sets, cfg, log)
-    model.train()
-    unused = UnusedHeads(model, log.text, preserved_heads(cfg, state.protected))
+    unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
-        train_step(net, next(batches), state, cfg, step)
+        micro_batches = next(batches)
+        train_step(net, micro_batches, state, cfg, step)
         step += 1
         finished = step == last_step
 
@@ -126,12 +119,9 @@ def main() -> None:
             checkpoints.save(step, state)
         elif validation.is_due(step):
             checkpoints.save(step, state, interim=True)
-        if shown and due(step, cfg.vis_every):
+        if due(step, cfg.vis_every) and dist.is_main():
             with log.timed("drawing"), log.drawing():
-                folder = log.folder / "vis" / f"step_{step:08d}"
-                picture, points = draw_predictions(state.ema or model, shown, folder)
-                log.image(step, "train/comparison", picture)
-                log.points(step, "train/points", *points, [np.eye(4)])
+                _draw(state, shown, step)
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -140,6 +130,61 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+
+
+def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:
+    """One optimizer step. Nothing here waits for the device, but the alignments of the losses."""
+    device = next(state.model.parameters()).device
+    count = len(micro_batches)
+    loss = 0.0
+    state.optimizer.zero_grad()
+    for i, micro_batch in enumerate(micro_batches):
+        batch = data.to_device(micro_batch, device)
+        image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) -> (B, 3, H, W)
+        tokens, most = state.model.num_tokens_range
+        if step > cfg.low_resolution_training_steps:  # any number, the same on all ranks
+            tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
+        inputs = further_inputs(state.model, batch)
+        # This is `total_loss`, unless a fine-tuning has to make up for missing labels
+        loss_of = preserve.protected(total_loss, state, cfg, micro_batch, image, tokens, inputs)
+        with dist.accumulate(net, more=i < count - 1):
+            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+                out = net(image, tokens, **inputs)
+            with running(state.run_region):  # see training/compiling.py
+                losses = loss_of(out, batch, cfg.loss)
+            state.scaler.scale(losses["loss"] / count).backward()
+        loss = loss + losses["loss"].detach() / count
+        state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        each = sample_losses(losses, batch, cfg.loss)
+        state.log.add_batch(step, micro_batch, losses["loss"], each)
+
+    state.scaler.unscale_(state.optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
+    state.log.add({"train/grad_norm": grad_norm})
+    done = state.guard.done(step)
+    for group in state.optimizer.param_groups:
+        group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
+    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
+    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
+    state.scaler.update()
+    if state.ema is not None:
+        decay = optim.ema_decay(step, cfg.ema_decay, cfg.ema_warmup)
+        optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+
+
+def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:
+    """Learning rate of step 0, 1, ..., of a group of parameters with a rate of its own."""
+    options = (cfg.lr_scheduler, step, cfg.steps, base_lr, group)
+    return base_lr * schedule.lr_factor(*options, sequential_restart=True)
+
+
+def build_state(model: MoGe, cfg, log: Logger) -> TrainState:
+    """All that a checkpoint holds, at step 0."""
+    ema = optim.make_ema(model) if cfg.ema else None
+    return new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
+
+
+# ------------------------------------------------------------------------------ set-up
 
 
 def parse(words: list[str]) -> config.Config:
@@ -173,12 +218,15 @@ def _open_run_data(cfg, run: Run) -> RunData:
     return sets
 
 
-def _describe_inputs(model: MoGe, sets: RunData, log: Logger) -> None:
-    """Log which data sets train the metric scale, and extra keys that miss the network."""
+def _fit_to_data(model: MoGe, sets: RunData, cfg, run: Run) -> None:
+    """Log which data sets train the metric scale, and extra keys that miss the network. Choose the
+    outputs that need a rule for missing labels.
+    """
     if has_output(model, "metric_scale"):
         for source in sets.train.sources:
-            log.text(source.describe_unit())
-    warn_of_unlisted(model, sets.extra_keys(), log.text)
+            run.log.text(source.describe_unit())
+    warn_of_unlisted(model, sets.extra_keys(), run.log.text)
+    preserve.choose_outputs(model, sets, cfg, run)
 
 
 def _initialise(model: MoGe, cfg, run: Run) -> None:
@@ -200,30 +248,22 @@ def _unread_blocks(model: MoGe) -> list[nn.Module]:
     return [] if isinstance(layers, int) else list(model.backbone.blocks[max(layers) + 1 :])
 
 
-def _samples_to_show(sets: RunData, cfg, log: Logger) -> list[dict]:
-    """The training samples that are drawn every `vis_every` steps. Writes their ground truth."""
-    if not cfg.vis_every or not dist.is_main():
-        return []
-    samples = data.Guarded(sets.completed(sets.train.read, lambda line: None))  # said before
-    size = sets.train.size_of(range(cfg.num_vis_images), 0)
-    shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
-    with log.drawing():
-        draw_truth(shown, log.folder / "vis" / "gt")
-        _tell_size(cfg, log)
-    return shown
+def _warn_of_options(state: TrainState, sets: RunData, cfg) -> None:
+    """Warn of options that have no effect, or probably not the intended one."""
+    model, say = state.model, state.log.text
+    warn_of_idle(cfg, idle_options(cfg, model, sets), say)
+    warn_if_frozen(cfg, model.backbone, say)
+    warn_of_idle_rate(cfg, state.optimizer, say)
+    warn_of_single_rate(cfg, model, say)
 
 
-def _tell_size(cfg, log: Logger) -> None:
-    """Say how much vis/ will grow: a prediction takes about as much room as its ground truth."""
-    folders = [log.folder / "vis" / "gt" / f"{number:04d}" for number in range(cfg.num_vis_images)]
-    size = sum(path.stat().st_size for folder in folders for path in folder.iterdir())
-    times = log.last_step // cfg.vis_every - log.first_step // cfg.vis_every
-    if size and times:
-        log.text(
-            f"vis/ grows by about {size / 1e6:.3g} MB every {cfg.vis_every} steps, and by"
-            f" {times * size / 1e9:.3g} GB until step {log.last_step}: for less, lower"
-            f" num_vis_images ({cfg.num_vis_images}) or raise vis_every"
-        )
+def _open_batches(
+    sets: RunData, cfg, run: Run, state: TrainState, step: int, last_step: int
+) -> data.Batches:
+    """This rank's micro-batches, from `step` on."""
+    read = sets.reader(run.log)
+    keys = sets.train.plan(cfg, *run.data_steps(last_step))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard)
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
@@ -259,16 +299,30 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     )
 
 
-def build_state(model: MoGe, cfg, log: Logger) -> TrainState:
-    """All that a checkpoint holds, at step 0."""
-    ema = optim.make_ema(model) if cfg.ema else None
-    return new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
+def _samples_to_show(sets: RunData, cfg, log: Logger) -> list[dict]:
+    """The training samples that are drawn every `vis_every` steps. Writes their ground truth."""
+    if not cfg.vis_every or not dist.is_main():
+        return []
+    samples = data.Guarded(sets.completed(sets.train.read, lambda line: None))  # said before
+    size = sets.train.size_of(range(cfg.num_vis_images), 0)
+    shown = [samples[(position, *size)] for position in range(cfg.num_vis_images)]
+    with log.drawing():
+        draw_truth(shown, log.folder / "vis" / "gt")
+        _tell_size(cfg, log)
+    return shown
 
 
-def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:
-    """Learning rate of step 0, 1, ..., of a group of parameters with a rate of its own."""
-    options = (cfg.steps, base_lr, group, True)  # expressions count from the start of their part
-    return base_lr * schedule.lr_factor(cfg.lr_scheduler, step, *options)
+def _tell_size(cfg, log: Logger) -> None:
+    """Say how much vis/ will grow: a prediction takes about as much room as its ground truth."""
+    folders = [log.folder / "vis" / "gt" / f"{number:04d}" for number in range(cfg.num_vis_images)]
+    size = sum(path.stat().st_size for folder in folders for path in folder.iterdir())
+    times = log.last_step // cfg.vis_every - log.first_step // cfg.vis_every
+    if size and times:
+        log.text(
+            f"vis/ grows by about {size / 1e6:.3g} MB every {cfg.vis_every} steps, and by"
+            f" {times * size / 1e9:.3g} GB until step {log.last_step}: for less, lower"
+            f" num_vis_images ({cfg.num_vis_images}) or raise vis_every"
+        )
 
 
 def _copy_metrics(log: Logger) -> None:
@@ -278,52 +332,12 @@ def _copy_metrics(log: Logger) -> None:
             log.window[tag.replace("loss/", "metric/", 1)] = log.window[tag]
 
 
-def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:
-    """One optimizer step. Nothing here waits for the device, but the alignments of the losses."""
-    device = next(state.model.parameters()).device
-    count = len(micro_batches)
-    table = losses_in_use(cfg)
-    loss = 0.0
-    state.optimizer.zero_grad()
-    for i, batch in enumerate(micro_batches):
-        lacking = data.to_device(preserve.left_to_teacher(batch, cfg, state), device)
-        teacher = state.teacher if lacking or not state.protected else None
-        batch = data.to_device(batch, device)
-        image = batch["image"].permute(0, 3, 1, 2).float() / 255  # (B, H, W, 3) -> (B, 3, H, W)
-        tokens, most = state.model.num_tokens_range
-        if step > cfg.low_resolution_training_steps:  # any number, the same on all ranks
-            tokens = int(data.rng(cfg.seed, step, i, 1).integers(tokens, most + 1))
-        inputs = further_inputs(state.model, batch)
-        with dist.accumulate(net, more=i < count - 1):
-            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                first = teacher(image, tokens, **inputs) if teacher else None
-                out = net(image, tokens, **inputs)
-            if "mask" in state.protected:
-                batch = with_sky_protected(out, batch)
-            with running(state.run_region):  # see training/compiling.py
-                losses = total_loss(out, batch, table)
-            if first:
-                terms = preserving_losses(out, first, cfg.preserve or [])
-                terms |= protecting_losses(out, first, batch, lacking)
-                losses |= terms | {"loss": losses["loss"] + sum(terms.values()).mean()}
-            state.scaler.scale(losses["loss"] / count).backward()
-        loss = loss + losses["loss"].detach() / count
-        state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        each = sample_losses(losses, batch, table)
-        state.log.add_batch(step, micro_batches[i], losses["loss"], each)
-
-    state.scaler.unscale_(state.optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
-    state.log.add({"train/grad_norm": grad_norm})
-    done = state.guard.done(step)
-    for group in state.optimizer.param_groups:
-        group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
-    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
-    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
-    state.scaler.update()
-    if state.ema is not None:
-        decay = optim.ema_decay(step, cfg.ema_decay, cfg.ema_warmup)
-        optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+def _draw(state: TrainState, shown: list[dict], step: int) -> None:
+    if shown:
+        folder = state.log.folder / "vis" / f"step_{step:08d}"
+        picture, points = draw_predictions(state.ema or state.model, shown, folder)
+        state.log.image(step, "train/comparison", picture)
+        state.log.points(step, "train/points", *points, [np.eye(4)])
 
 
 # ------------------------------------------------------------------------------ released names
@@ -333,8 +347,11 @@ from common.validation import warn_if_shared  # noqa: F401
 from common.zoo.lora import add_lora  # noqa: F401
 from .dataset import completed, further_keys, with_replay  # noqa: F401
 from .eval import reference_source  # noqa: F401
+from .loss import with_sky_protected  # noqa: F401
+from .loss import preserving_losses, protecting_losses  # noqa: F401
 from .training import official_configs as official, old_runs as earlier  # noqa: F401
 from .training.preserve import choose_preserved  # noqa: F401
+from .training.preserve import losses_in_use, open_teacher, preserved_heads  # noqa: F401
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):

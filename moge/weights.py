@@ -12,12 +12,12 @@ from torch import Tensor
 from common import config, dist
 from common.options import settings
 from common.resume.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
+from common.weights import fit_weights, read_named, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
 from common.zoo.origins import origins_of
-from common.zoo.pretrained import fitting, published_names
+from common.zoo.pretrained import fitting
 
 from .model import MoGe, MoGeV2, kind_and_arguments
 from .nets.dinov2 import SIZES
@@ -293,7 +293,9 @@ def encoder_section(section: dict) -> dict:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.weights import read_weights
 from common.zoo.pretrained import start_lines  # noqa: F401
+from common.zoo.pretrained import published_names
 
 
 def read_encoder(name: str | Path) -> dict[str, Tensor]:

@@ -21,10 +21,8 @@ from torch.utils.data import Subset
 
 from common import data
 from common.files.packed import address_of
-from common.log import Logger
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset
-from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
@@ -408,6 +406,8 @@ def _reference_scenes(cfg, clip_size: int) -> tuple[str, str, replay.Open]:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.log import Logger
+from common.sets.extra_keys import with_all_keys
 from common.state import begins_trained  # noqa: F401
 
 

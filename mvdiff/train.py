@@ -88,7 +88,7 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    fit_to_colours(cfg, run.saved, log.text)
+    _complete_options(cfg, run)
     roots = weights_folders(cfg, run.resumed_folder, log.text)
     frozen = _load_frozen(cfg, roots)  # the data is prepared for these networks
 
@@ -104,14 +104,10 @@ def main() -> None:
     model = build_unet(unet_config, cfg, roots, log, run.saved)
 
     # Optimizer
-    warn_of_idle(cfg, idle_options(cfg, model), log.text)
     state = build_state(model.to(device), cfg, log)
-    state.inference = _choose_settings(run, roots, sets)
-    state.config = stored_config(unet_config, cfg, frozen) | settings.for_config(state.inference)
-    if state.inference:
-        unet_config = state.config
-    if state.inference and _is_validated(sets, cfg):
-        settings.validate_as_trained(cfg, state.inference, log)
+    _warn_of_options(state, cfg)
+    pipeline_config = _store_settings(state, run, sets, roots, frozen, unet_config)
+    rate = partial(rate_at, cfg.lr_scheduler, warmup=cfg.warmup_steps, total=total_steps)
 
     # Resume
     step = run.restore(state)
@@ -119,24 +115,22 @@ def main() -> None:
     frozen.to(device).cast(state.dtype)
 
     # Loop
-    factor = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
-    warn_if_short(log, factor, last_step)
+    warn_if_short(log, rate, last_step)
     compile_regions(state, cfg, log.text)
+    model.train()
     net = dist.parallel(model, device, cfg.bf16_gradients)
-    read = sets.reader(log)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    batches = data.Batches(read, keys, step, cfg, log, state.guard)
+    batches = _open_batches(sets, cfg, run, state, step, last_step)
     run.start(state, last_step, parts_of(frozen))
     if dist.is_main():
         _keep_pipeline(log.folder / "pipeline", run)
-        start_pipeline(log.folder / "pipeline", roots, frozen, unet_config)
+        start_pipeline(log.folder / "pipeline", roots, frozen, pipeline_config)
     validation = _build_validation(sets, cfg, state, checkpoints, frozen)
     show = partial(_show, state, frozen, sets.held_out, others, pictures, cfg)
-    model.train()
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
-        train_step(net, next(batches), state, frozen, cfg, step, total_steps)
+        micro_batches = next(batches)
+        train_step(net, micro_batches, state, frozen, cfg, step, total_steps)
         step += 1
         finished = step == last_step
 
@@ -158,179 +152,8 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     if dist.is_main():
-        _write_unet(log.folder, unet_config, state.ema or model, state.inference)
+        _write_unet(log.folder, pipeline_config, state.ema or model, state.inference)
     check_outcome(state, validation)
-
-
-def parse(words: list[str]) -> config.Config:
-    """The configuration of a command line; what other trainers write for a value becomes ours."""
-    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN, _NULLABLE, ["val.batch_size"], SHARED)
-    if cfg.model.num_views is None:  # as in configs of the first version
-        cfg.model.num_views = cfg.defaults.model.num_views
-    if cfg.amp == "no":
-        cfg.amp = "off"
-    if isinstance(cfg.data.crop, bool):  # center_crop
-        cfg.data.crop = "center" if cfg.data.crop else "random"
-    if cfg.lora and cfg.trainable_modules:
-        raise ValueError("lora and trainable_modules both choose what trains: set only one")
-    for key, choices in CHOICES.items():
-        value = config.find(cfg, key)
-        if value not in choices:
-            raise ValueError(f"{key} is {value!r}, it must be one of {', '.join(choices)}")
-    return cfg
-
-
-def _load_frozen(cfg, roots: dict[str, str]) -> Frozen:
-    frozen = load_frozen(roots, cfg.prediction_type)
-    if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
-        raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
-    return frozen
-
-
-def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDataset | None]:
-    """Open all data sets, and the objects of `val.train_objects`. A new run also checks them."""
-    dataset, held_out, others = open_data(cfg, frozen)
-    if cfg.data.check and run.is_new:
-        if not cfg.debug and not cfg.data.cache:
-            run.log.text(dataset.check())
-        if held_out:
-            run.log.text(f"for validation: {held_out.check()}")
-    sets = with_held_out(training_data(dataset, cfg), held_out)
-    sets.describe(run.log)
-    sets.prepare_classes(run.class_mode(), run.log)
-    return sets, others
-
-
-def _is_validated(sets: RunData, cfg) -> bool:
-    return bool(sets.held_out and cfg.validate_every)
-
-
-def _schedule_length(run: Run, objects: int) -> int:
-    """The steps of the schedule. Sets `warmup_steps` where it is a share of them."""
-    cfg = run.cfg
-    steps = cfg.steps or cfg.epochs * run.steps_per_epoch(math.ceil(objects / run.samples_a_step))
-    if cfg.warmup_steps is None:
-        cfg.warmup_steps = steps // 20
-    return steps
-
-
-def _choose_settings(run: Run, roots: dict[str, str], sets: RunData) -> dict:
-    """How the run's weights are to be sampled. Empty if an earlier version has begun the run."""
-    cfg, saved = run.cfg, run.saved
-    is_validated = _is_validated(sets, cfg)
-    inherited = saved.about.get("inference", {}) if saved else {}
-    is_resumed = saved is not None and saved.resumes and not run.is_new
-    if is_resumed and not inherited:
-        return {}
-
-    sizes = []
-    if not is_resumed and not cfg.debug:
-        with_images = sets.held_out if cfg.data.cache and sets.held_out else sets.train
-        sizes = settings.measure_objects(with_images)
-    if saved:
-        inherited = settings.from_config(saved.config) | inherited
-    elif not cfg.from_scratch and not (is_validated and sizes):  # otherwise nothing is inherited
-        *_, inherited = read_trained(roots["unet"])
-    guidance = settings.guidance_of_run(cfg, inherited if is_resumed else {})
-    return settings.settings_of_run(cfg, inherited, is_validated, sizes, guidance)
-
-
-def _keep_pipeline(pipeline: Path, run: Run) -> None:
-    """Give a run that was set aside its pipeline/; its UNet leaves the workspace. One that no run
-    has written is copied, as this run may start from it.
-    """
-    if run.earlier and pipeline.is_dir():
-        backups.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
-        backups.copy([pipeline], run.earlier)
-    elif run.is_first and pipeline.is_dir():
-        earlier = backups.next_folder(pipeline.parent)
-        backups.copy([pipeline], earlier)
-        run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
-
-
-def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict) -> None:
-    """Complete pipeline/ with the weights that the workspace stands for: the best, or the last."""
-    path = find_weights(workspace)
-    if path.name == "best.pt":
-        fit_weights(unet, read_tensors(path)[0], origin=str(path))
-    origin = provenance.of_weights(path, folder_of)
-    write_part(workspace / "pipeline", "unet", unet_config, unet, inference, origin)
-
-
-def _show(
-    state: TrainState, frozen: Frozen, held_out, others, pictures, cfg, step: int, scores=True
-) -> None:
-    """`sample_others`, timed, if there is anything to sample."""
-    if held_out or others or pictures:
-        log = state.log
-        with log.timed("validation" if scores else "drawing"), dist.optional(log.skip_plot):
-            sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
-        state.model.train()
-
-
-def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen):
-    """What scores the objects that are held out."""
-    if not _is_validated(sets, cfg):
-        return NoValidation(cfg, state.log)
-    held_out = sets.held_out
-    device = next(state.model.parameters()).device
-    options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
-    generate = sampler(state.ema or state.model, frozen, *options)
-    measures = [
-        Measure("normal_deg", "error of the normals", "degrees"),
-        Measure("psnr_unseen", "PSNR of the other views", "dB", higher_is_better=True),
-    ]
-    rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
-    stored = settings.from_config(state.config) | state.inference
-    return Validation(
-        cfg,
-        state,
-        checkpoints,
-        measures[1:] if cfg.data.pred_type == "color" else measures,
-        own=held_out,
-        score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
-        reference=sets.reference_source(),
-        baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
-        columns=["input, samples; ground truth below"],
-        given=0,
-        height=max(320, rows * cfg.data.resolution),
-        note=settings.eval_note(cfg, stored, len(held_out)),
-    )
-
-
-def build_state(unet: UNet, cfg, log: Logger) -> TrainState:
-    """All that a checkpoint holds, at step 0."""
-    ema = optim.make_ema(unet) if cfg.ema else None
-    return new_state(cfg, unet, build_optimizer(unet, cfg, data.samples_a_step(cfg)), log, ema)
-
-
-def build_optimizer(unet: UNet, cfg, objects: int) -> torch.optim.Optimizer:
-    """AdamW; the camera embedding has a rate of its own. `base_lr` is what the schedule scales."""
-    lr = cfg.lr * objects if cfg.scale_lr else cfg.lr
-    camera = ["class_embedding.*"]
-    groups = [
-        {"params": {"exclude": camera}, "lr": lr},
-        {"params": {"include": camera}, "lr": lr * cfg.camera_lr, "name": "camera"},
-    ]
-    groups = optim.parameter_groups(unet, groups)
-    options = {"betas": cfg.betas, "eps": cfg.eps, "weight_decay": cfg.weight_decay}
-    return torch.optim.AdamW(groups, lr, **options, fused=True)
-
-
-def rate_at(schedule: str, step: int, warmup: int, total: int, default_lr: float = 1e-3) -> float:
-    """Factor on the learning rate of step 0, 1, ... Polynomial lowers `default_lr` to 1e-7."""
-    if schedule == "constant":
-        return 1.0
-    if step < warmup:
-        return step / warmup
-    progress = min(1.0, (step - warmup) / max(1, total - warmup))
-    if schedule == "linear":
-        return 1 - progress
-    if schedule == "polynomial":
-        return 1 - progress + progress * 1e-7 / default_lr
-    if schedule.startswith("cosine"):
-        return 0.5 * (1 + math.cos(math.pi * progress))
-    return 1.0
 
 
 def train_step(
@@ -380,6 +203,215 @@ def train_step(
     if state.ema is not None:
         decay = optim.ema_decay(done, cfg.ema_decay, warmup=True)
         optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+
+
+def rate_at(schedule: str, step: int, warmup: int, total: int, default_lr: float = 1e-3) -> float:
+    """Factor on the learning rate of step 0, 1, ... Polynomial lowers `default_lr` to 1e-7."""
+    if schedule == "constant":
+        return 1.0
+    if step < warmup:
+        return step / warmup
+    progress = min(1.0, (step - warmup) / max(1, total - warmup))
+    if schedule == "linear":
+        return 1 - progress
+    if schedule == "polynomial":
+        return 1 - progress + progress * 1e-7 / default_lr
+    if schedule.startswith("cosine"):
+        return 0.5 * (1 + math.cos(math.pi * progress))
+    return 1.0
+
+
+def build_optimizer(unet: UNet, cfg, objects: int) -> torch.optim.Optimizer:
+    """AdamW; the camera embedding has a rate of its own. `base_lr` is what the schedule scales."""
+    lr = cfg.lr * objects if cfg.scale_lr else cfg.lr
+    camera = ["class_embedding.*"]
+    groups = [
+        {"params": {"exclude": camera}, "lr": lr},
+        {"params": {"include": camera}, "lr": lr * cfg.camera_lr, "name": "camera"},
+    ]
+    groups = optim.parameter_groups(unet, groups)
+    options = {"betas": cfg.betas, "eps": cfg.eps, "weight_decay": cfg.weight_decay}
+    return torch.optim.AdamW(groups, lr, **options, fused=True)
+
+
+def build_state(unet: UNet, cfg, log: Logger) -> TrainState:
+    """All that a checkpoint holds, at step 0."""
+    ema = optim.make_ema(unet) if cfg.ema else None
+    return new_state(cfg, unet, build_optimizer(unet, cfg, data.samples_a_step(cfg)), log, ema)
+
+
+# ------------------------------------------------------------------------------ set-up
+
+
+def parse(words: list[str]) -> config.Config:
+    """The configuration of a command line; what other trainers write for a value becomes ours."""
+    cfg = config.parse(words, __doc__, DEFAULTS, FOREIGN, _NULLABLE, ["val.batch_size"], SHARED)
+    if cfg.model.num_views is None:  # as in configs of the first version
+        cfg.model.num_views = cfg.defaults.model.num_views
+    if cfg.amp == "no":
+        cfg.amp = "off"
+    if isinstance(cfg.data.crop, bool):  # center_crop
+        cfg.data.crop = "center" if cfg.data.crop else "random"
+    if cfg.lora and cfg.trainable_modules:
+        raise ValueError("lora and trainable_modules both choose what trains: set only one")
+    for key, choices in CHOICES.items():
+        value = config.find(cfg, key)
+        if value not in choices:
+            raise ValueError(f"{key} is {value!r}, it must be one of {', '.join(choices)}")
+    return cfg
+
+
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that the data or a resumed run decide."""
+    fit_to_colours(cfg, run.saved, run.log.text)
+
+
+def _load_frozen(cfg, roots: dict[str, str]) -> Frozen:
+    frozen = load_frozen(roots, cfg.prediction_type)
+    if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
+        raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
+    return frozen
+
+
+def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDataset | None]:
+    """Open all data sets, and the objects of `val.train_objects`. A new run also checks them."""
+    dataset, held_out, others = open_data(cfg, frozen)
+    if cfg.data.check and run.is_new:
+        if not cfg.debug and not cfg.data.cache:
+            run.log.text(dataset.check())
+        if held_out:
+            run.log.text(f"for validation: {held_out.check()}")
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
+    return sets, others
+
+
+def _is_validated(sets: RunData, cfg) -> bool:
+    return bool(sets.held_out and cfg.validate_every)
+
+
+def _schedule_length(run: Run, objects: int) -> int:
+    """The steps of the schedule. Sets `warmup_steps` where it is a share of them."""
+    cfg = run.cfg
+    steps = cfg.steps or cfg.epochs * run.steps_per_epoch(math.ceil(objects / run.samples_a_step))
+    if cfg.warmup_steps is None:
+        cfg.warmup_steps = steps // 20
+    return steps
+
+
+def _warn_of_options(state: TrainState, cfg) -> None:
+    """Warn of options that have no effect."""
+    warn_of_idle(cfg, idle_options(cfg, state.model), state.log.text)
+
+
+def _store_settings(
+    state: TrainState, run: Run, sets: RunData, roots: dict, frozen: Frozen, unet_config: dict
+) -> dict:
+    """Set what is stored with the weights, and validate with it. Returns the config of the UNet in
+    pipeline/: without the settings, if an earlier version has begun the run.
+    """
+    cfg = run.cfg
+    state.inference = _choose_settings(run, roots, sets)
+    state.config = stored_config(unet_config, cfg, frozen) | settings.for_config(state.inference)
+    if not state.inference:
+        return unet_config
+    if _is_validated(sets, cfg):
+        settings.validate_as_trained(cfg, state.inference, run.log)
+    return state.config
+
+
+def _choose_settings(run: Run, roots: dict[str, str], sets: RunData) -> dict:
+    """How the run's weights are to be sampled. Empty if an earlier version has begun the run."""
+    cfg, saved = run.cfg, run.saved
+    is_validated = _is_validated(sets, cfg)
+    inherited = saved.about.get("inference", {}) if saved else {}
+    is_resumed = saved is not None and saved.resumes and not run.is_new
+    if is_resumed and not inherited:
+        return {}
+
+    sizes = []
+    if not is_resumed and not cfg.debug:
+        with_images = sets.held_out if cfg.data.cache and sets.held_out else sets.train
+        sizes = settings.measure_objects(with_images)
+    if saved:
+        inherited = settings.from_config(saved.config) | inherited
+    elif not cfg.from_scratch and not (is_validated and sizes):  # otherwise nothing is inherited
+        *_, inherited = read_trained(roots["unet"])
+    guidance = settings.guidance_of_run(cfg, inherited if is_resumed else {})
+    return settings.settings_of_run(cfg, inherited, is_validated, sizes, guidance)
+
+
+def _open_batches(
+    sets: RunData, cfg, run: Run, state: TrainState, step: int, last_step: int
+) -> data.Batches:
+    """This rank's micro-batches, from `step` on."""
+    read = sets.reader(run.log)
+    keys = data.plan(cfg, *run.data_steps(last_step))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+
+
+def _keep_pipeline(pipeline: Path, run: Run) -> None:
+    """Give a run that was set aside its pipeline/; its UNet leaves the workspace. One that no run
+    has written is copied, as this run may start from it.
+    """
+    if run.earlier and pipeline.is_dir():
+        backups.move((pipeline / "unet").glob("*.safetensors"), run.earlier)
+        backups.copy([pipeline], run.earlier)
+    elif run.is_first and pipeline.is_dir():
+        earlier = backups.next_folder(pipeline.parent)
+        backups.copy([pipeline], earlier)
+        run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
+
+
+def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen):
+    """What scores the objects that are held out."""
+    if not _is_validated(sets, cfg):
+        return NoValidation(cfg, state.log)
+    held_out = sets.held_out
+    device = next(state.model.parameters()).device
+    options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
+    generate = sampler(state.ema or state.model, frozen, *options)
+    measures = [
+        Measure("normal_deg", "error of the normals", "degrees"),
+        Measure("psnr_unseen", "PSNR of the other views", "dB", higher_is_better=True),
+    ]
+    rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
+    stored = settings.from_config(state.config) | state.inference
+    return Validation(
+        cfg,
+        state,
+        checkpoints,
+        measures[1:] if cfg.data.pred_type == "color" else measures,
+        own=held_out,
+        score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
+        reference=sets.reference_source(),
+        baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
+        columns=["input, samples; ground truth below"],
+        given=0,
+        height=max(320, rows * cfg.data.resolution),
+        note=settings.eval_note(cfg, stored, len(held_out)),
+    )
+
+
+def _show(
+    state: TrainState, frozen: Frozen, held_out, others, pictures, cfg, step: int, scores=True
+) -> None:
+    """`sample_others`, timed, if there is anything to sample."""
+    if held_out or others or pictures:
+        log = state.log
+        with log.timed("validation" if scores else "drawing"), dist.optional(log.skip_plot):
+            sample_others(state, frozen, held_out, others, pictures, cfg, step, scores)
+        state.model.train()
+
+
+def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict) -> None:
+    """Complete pipeline/ with the weights that the workspace stands for: the best, or the last."""
+    path = find_weights(workspace)
+    if path.name == "best.pt":
+        fit_weights(unet, read_tensors(path)[0], origin=str(path))
+    origin = provenance.of_weights(path, folder_of)
+    write_part(workspace / "pipeline", "unet", unet_config, unet, inference, origin)
 
 
 # ------------------------------------------------------------------------------ released names

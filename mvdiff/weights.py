@@ -36,7 +36,7 @@ from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
 from common.zoo.origins import WIDENED, origins_of, start_lora
-from common.zoo.pretrained import fitting, start_lines
+from common.zoo.pretrained import fitting
 from common.zoo.provenance import Provenance, as_metadata
 
 from .dataset import PRED_TYPES
@@ -534,8 +534,10 @@ def write_json(path: Path, value: dict) -> None:
 # ------------------------------------------------------------------------------ released names
 
 from common.zoo.lora import add_lora  # noqa: F401
+from common.zoo.pretrained import start_lines
 from .nets.camera import DOMAINS  # noqa: F401
 from .nets.published import FIXED, RENAMED  # noqa: F401
+
 
 PUBLISHED = WEIGHT_FILES
 

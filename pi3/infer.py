@@ -41,7 +41,7 @@ from .inference.inputs import count_inputs, files_by_name, find_inputs, is_video
 from .inference.inputs import read_conditions, read_inputs, to_one_size, whole_shape
 from .inference.lenses import fit_intrinsics, known_intrinsics, with_intrinsics, with_known
 from .inference.refine import MOST_VIEWS, refine
-from .inference.results import PICTURES, scene_item, write_scene
+from .inference.results import scene_item, write_scene
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
 from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights
@@ -358,6 +358,7 @@ def _write(
 from .inference.chunks import surest  # noqa: F401
 from .inference.refine import is_wanted  # noqa: F401
 from .inference.results import overview  # noqa: F401
+from .inference.results import PICTURES
 
 
 def refuse_to_overwrite(inputs: list[Path], out: Path) -> None:

@@ -73,55 +73,42 @@ def main() -> None:
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
-    old_runs.keep_init(cfg, run.saved, log)
+    _complete_options(cfg, run)
 
     # Data
     sets = _open_run_data(cfg, run)
-    samples = sum(map(len, sets.train.readers))
+    samples = sum(map(len, sets.train.readers))  # sequences
     total_steps = cfg.steps or cfg.epochs * cfg.iters_per_epoch
 
     # Model
-    _complete_options(cfg, run)  # may download weights, so missing data is reported first
-    model = build_model(cfg)
-    cfg.preserve = preserve.outputs_to_preserve(model, sets, cfg, run.saved, log.text)
+    model = _build_model(sets, cfg, run)
     last_step = run.decide(total_steps, samples)
     _initialise(model, cfg, run)
     run.compare(model.to(device), sets.names())  # before the weights are sharded
-    teacher = preserve.make_teacher(model, cfg, run.saved, log.text)
-    sharded = shard(model, cfg)
     ready = _batch_preparer(cfg, device)
 
     # Optimizer
-    warn_of_idle(cfg, idle_options(cfg), log.text)
-    warn_if_frozen(cfg, model.encoder, log.text)
-    state = build_state(model, cfg, log)
-    state.config = stored_config(cfg)
-    published = run.first_format < 7  # such a run keeps the measure that it began with
-    state.inference = settings.of_run(cfg, run.saved, sets.held_out, published)
-    state.teacher = teacher
+    state = _build_run_state(model, sets, cfg, run)
+    _warn_of_options(state, cfg)
 
     # Resume
     step = run.restore(state)
 
     # Loop
     compile_regions(state, cfg, log.text)
-    net = model if sharded else dist.parallel(model, device, cfg.bf16_gradients)
-    read = sets.reader(log)
-    if cfg.model.network == "pi3x":
-        read = with_conditions(read, cfg)
-    keys = plan(cfg, step, last_step)
-    batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step, Parts(PARTS))
-    if run.is_new:
-        preserve.write_teacher(state, checkpoints)
-    validation = _build_validation(sets, cfg, state, checkpoints, ready, published)
     model.train()
-    optional = [*CONDITIONS, *preserve.preserved_heads(cfg)]
-    unused = UnusedHeads(model, log.text, optional, _CLIPPED.format(cfg.clip_loss))
+    is_sharded = any(map(dist.is_split, model.parameters()))
+    net = model if is_sharded else dist.parallel(model, device, cfg.bf16_gradients)
+    batches = _open_batches(sets, cfg, run, state, step, last_step)
+    run.start(state, last_step, Parts(PARTS))
+    idle_heads = preserve.protect_outputs(state, cfg, run)  # for data with missing labels
+    validation = _build_validation(sets, cfg, state, checkpoints, ready, run.first_format < 7)
+    clipped = _CLIPPED.format(cfg.clip_loss)
+    unused = UnusedHeads(model, log.text, [*CONDITIONS, *idle_heads], clipped)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
-        out = train_step(net, ready, micro_batches, state, cfg, step, total_steps, teacher)
+        out = train_step(net, ready, micro_batches, state, cfg, step, total_steps, state.teacher)
         step += 1
         finished = step == last_step
 
@@ -134,8 +121,7 @@ def main() -> None:
             checkpoints.save(step, state, interim=True)
         if due(step, cfg.vis_every) and dist.is_main():
             with log.timed("drawing"), log.drawing():
-                log.image(step, "train/image_truth_depth", draw_batch(micro_batches[-1], out))
-                log.points(step, "train/scene", *points_of(micro_batches[-1], out))
+                _draw(log, micro_batches[-1], out, step)
         if state.guard.stopping:
             break
         if due(step, cfg.validate_every) or finished:
@@ -146,93 +132,80 @@ def main() -> None:
     check_outcome(state, validation)
 
 
-def parse(words: list[str]) -> config.Config:
-    """The configuration. Official commands name a recipe, train=NAME: here it is a config file."""
-    as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
-    words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
-    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE, shared=SHARED)
-    cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
-    if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
-        cfg.checkpoint = "none"
-    if cfg.save_every is None:
-        cfg.save_every = (cfg.ckpt_interval or 1) * cfg.iters_per_epoch
-    if cfg.validate_every is None:
-        cfg.validate_every = cfg.iters_per_epoch
-    return cfg
+def train_step(
+    net,
+    ready,
+    micro_batches: list[dict],
+    state: TrainState,
+    cfg,
+    step: int,
+    total_steps: int,
+    teacher: Pi3 | None = None,
+) -> dict[str, Tensor]:
+    """One optimizer step; returns the last output, with "clipped": the share of the batches above
+    `clip_loss`. ready: see `dataset.prepare`. teacher: see training/preserve.py. The host waits for
+    the device only for the SVD of the rotations.
+    """
+    device = next(state.model.parameters()).device
+    count = len(micro_batches)
+    limit = cfg.clip_loss or math.inf
+    loss = 0.0
+    clipped = 0.0
+    state.optimizer.zero_grad()
+    for i, micro_batch in enumerate(micro_batches):
+        batch = ready(data.to_device(micro_batch, device))
+        # This is `total_loss`, unless a fine-tuning has to make up for missing labels
+        loss_of = preserve.protected(total_loss, teacher, state, cfg, batch)
+        with dist.accumulate(net, more=i < count - 1):
+            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+                out = net(batch["images"], batch.get("conditions"))
+            losses = loss_of(out, batch, cfg.loss, cfg.conf_target)
+            # A wild batch gives no gradient. What is not finite becomes NaN, which the guard finds.
+            accepted = losses["loss"].detach() <= limit
+            state.scaler.scale(losses["loss"] * accepted / count).backward()
+        loss = loss + losses["loss"].detach() / count
+        clipped = clipped + (losses["loss"].detach() > limit) / count
+        state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, micro_batch, losses["loss"])
+        state.log.add({"train/clipped": 1 - accepted.float()})
+
+    state.scaler.unscale_(state.optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
+    if dist.is_split(grad_norm):
+        grad_norm = grad_norm.full_tensor()
+    state.log.add({"train/grad_norm": grad_norm})
+    done = state.guard.done(step)
+    for group in state.optimizer.param_groups:
+        group["lr"] = rate_at(done, total_steps, group["base_lr"])
+        if cfg.cycle_momentum:
+            group["betas"] = (beta1_at(done, total_steps), cfg.betas[1])
+    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
+    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
+    state.scaler.update()
+    return out | {"clipped": clipped}
 
 
-def _open_run_data(cfg, run: Run) -> RunData:
-    """Open all data sets. A new run also checks them."""
-    dataset, held_out = open_data(cfg)
-    if cfg.data.check and run.is_new:
-        for line in agreement.check(dataset.readers):
-            run.log.text(line)
-    describe_short_sequences(dataset, cfg, run.log)
-    sets = with_held_out(training_data(dataset, cfg), held_out)
-    sets.describe(run.log)
-    sets.prepare_classes(run.class_mode(), run.log)
-    return sets
+def rate_at(step: int, total_steps: int, lr: float) -> float:
+    """Learning rate of step 0, 1, ...: a cosine from `lr` to 1e-5 of it, without a warm-up."""
+    return lr * (1e-5 + (1 - 1e-5) * (1 + math.cos(math.pi * (step + 1) / total_steps)) / 2)
 
 
-def _complete_options(cfg, run: Run) -> None:
-    """Fill in the options that the initial weights decide."""
-    if cfg.init:
-        stored = stored_arguments(cfg.init, run.saved)
-        is_stage_3 = cfg.model.train_conf or cfg.last_given("conf_freeze")
-        config.adopt(cfg.model, cfg.defaults.model, stored)
-        if cfg.model.train_conf and not is_stage_3:  # only the weights have a confidence head
-            cfg.conf_freeze = old_runs.trained_only_confidence(run.saved)
-    elif cfg.encoder_weights and not cfg.load_vggt:
-        adopt_encoder(cfg, run.saved, run.log.text)
+def beta1_at(step: int, total_steps: int) -> float:
+    """AdamW's first beta, from 0.85 to 0.95 while the learning rate falls."""
+    return 0.85 + 0.1 * (1 - math.cos(math.pi * (step + 1) / total_steps)) / 2
 
 
-def _initialise(model: Pi3, cfg, run: Run) -> None:
-    """Load the initial weights of a new run, and set which parameters train."""
-    if run.saved is None:
-        for line in initial_weights(model, cfg):
-            run.log.text(line)
-    preserve.freeze_preserved(model, cfg)
-    if cfg.lora:
-        training = run.saved.training if run.saved else {}
-        idle = frozen_layers(model, cfg.lora_layers, training, run.log.text)
-        start_lora(model, cfg, run.saved, run.log.text, idle)
-    trains_encoder = any(weight.requires_grad for weight in model.encoder.parameters())
-    if cfg.keep_features and trains_encoder and run.is_new:
-        raise ValueError("keep_features needs a frozen encoder: take it out of lora_layers")
-
-
-def _batch_preparer(cfg, device: torch.device):
-    """`dataset.prepare` as a function of a batch, with the sky's network if the run needs it."""
-    segformer = None
-    if cfg.model.train_conf and cfg.sky.ckpt:
-        segformer = load_segformer(cfg.sky.ckpt).to(device)
-    return lambda batch: prepare(batch, cfg, segformer)
-
-
-def _build_validation(
-    sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, ready, published: bool = True
-):
-    """What scores the held-out sequences. ready: see `train_step`. published: see `validate`."""
-    if not sets.held_out:
-        return NoValidation(cfg, state.log)
-    has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
-    measures = changing_first(table_measures(has_depth), state.model, has_depth)
-    if not measures:
-        state.log.text("no validation score depends on what is trained: the last weights are used")
-        return NoValidation(cfg, state.log)
-    sources = [it.user_set for it in sets.trained]
-    return Validation(
-        cfg,
-        state,
-        checkpoints,
-        measures,
-        own=sets.held_out,
-        score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources, published),
-        reference=sets.reference_source(),
-        columns=["views", "ground truth", "depth"],
-        note=settings.table_note(state.inference, cfg),
-        refinement=refinement_of(state, sets.held_out, cfg),
-    )
+def build_optimizer(model: nn.Module, cfg) -> torch.optim.Optimizer:
+    """AdamW. The encoder has a rate of its own; biases and other vectors do not decay."""
+    groups = {}
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad:
+            in_encoder, decays = name.startswith("encoder."), parameter.ndim > 1
+            group = {"params": [], "name": "encoder" if in_encoder else ""}
+            group["base_lr"] = cfg.encoder_lr if in_encoder else cfg.lr
+            group["weight_decay"] = cfg.weight_decay if decays else 0.0
+            groups.setdefault((in_encoder, decays), group)["params"].append(parameter)
+    return torch.optim.AdamW(groups.values(), lr=cfg.lr, betas=tuple(cfg.betas), fused=True)
 
 
 def build_state(model: Pi3, cfg, log: Logger) -> TrainState:
@@ -270,82 +243,141 @@ def shard(model: Pi3, cfg) -> bool:
     return True
 
 
-def build_optimizer(model: nn.Module, cfg) -> torch.optim.Optimizer:
-    """AdamW. The encoder has a rate of its own; biases and other vectors do not decay."""
-    groups = {}
-    for name, parameter in model.named_parameters():
-        if parameter.requires_grad:
-            in_encoder, decays = name.startswith("encoder."), parameter.ndim > 1
-            group = {"params": [], "name": "encoder" if in_encoder else ""}
-            group["base_lr"] = cfg.encoder_lr if in_encoder else cfg.lr
-            group["weight_decay"] = cfg.weight_decay if decays else 0.0
-            groups.setdefault((in_encoder, decays), group)["params"].append(parameter)
-    return torch.optim.AdamW(groups.values(), lr=cfg.lr, betas=tuple(cfg.betas), fused=True)
+# ------------------------------------------------------------------------------ set-up
 
 
-def rate_at(step: int, total_steps: int, lr: float) -> float:
-    """Learning rate of step 0, 1, ...: a cosine from `lr` to 1e-5 of it, without a warm-up."""
-    return lr * (1e-5 + (1 - 1e-5) * (1 + math.cos(math.pi * (step + 1) / total_steps)) / 2)
+def parse(words: list[str]) -> config.Config:
+    """The configuration. Official commands name a recipe, train=NAME: here it is a config file."""
+    as_config = lambda recipe: f"config={DEFAULTS.parent / recipe[1]}.yaml"
+    words = [re.sub(r"^train=(.*)", as_config, word) for word in words]
+    cfg = config.parse(words, __doc__, DEFAULTS, nullable=_NULLABLE, shared=SHARED)
+    cfg.workspace = cfg.workspace or f"outputs/{cfg.name}"
+    if not cfg.checkpoint or (cfg.checkpoint == "latest" and not cfg.auto_resume):
+        cfg.checkpoint = "none"
+    if cfg.save_every is None:
+        cfg.save_every = (cfg.ckpt_interval or 1) * cfg.iters_per_epoch
+    if cfg.validate_every is None:
+        cfg.validate_every = cfg.iters_per_epoch
+    return cfg
 
 
-def beta1_at(step: int, total_steps: int) -> float:
-    """AdamW's first beta, from 0.85 to 0.95 while the learning rate falls."""
-    return 0.85 + 0.1 * (1 - math.cos(math.pi * (step + 1) / total_steps)) / 2
+def _complete_options(cfg, run: Run) -> None:
+    """Fill in the options that a resumed run decides."""
+    old_runs.keep_init(cfg, run.saved, run.log)
 
 
-def train_step(
-    net,
-    ready,
-    micro_batches: list[dict],
-    state: TrainState,
-    cfg,
-    step: int,
-    total_steps: int,
-    teacher: Pi3 | None = None,
-) -> dict[str, Tensor]:
-    """One optimizer step; returns the last output, with "clipped": the share of the batches above
-    `clip_loss`. ready: see `dataset.prepare`. teacher: see training/preserve.py. The host waits for
-    the device only for the SVD of the rotations.
+def _open_run_data(cfg, run: Run) -> RunData:
+    """Open all data sets. A new run also checks them."""
+    dataset, held_out = open_data(cfg)
+    if cfg.data.check and run.is_new:
+        for line in agreement.check(dataset.readers):
+            run.log.text(line)
+    describe_short_sequences(dataset, cfg, run.log)
+    sets = with_held_out(training_data(dataset, cfg), held_out)
+    sets.describe(run.log)
+    sets.prepare_classes(run.class_mode(), run.log)
+    return sets
+
+
+def _build_model(sets: RunData, cfg, run: Run) -> Pi3:
+    """The network, with the options that the initial weights decide. These may be downloaded, so
+    the data is opened first.
     """
-    device = next(state.model.parameters()).device
-    count = len(micro_batches)
-    limit = cfg.clip_loss or math.inf
-    loss = 0.0
-    clipped = 0.0
-    state.optimizer.zero_grad()
-    for i, micro_batch in enumerate(micro_batches):
-        batch = ready(data.to_device(micro_batch, device))
-        with dist.accumulate(net, more=i < count - 1):
-            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                first = teacher(batch["images"], batch.get("conditions")) if teacher else None
-                out = net(batch["images"], batch.get("conditions"))
-            losses = total_loss(out, batch, preserve.loss_weights(cfg), cfg.conf_target)
-            if first:
-                term = cfg.loss.metric * preserve.scale_loss(out, first, batch["mask"])
-                losses |= {"preserved_scale": term, "loss": losses["loss"] + term}
-            # A wild batch gives no gradient. What is not finite becomes NaN, which the guard finds.
-            accepted = losses["loss"].detach() <= limit
-            state.scaler.scale(losses["loss"] * accepted / count).backward()
-        loss = loss + losses["loss"].detach() / count
-        clipped = clipped + (losses["loss"].detach() > limit) / count
-        state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, micro_batch, losses["loss"])
-        state.log.add({"train/clipped": 1 - accepted.float()})
+    if cfg.init:
+        stored = stored_arguments(cfg.init, run.saved)
+        is_stage_3 = cfg.model.train_conf or cfg.last_given("conf_freeze")
+        config.adopt(cfg.model, cfg.defaults.model, stored)
+        if cfg.model.train_conf and not is_stage_3:  # only the weights have a confidence head
+            cfg.conf_freeze = old_runs.trained_only_confidence(run.saved)
+    elif cfg.encoder_weights and not cfg.load_vggt:
+        adopt_encoder(cfg, run.saved, run.log.text)
+    model = build_model(cfg)
+    cfg.preserve = preserve.outputs_to_preserve(model, sets, cfg, run.saved, run.log.text)
+    return model
 
-    state.scaler.unscale_(state.optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
-    if dist.is_split(grad_norm):
-        grad_norm = grad_norm.full_tensor()
-    state.log.add({"train/grad_norm": grad_norm})
-    done = state.guard.done(step)
-    for group in state.optimizer.param_groups:
-        group["lr"] = rate_at(done, total_steps, group["base_lr"])
-        if cfg.cycle_momentum:
-            group["betas"] = (beta1_at(done, total_steps), cfg.betas[1])
-    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
-    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
-    state.scaler.update()
-    return out | {"clipped": clipped}
+
+def _initialise(model: Pi3, cfg, run: Run) -> None:
+    """Load the initial weights of a new run, and set which parameters train."""
+    if run.saved is None:
+        for line in initial_weights(model, cfg):
+            run.log.text(line)
+    preserve.freeze_preserved(model, cfg)
+    if cfg.lora:
+        training = run.saved.training if run.saved else {}
+        idle = frozen_layers(model, cfg.lora_layers, training, run.log.text)
+        start_lora(model, cfg, run.saved, run.log.text, idle)
+    trains_encoder = any(weight.requires_grad for weight in model.encoder.parameters())
+    if cfg.keep_features and trains_encoder and run.is_new:
+        raise ValueError("keep_features needs a frozen encoder: take it out of lora_layers")
+
+
+def _batch_preparer(cfg, device: torch.device):
+    """`dataset.prepare` as a function of a batch, with the sky's network if the run needs it."""
+    segformer = None
+    if cfg.model.train_conf and cfg.sky.ckpt:
+        segformer = load_segformer(cfg.sky.ckpt).to(device)
+    return lambda batch: prepare(batch, cfg, segformer)
+
+
+def _build_run_state(model: Pi3, sets: RunData, cfg, run: Run) -> TrainState:
+    """Shard the model; then `build_state`, with the teacher and what is stored with the weights."""
+    teacher = preserve.make_teacher(model, cfg, run.saved, run.log.text)
+    shard(model, cfg)
+    state = build_state(model, cfg, run.log)
+    state.config = stored_config(cfg)
+    published = run.first_format < 7  # such a run keeps the measure that it began with
+    state.inference = settings.of_run(cfg, run.saved, sets.held_out, published)
+    state.teacher = teacher
+    return state
+
+
+def _warn_of_options(state: TrainState, cfg) -> None:
+    """Warn of options that have no effect, or probably not the intended one."""
+    model, say = state.model, state.log.text
+    warn_of_idle(cfg, idle_options(cfg), say)
+    warn_if_frozen(cfg, model.encoder, say)
+
+
+def _open_batches(
+    sets: RunData, cfg, run: Run, state: TrainState, step: int, last_step: int
+) -> data.Batches:
+    """This rank's micro-batches, from `step` on."""
+    read = sets.reader(run.log)
+    if cfg.model.network == "pi3x":
+        read = with_conditions(read, cfg)
+    keys = plan(cfg, step, last_step)
+    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+
+
+def _build_validation(
+    sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, ready, published: bool = True
+):
+    """What scores the held-out sequences. ready: see `train_step`. published: see `validate`."""
+    if not sets.held_out:
+        return NoValidation(cfg, state.log)
+    has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
+    measures = changing_first(table_measures(has_depth), state.model, has_depth)
+    if not measures:
+        state.log.text("no validation score depends on what is trained: the last weights are used")
+        return NoValidation(cfg, state.log)
+    sources = [it.user_set for it in sets.trained]
+    return Validation(
+        cfg,
+        state,
+        checkpoints,
+        measures,
+        own=sets.held_out,
+        score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources, published),
+        reference=sets.reference_source(),
+        columns=["views", "ground truth", "depth"],
+        note=settings.table_note(state.inference, cfg),
+        refinement=refinement_of(state, sets.held_out, cfg),
+    )
+
+
+def _draw(log: Logger, batch: dict, out: dict, step: int) -> None:
+    log.image(step, "train/image_truth_depth", draw_batch(batch, out))
+    log.points(step, "train/scene", *points_of(batch, out))
 
 
 # ------------------------------------------------------------------------------ released names

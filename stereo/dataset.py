@@ -18,7 +18,7 @@ import numpy as np
 from common import config, data
 from common.files import storage
 from common.files.disk import tell_once
-from common.log import Logger, set_of
+from common.log import set_of
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
@@ -381,6 +381,7 @@ def reference_source() -> tuple[str, str, replay.Open]:
 
 from common import dist  # noqa: F401
 from common.files.packed import address_of  # noqa: F401
+from common.log import Logger
 from common.sets.extra_keys import with_all_keys  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from .formats import extra_keys as further  # noqa: F401

@@ -74,17 +74,18 @@ def main() -> None:
 
     # Data
     sets = _open_run_data(cfg, run)
-    samples = sum(len(source.pairs) for source in sets.train.sets)
+    samples = len(sets.train)
+    total_steps = cfg.steps
 
     # Model
     model = build_model(cfg, log, run.saved)
     _limit_disparities(sets, cfg, run)
-    last_step = run.decide(cfg.steps, samples)
+    last_step = run.decide(total_steps, samples)
 
     # Optimizer
-    warn_of_idle(cfg, idle_options(cfg, sets.train.sets), log.text)
-    warn_if_frozen(cfg, model.feature.stages, log.text)
     state = build_state(model.to(device), cfg, log)
+    _warn_of_options(state, sets, cfg)
+    rate = partial(rate_at, cfg)
 
     # Resume
     step = run.restore(state)
@@ -92,20 +93,19 @@ def main() -> None:
     last_step = min(last_step, step + (cfg.max_steps_per_run or last_step))
 
     # Loop
-    warn_if_short(log, lambda step: rate_at(cfg, step), last_step)
+    warn_if_short(log, rate, last_step)
     compile_regions(state, cfg, log.text)
-    net = dist.parallel(model, device, cfg.bf16_gradients)
-    read = sets.reader(log)
-    _check_keys(read, cfg, device)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    batches = data.Batches(read, keys, step, cfg, log, state.guard)
-    run.start(state, last_step, Parts(PARTS, partial(rate_at, cfg)))
-    validation = _build_validation(sets, cfg, state, checkpoints)
     model.train()
-    unused = UnusedHeads(model, log.text, optional=["cam.*"])  # its few ReLUs may all be off
+    net = dist.parallel(model, device, cfg.bf16_gradients)
+    batches = _open_batches(sets, cfg, run, state, step, last_step)
+    run.start(state, last_step, Parts(PARTS, rate))
+    idle_heads = ["cam.*"]  # its few ReLUs may all be off
+    validation = _build_validation(sets, cfg, state, checkpoints)
+    unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
     while step < last_step and not validation.ended:
-        train_step(net, next(batches), state, cfg, step)
+        micro_batches = next(batches)
+        train_step(net, micro_batches, state, cfg, step)
         step += 1
         finished = step == last_step
 
@@ -130,8 +130,61 @@ def main() -> None:
     check_outcome(state, validation)
 
 
+def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:
+    """One optimizer step. Nothing here waits for the device."""
+    device = next(state.model.parameters()).device
+    count = len(micro_batches)
+    loss = 0.0
+    state.optimizer.zero_grad()
+    for i, batch in enumerate(micro_batches):
+        batch = data.to_device(batch, device)
+        left = batch["left_image"].permute(0, 3, 1, 2)  # (B, H, W, 3) uint8 -> (B, 3, H, W)
+        right = batch["right_image"].permute(0, 3, 1, 2)
+        inputs = further_inputs(state.model, batch)
+        with dist.accumulate(net, more=i < count - 1):
+            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+                out = net(left, right, cfg.train_iters, **inputs)
+            losses = total_loss(out, batch, cfg.loss)
+            state.scaler.scale(losses["loss"] / count).backward()
+        loss = loss + losses["loss"].detach() / count
+        state.log.add({f"loss/{name}": value for name, value in losses.items()})
+        state.log.add_batch(step, micro_batches[i], losses["loss"])
+        state.log.add(training_metrics(out, batch))
+
+    state.scaler.unscale_(state.optimizer)
+    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
+    state.log.add({"train/grad_norm": grad_norm})
+    done = state.guard.done(step)
+    for group in state.optimizer.param_groups:
+        group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
+    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
+    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
+    state.scaler.update()
+    if state.ema is not None:
+        decay = optim.ema_decay(step, cfg.ema_decay, cfg.ema_warmup)
+        optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+
+
+def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:
+    """Learning rate of step 0, 1, ..., of a group of parameters with a rate of its own."""
+    return base_lr * schedule.lr_factor(cfg.lr_scheduler, step, cfg.steps, base_lr, group)
+
+
+def build_state(model: nn.Module, cfg, log: Logger) -> TrainState:
+    """All that a checkpoint holds, at step 0."""
+    ema = optim.make_ema(model) if cfg.ema else None
+    state = new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
+    state.inference = getattr(model, "inference_settings", {}) | {"iters": cfg.val.iters}
+    return state
+
+
+# ------------------------------------------------------------------------------ set-up
+
+
 def parse(words: list[str]) -> config.Config:
-    cfg = config.parse(words, __doc__, DEFAULTS, FREE, config.NULLABLE, _COUNTS, SHARED)
+    cfg = config.parse(
+        words, __doc__, DEFAULTS, FREE, nullable=config.NULLABLE, counts=_COUNTS, shared=SHARED
+    )
     check_losses(cfg.loss, cfg.train_iters)
     schedule.check_schedule(cfg.lr_scheduler, len(cfg.optimizer.params), cfg.steps)
     if cfg.amp == "on":
@@ -172,19 +225,28 @@ def _limit_disparities(sets: RunData, cfg, run: Run) -> None:
         run.log.text(warning)
 
 
+def _warn_of_options(state: TrainState, sets: RunData, cfg) -> None:
+    """Warn of options that have no effect, or probably not the intended one."""
+    model, say = state.model, state.log.text
+    warn_of_idle(cfg, idle_options(cfg, sets.train.sets), say)
+    warn_if_frozen(cfg, model.feature.stages, say)
+
+
+def _open_batches(
+    sets: RunData, cfg, run: Run, state: TrainState, step: int, last_step: int
+) -> data.Batches:
+    """This rank's micro-batches, from `step` on."""
+    read = sets.reader(run.log)
+    _check_keys(read, cfg, next(state.model.parameters()).device)
+    keys = data.plan(cfg, *run.data_steps(last_step))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+
+
 def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:
     """Try the losses that read more than the disparities on a sample of the data."""
     if check_losses(cfg.loss, cfg.train_iters):
         batch = data.stack([data.Guarded(read)[_UNUSED]])
         check_losses(cfg.loss, cfg.train_iters, data.to_device(batch, device))
-
-
-def _warn_of_missing_inputs(sets: RunData, state: TrainState) -> None:
-    for key in further_inputs(state.model, dict.fromkeys(sorted(sets.extra_keys()))):
-        for source in sets.held_out:
-            if key not in further_keys(source.pairs):
-                lacking = f"{source.name} has no '{key}'"
-                state.log.text(f"WARNING: {lacking}: the network is validated without that input")
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):
@@ -212,52 +274,12 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     )
 
 
-def build_state(model: nn.Module, cfg, log: Logger) -> TrainState:
-    """All that a checkpoint holds, at step 0."""
-    ema = optim.make_ema(model) if cfg.ema else None
-    state = new_state(cfg, model, optim.build_optimizer(model, cfg.optimizer), log, ema)
-    state.inference = getattr(model, "inference_settings", {}) | {"iters": cfg.val.iters}
-    return state
-
-
-def rate_at(cfg, step: int, base_lr: float = 1.0, group: int = 0) -> float:
-    """Learning rate of step 0, 1, ..., of a group of parameters with a rate of its own."""
-    return base_lr * schedule.lr_factor(cfg.lr_scheduler, step, cfg.steps, base_lr, group)
-
-
-def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:
-    """One optimizer step. Nothing here waits for the device."""
-    device = next(state.model.parameters()).device
-    count = len(micro_batches)
-    loss = 0.0
-    state.optimizer.zero_grad()
-    for i, batch in enumerate(micro_batches):
-        batch = data.to_device(batch, device)
-        left = batch["left_image"].permute(0, 3, 1, 2)  # (B, H, W, 3) uint8 -> (B, 3, H, W)
-        right = batch["right_image"].permute(0, 3, 1, 2)
-        inputs = further_inputs(state.model, batch)
-        with dist.accumulate(net, more=i < count - 1):
-            with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
-                out = net(left, right, cfg.train_iters, **inputs)
-            losses = total_loss(out, batch, cfg.loss)
-            state.scaler.scale(losses["loss"] / count).backward()
-        loss = loss + losses["loss"].detach() / count
-        state.log.add({f"loss/{name}": value for name, value in losses.items()})
-        state.log.add_batch(step, micro_batches[i], losses["loss"])
-        state.log.add(training_metrics(out, batch))
-
-    state.scaler.unscale_(state.optimizer)
-    grad_norm = nn.utils.clip_grad_norm_(net.parameters(), cfg.grad_clip or math.inf)
-    state.log.add({"train/grad_norm": grad_norm})
-    done = state.guard.done(step)
-    for group in state.optimizer.param_groups:
-        group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
-    state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
-    state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
-    state.scaler.update()
-    if state.ema is not None:
-        decay = optim.ema_decay(step, cfg.ema_decay, cfg.ema_warmup)
-        optim.update_ema(state.ema, state.model, decay, state.guard.bad)
+def _warn_of_missing_inputs(sets: RunData, state: TrainState) -> None:
+    for key in further_inputs(state.model, dict.fromkeys(sorted(sets.extra_keys()))):
+        for source in sets.held_out:
+            if key not in further_keys(source.pairs):
+                lacking = f"{source.name} has no '{key}'"
+                state.log.text(f"WARNING: {lacking}: the network is validated without that input")
 
 
 def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> None:

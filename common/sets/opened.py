@@ -29,8 +29,14 @@ from .user_checks import OverlapCheck, RepeatCheck
 from .user_set import UserSet
 
 Role = Literal["train", "replay", "val", "keep"]
-# The system and options for `python -m synth`, and how to open its scenes or another data set
-Scenes = tuple[str, str, Open]
+
+
+class Scenes(NamedTuple):
+    """Data of the kind that the initial weights were trained on."""
+
+    system: str  # with `options`, the arguments of `python -m synth`
+    options: str
+    open_set: Open  # opens those scenes, or another data set
 
 
 class Opened(NamedTuple):
@@ -72,7 +78,7 @@ class RunData:
         dataset: Any,
         read: Read,
         sets_of: Callable[[Any], list[Opened]],
-        replay_scenes: Scenes | None,
+        replay_scenes: tuple[str, str, Open] | None,
         sizes_of: Callable[[dict[str, Any]], Mapping[str, int]] = lambda sample: {},
         lead: tuple[str, ...] = (),
     ) -> None:
@@ -82,7 +88,9 @@ class RunData:
         self.train = dataset
         self._read = read
         self._sets_of = sets_of
-        self._replay_scenes = replay_scenes if self.cfg.data.replay else None
+        self._replay_scenes = None
+        if replay_scenes and self.cfg.data.replay:
+            self._replay_scenes = Scenes(*replay_scenes)
         self._sizes_of = sizes_of
         self._lead = lead
         self.opened += sets_of(dataset)
@@ -96,13 +104,13 @@ class RunData:
         self,
         held_out: Any,
         sets_of: Callable[[Any], list[Opened]],
-        reference_scenes: Scenes,
+        reference_scenes: tuple[str, str, Open],
         is_scored: bool = True,
     ) -> None:
         """Add the validation data. sets_of: those that it, or the reference, consists of."""
         self.held_out = held_out
         self._scored_sets_of = sets_of
-        self._reference_scenes = reference_scenes
+        self._reference_scenes = Scenes(*reference_scenes)
         if not held_out:
             return
         self.opened += [it._replace(role="val") for it in sets_of(held_out)]
@@ -112,16 +120,14 @@ class RunData:
 
     def _open_replay(self, folder: Path, generated: bool) -> Any:
         if self.replay is None and self._replay_scenes:
-            *_, open_set = self._replay_scenes
-            self.replay = open_set(folder, generated)
+            self.replay = self._replay_scenes.open_set(folder, generated)
             for it in self._sets_of(self.replay):
                 self.opened.append(it._replace(option="data.replay_from", role="replay"))
         return self.replay
 
     def _open_reference(self, folder: Path, generated: bool) -> Any:
         if self.reference is None:
-            *_, open_set = self._reference_scenes
-            self.reference = open_set(folder, generated)
+            self.reference = self._reference_scenes.open_set(folder, generated)
             for it in self._scored_sets_of(self.reference):
                 self.opened.append(it._replace(option="val.keep", role="keep"))
         return self.reference
@@ -220,8 +226,7 @@ class RunData:
 
     def reference_source(self) -> Scenes:
         """The `reference` of a `Validation`."""
-        system, options, _ = self._reference_scenes
-        return system, options, self._open_reference
+        return self._reference_scenes._replace(open_set=self._open_reference)
 
 
 def _classes_of(sets: Iterable[Opened]) -> list[UserSet]:

@@ -14,11 +14,24 @@ import numpy as np
 from common.config import Config
 from common.log import Logger
 from common.resume.saved import Saved
+from common.run import Run
 from common.state import TrainState
 
-from ..dataset import KubricDataset, clips_of
 
 _Read = Callable[..., dict[str, Any]]
+
+
+def choose_rule(cfg: Config, run: Run) -> None:
+    """Set `train_visibility` and the run's protected outputs. Call it before `Run.decide`."""
+    cfg.train_visibility = is_trained(cfg, run.saved, run.log)
+    run.protected(outputs_to_protect(cfg, run.saved))
+
+
+def protect_outputs(state: TrainState, cfg: Config, run: Run) -> list[str]:
+    """Apply that choice to a started run. Returns patterns for the heads that may not change."""
+    state.protected = run.protected_outputs if cfg.train_visibility is None else []
+    describe(state)
+    return ["*.vis_head."] if cfg.train_visibility is False else []
 
 
 def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
@@ -57,6 +70,8 @@ def untrained(read: _Read) -> _Read:
 
 
 # ------------------------------------------------------------------------------ released names
+
+from ..dataset import KubricDataset, clips_of
 
 _PROBED = 16  # clips in which a hidden point is looked for
 

@@ -16,18 +16,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from common import data
 from common.checkpoint import Checkpoints
 from common.config import Config
 from common.resume.saved import Saved
+from common.run import Run
 from common.sets.opened import RunData
 from common.state import TrainState
 from common.validation import write_weights
 from common.weights import fit_weights, matches, read_tensors
 
-from ..dataset import MoGeDataset, Source, training_data
-from ..loss import lacking_labels
+from ..dataset import MoGeDataset
+from ..loss import lacking_labels, preserving_losses, protecting_losses, with_sky_protected
 from ..model import MoGe
-from ..readers import unit_of
 
 _LOSSES_OF = {
     "mask": ("mask_l2_loss", "mask_bce_loss"),
@@ -43,6 +44,56 @@ _WHERE = {
     "normal": "images without dense depth",
     "metric_scale": "images without a unit",
 }
+_Tensors = dict[str, Tensor]
+_Loss = Callable[[_Tensors, dict[str, Any], dict[str, Any]], _Tensors]  # of out, batch and table
+
+
+def choose_outputs(model: MoGe, sets: RunData, cfg: Config, run: Run) -> None:
+    """Set `preserve` and the run's protected outputs. Call it before `Run.decide`."""
+    cfg.preserve = outputs_to_preserve(model, cfg, run.saved)
+    run.protected(outputs_to_protect(model, sets, cfg, run.saved, run.log.text))
+
+
+def protect_outputs(state: TrainState, cfg: Config, run: Run, step: int) -> list[str]:
+    """Apply that choice to a started run. Returns patterns for the heads that may not change."""
+    state.protected = run.protected_outputs if cfg.preserve is None else []
+    describe_preserved(cfg, state)
+    state.teacher = open_teacher(cfg, state, run.checkpoints, step, run.resumed_folder)
+    return preserved_heads(cfg, state.protected)
+
+
+def protected(
+    total_loss: _Loss,
+    state: TrainState,
+    cfg: Config,
+    micro_batch: dict[str, Any],
+    image: Tensor,
+    tokens: int,
+    inputs: dict[str, Any],
+) -> _Loss:
+    """`total_loss` with the run's rules, for one micro-batch, which is given as it is on the CPU.
+    Runs the teacher on the network's arguments if the batch needs it.
+    """
+    if not (state.protected or state.teacher or cfg.get("preserve")):
+        return total_loss
+    lacking = data.to_device(left_to_teacher(micro_batch, cfg, state), image.device)
+    teacher_out = None
+    if state.teacher and (lacking or not state.protected):
+        with torch.autocast(image.device.type, state.dtype, enabled=state.dtype is not None):
+            teacher_out = state.teacher(image, tokens, **inputs)
+
+    def loss_of(out: _Tensors, batch: dict[str, Any], table: dict[str, Any]) -> _Tensors:
+        if "mask" in state.protected:
+            batch = with_sky_protected(out, batch)
+        losses = total_loss(out, batch, _without_preserved(table, cfg))
+        if not teacher_out:
+            return losses
+        terms = preserving_losses(out, teacher_out, cfg.preserve or [])
+        terms |= protecting_losses(out, teacher_out, batch, lacking)
+        preserving: Any = sum(terms.values())
+        return losses | terms | {"loss": losses["loss"] + preserving.mean()}
+
+    return loss_of
 
 
 def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[str] | None:
@@ -138,10 +189,10 @@ def _trained_by(row: dict[str, Any]) -> set[str]:
     return {name for name, losses in _LOSSES_OF.items() if functions.intersection(losses)}
 
 
-def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
-    """`cfg.loss`, with the weight 0 for the terms of the preserved outputs."""
+def _without_preserved(table: dict[str, Any], cfg: Config) -> dict[str, dict[str, Any]]:
+    """A table of losses, with the weight 0 for the terms of the preserved outputs."""
     unused = [function for name in cfg.get("preserve") or () for function in _LOSSES_OF[name]]
-    table = {label: dict(row or {}) for label, row in cfg.loss.items()}
+    table = {label: dict(row or {}) for label, row in table.items()}
     for row in table.values():
         for name, term in row.items():
             if term.get("function") in unused:
@@ -181,7 +232,9 @@ def open_teacher(
 # ------------------------------------------------------------------------------ released names
 
 from ..dataset import open_replay  # noqa: F401
+from ..dataset import Source, training_data
 from ..model import MoGeV2  # noqa: F401
+from ..readers import unit_of
 
 
 _LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
@@ -234,3 +287,7 @@ def _shown_by(source: Source) -> Iterator[set[str]]:
                 "metric_scale": unit_of(instance, source.options["depth_unit"]),
             }
             yield {output for output, is_shown in shows.items() if is_shown}
+
+
+def losses_in_use(cfg: Config) -> dict[str, dict[str, Any]]:
+    return _without_preserved(cfg.loss, cfg)

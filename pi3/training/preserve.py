@@ -7,6 +7,7 @@ metres: so it is trained towards that of a frozen copy of the initial weights, t
 
 import copy
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,12 +15,12 @@ from torch import Tensor
 from common.checkpoint import Checkpoints
 from common.config import Config
 from common.resume.saved import Saved
+from common.run import Run
 from common.sets.opened import RunData
 from common.state import TrainState
 from common.validation import write_weights
 from common.weights import fit_weights, read_tensors
 
-from ..dataset import Mixture, training_data
 from ..loss import mean_distance
 from ..model import Pi3, Pi3X
 from ..weights import read_network
@@ -29,6 +30,37 @@ _REASONS = {
     "confidence": "nothing marks the sky (sky.ckpt)",
     "metric_scale": "no data has depth in metres",
 }
+_Tensors = dict[str, Tensor]
+_Loss = Callable[..., _Tensors]  # of out, batch, the terms' weights and further options
+
+
+def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
+    """Store the teacher of a started run. Returns patterns for the heads that may not change."""
+    if run.is_new:
+        write_teacher(state, run.checkpoints)
+    return preserved_heads(cfg)
+
+
+def protected(
+    total_loss: _Loss, teacher: Pi3 | None, state: TrainState, cfg: Config, batch: dict[str, Any]
+) -> _Loss:
+    """`total_loss` with the run's rules, for one batch. Runs the teacher on it, if there is one."""
+    if not (teacher or cfg.get("preserve")):
+        return total_loss
+    teacher_out = None
+    if teacher:
+        device = batch["images"].device
+        with torch.autocast(device.type, state.dtype, enabled=state.dtype is not None):
+            teacher_out = teacher(batch["images"], batch.get("conditions"))
+
+    def loss_of(out: _Tensors, batch: dict[str, Any], weights: Any, *options: Any) -> _Tensors:
+        losses = total_loss(out, batch, _without_preserved(weights, cfg), *options)
+        if not teacher_out:
+            return losses
+        term = weights["metric"] * scale_loss(out, teacher_out, batch["mask"])
+        return losses | {"preserved_scale": term, "loss": losses["loss"] + term}
+
+    return loss_of
 
 
 def outputs_to_preserve(
@@ -81,11 +113,11 @@ def _is_judged(output: str, sets: RunData, cfg: Config) -> bool:
     return any(it.source.has_metres() for it in sets.trained)
 
 
-def loss_weights(cfg: Config) -> dict[str, float]:
-    """`cfg.loss`, with 0 for a preserved confidence."""
+def _without_preserved(weights: dict[str, float], cfg: Config) -> dict[str, float]:
+    """The weights of the loss terms, with 0 for a preserved confidence."""
     if "confidence" in (cfg.get("preserve") or ()):
-        return cfg.loss | {"confidence": 0.0}
-    return cfg.loss
+        return weights | {"confidence": 0.0}
+    return weights
 
 
 def preserved_heads(cfg: Config) -> Sequence[str]:
@@ -136,6 +168,7 @@ def scale_loss(out: dict[str, Tensor], first: dict[str, Tensor], mask: Tensor) -
 # ------------------------------------------------------------------------------ released names
 
 from ..dataset import sources_of  # noqa: F401
+from ..dataset import Mixture, training_data
 from ..formats.user_class import UserClass  # noqa: F401
 from ..readers import Reader, open_reader  # noqa: F401
 
@@ -151,3 +184,7 @@ def keep_teacher(teacher: Pi3 | None, state: TrainState, checkpoints: Checkpoint
     state.teacher = teacher
     if checkpoints.is_new_run:
         write_teacher(state, checkpoints)
+
+
+def loss_weights(cfg: Config) -> dict[str, float]:
+    return _without_preserved(cfg.loss, cfg)
