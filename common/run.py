@@ -40,10 +40,10 @@ from .sets.user_code import source_files
 from .sets.user_set import set_run_mode
 from .state import TrainState
 from .training import launch_log, rank_check
-from .training.parameter_table import Parts, describe_parts
+from .training.parameter_table import describe_parts
 from .zoo import provenance
 from .zoo.find import find_checkpoint
-from .zoo.origins import origins_of
+from .zoo.origins import Parts, origins_of
 
 
 class Run:

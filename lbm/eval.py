@@ -38,10 +38,11 @@ from . import baselines
 from .command_line import SHARED
 from .draw import held_out_row
 from .formats import agreement, held_out
+from .inference.settings import MEMORY_SIZE
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
 from .nets.deform_attn import describe_kernel
-from .readers import MEMORY_SIZE, elements, find_files, make_sample
+from .readers import elements, find_files, make_sample
 from .weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"

@@ -168,8 +168,6 @@ FILES = {
     "robotap": "robotap_split*.pkl",
     "rgb_stacking": "*stacking*.pkl",
 }
-# Memory slots at test time
-MEMORY_SIZE = {"davis": 20, "kinetics": 36, "robotap": 60, "rgb_stacking": 20}
 SIDE = 256  # of the videos that are scored
 STRIDE = 5  # frames from one query to the next in query_mode strided
 
@@ -405,6 +403,8 @@ def load_npy(path):
 
 
 # ------------------------------------------------------------------------------ released names
+
+from .inference.settings import MEMORY_SIZE  # noqa: F401
 
 
 def load_depth(path: str | Path, depth_range: tuple[float, float]) -> np.ndarray:

@@ -30,10 +30,9 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
-from common.zoo.origins import new_parameters, start_lora, train_whole
+from common.zoo.origins import Parts, new_parameters, start_lora, train_whole
 
 from .baselines import lucas_kanade
 from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor

@@ -33,11 +33,10 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
-from common.zoo.origins import start_lora
+from common.zoo.origins import Parts, start_lora
 
 from .baselines import constant_plane
 from .command_line import SHARED, check_encoder, idle_options, warn_of_idle_rate

@@ -33,12 +33,12 @@ from .draw import to_uint8
 from .formats import agreement
 from .formats.cache import Cache, open_cache
 from .formats.user_objects import BATCH_KEYS, UserObjects, Views
+from .inference.inputs import list_pictures, read_input
+from .inference.settings import PRED_TYPES
 from .model import Frozen
 from .nets import clip
 from .nets.camera import DOMAINS, camera_angles, camera_vectors, normal_rotations, view_names
-from .readers import Renderings, list_objects, list_pictures, mesh_of, read_input
-
-PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
+from .readers import Renderings, list_objects, mesh_of
 
 
 @dataclass(eq=False)

@@ -44,13 +44,15 @@ from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .augment import compose
-from .dataset import PRED_TYPES, MultiViewDataset
+from .dataset import MultiViewDataset
 from .draw import draw_object
 from .inference import settings
+from .inference.inputs import frame_object
+from .inference.settings import PRED_TYPES
 from .inference.perceptual import Distance, load_lpips
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
-from .readers import frame_object, list_objects
+from .readers import list_objects
 from .weights import Networks, folder_of, load_model, round_weights
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"

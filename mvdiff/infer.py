@@ -35,14 +35,14 @@ from common.zoo import hub
 from common.zoo.messages import INFER_NAMES, advise
 
 from .augment import background_color
-from .dataset import PRED_TYPES
 from .eval import add_network_options, choose_settings, open_networks
 from .inference import settings
+from .inference.inputs import list_pictures, read_input
 from .inference.mesh._files import require_packages
 from .inference.results import add_mesh, grid, item_of, write_views
+from .inference.settings import PRED_TYPES
 from .model import UNet, sampler
 from .nets.camera import VIEWS, camera_angles, camera_vectors, published_angles, view_names
-from .readers import list_pictures, read_input
 from .weights import NETWORKS, QUALITY, Networks, folders_of, unet_file
 
 _NOT_IN_ORIGIN = ("pictures", "unet", "variant", "batch", "mesh")  # paths, and what changes no view

@@ -1,4 +1,4 @@
-"""Files: renderings of objects from the fixed views, and pictures of objects to start from.
+"""Files: renderings of objects from the fixed views.
 
 A folder of renderings holds for each object
 
@@ -15,33 +15,26 @@ import hashlib
 import io
 import os
 import re
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
-import torch
 from PIL import Image, ImageOps
 
 from common.files import storage
-from common.files.images import IMAGES
 from common.files.index import listed
-from common.files.photographs import list_photographs
 from common.files.storage import read_json
 from common.images import read_image
 from common.sets.user_set import UserSet, is_class
 
-from .formats.masks import read_cut_out
 from .nets import clip
 from .nets.camera import DOMAINS
 
 FILES = {"color": "rgb", "normal": "normals"}
 ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")
 RECORD = "pack.json"  # of what `prepare` wrote
-OBJECT_SIZE = 0.54  # of a rendering's side, what the longer one of its object takes on average
-SIZE_RANGE = (0.4, 0.75)  # and at least and at most
 
 
 # ------------------------------------------------------------------------------ objects
@@ -311,18 +304,6 @@ def is_lossy(path: Path) -> bool:
     return path.suffix.lower() in (".jpg", ".jpeg")
 
 
-def has_alpha(image: Image.Image) -> bool:
-    """Whether a part is transparent: many programs write an alpha of 255 everywhere."""
-    return image.convert("RGBA").getchannel("A").getextrema()[0] < 255
-
-
-def clear_veil(image: Image.Image) -> Image.Image:
-    """As RGBA, without the faint alpha, up to 5 %, that cut-out tools leave around an object."""
-    image = image.convert("RGBA")
-    image.putalpha(image.getchannel("A").point(lambda value: value if value > 12 else 0))
-    return image
-
-
 def fit_square(image: Image.Image, size: int, at: tuple[float, float] | None = None) -> Image.Image:
     """Resize the shorter side to `size`, cut a square out: the middle, or `at` (0 to 1)."""
     image = clip.resize_shorter_side(image, size, Image.Resampling.BILINEAR)
@@ -335,84 +316,10 @@ def fit_square(image: Image.Image, size: int, at: tuple[float, float] | None = N
     return image.crop((left, top, left + size, top + size))
 
 
-def frame_object(
-    image: Image.Image,
-    size: int,
-    crop_size: float = -1,
-    published: bool = False,
-    size_range: tuple[float, float] = SIZE_RANGE,
-) -> np.ndarray:
-    """A picture of an object, centred in a square: (4, size, size) float32 in [0, 1], with alpha.
+# ------------------------------------------------------------------------------ released names
 
-    crop_size: scale the object so that its longer side takes so many pixels, or below 1 this part
-    of the square, unless it is centred and takes a part in `size_range`; -1: keep the framing.
-    published: lose the last row and column of the object, as the published sampler does.
-    """
-    image = image.convert("RGBA") if published else clear_veil(image)
-    box = image.getchannel("A").getbbox()
-    if box is None:
-        raise ValueError("the image is completely transparent")
-    side = max(image.size)
-    if 0 < crop_size < 1:
-        corners = np.reshape(box, (2, 2)) / side
-        is_central = image.width == image.height and np.abs(corners.mean(0) - 0.5).max() < 0.05
-        is_framed = is_central and size_range[0] < np.ptp(corners, 0).max() < size_range[1]
-        crop_size = -1 if is_framed else round(crop_size * size)
-    if crop_size != -1:
-        if not 0 < crop_size <= size:
-            raise ValueError(f"crop_size {crop_size} must be -1, or 1 to the image size {size}")
-        left, top, right, bottom = box
-        if published:
-            right, bottom = right - 1, bottom - 1
-        scale = crop_size / max(right - left, bottom - top)
-        width = max(1, int(scale * (right - left)))
-        height = max(1, int(scale * (bottom - top)))
-        image = image.crop((left, top, right, bottom))
-        image = image.resize((width, height), Image.Resampling.BICUBIC)
-        side = size
-    canvas = Image.new("RGBA", (side, side))
-    canvas.paste(image, ((side - image.width) // 2, (side - image.height) // 2))
-    canvas = canvas.resize((size, size), Image.Resampling.BICUBIC)
-    return np.asarray(canvas, np.float32).transpose(2, 0, 1) / 255
-
-
-def read_input(
-    path: Path | np.ndarray,
-    size: int,
-    clip_size: int,
-    background: float = 1.0,
-    crop_size: float = -1,
-    assume_foreground: bool = True,
-    published: bool = False,
-    crop_inclusive: bool = False,
-    size_range: tuple[float, float] = SIZE_RANGE,
-) -> dict[str, np.ndarray]:
-    """An input picture, a file or (H, W, 4) uint8 RGBA, as "condition" and "clip" of `compose`.
-
-    assume_foreground: without alpha all of it is the object. crop_inclusive: keep the object's last
-    row and column even if `published`. For the others see `frame_object`.
-    ValueError or OSError names the file.
-    """
-    image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
-    name = "the input array" if isinstance(path, np.ndarray) else path
-    if not has_alpha(image) and not assume_foreground:
-        remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
-        raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
-    with storage.blame(name):
-        rgba = frame_object(image, size, crop_size, published and not crop_inclusive, size_range)
-    alpha = rgba[3:]
-    rgb = rgba[:3] * alpha + background * (1 - alpha)
-    if published:
-        rgb = np.floor(rgb * 255) / 255
-    pixels = np.uint8(rgb * 255 + 0.5).transpose(1, 2, 0)
-    small = torch.from_numpy(clip.square(Image.fromarray(pixels), clip_size)) / 255
-    return {"condition": np.float32(rgb * 2 - 1), "clip": clip.normalise(small).numpy()}
-
-
-def list_pictures(path: Path) -> dict[str, Path]:
-    """{name: file} of a picture, or of all in a folder. Where names are alike, endings stay."""
-    files = list_photographs(path, once=False) if path.is_dir() else [path]
-    if not files:
-        raise FileNotFoundError(f"{path}: no image in it ({', '.join(IMAGES)})")
-    stems = Counter(file.stem for file in files)
-    return {file.stem if stems[file.stem] == 1 else file.name: file for file in files}
+from common.files.images import IMAGES  # noqa: F401
+from common.files.photographs import list_photographs  # noqa: F401
+from .inference.inputs import OBJECT_SIZE, SIZE_RANGE, clear_veil, frame_object  # noqa: F401
+from .inference.inputs import has_alpha, list_pictures, read_input  # noqa: F401
+from .inference.masks import read_cut_out  # noqa: F401

@@ -16,32 +16,31 @@ import shutil
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from common import data
 from common.files.mapped import load_safetensors, read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
-from common.log import Logger
+from common.files.storage import read_json
 from common.options.settings import choose
 from common.resume.saved import Saved
-from common.training.parameter_table import Parts
 from common.weights import fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
-from common.zoo.origins import WIDENED, origins_of, start_lora
+from common.zoo.origins import WIDENED, Parts, origins_of, start_lora
 from common.zoo.pretrained import fitting
 from common.zoo.provenance import Provenance, as_metadata
 
-from .dataset import PRED_TYPES
 from .draw import to_uint8
 from .inference import settings
+from .inference.inputs import OBJECT_SIZE, read_input
+from .inference.settings import PRED_TYPES
 from .model import Frozen, UNet, sampler
 from .nets.camera import camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
@@ -49,7 +48,9 @@ from .nets.diffusion import Diffusion
 from .nets.host import eval_mode, image_array
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
 from .nets.vae import AutoencoderKL
-from .readers import OBJECT_SIZE, read_input, read_json
+
+if TYPE_CHECKING:  # `load_model` imports no training code
+    from common.log import Logger
 
 HERE = Path(__file__).parent
 SMALL = HERE / "small.safetensors"
@@ -241,7 +242,8 @@ class Networks(NamedTuple):
         sample = read_input(picture, size, frozen.image_encoder.image_size, **framing)
         angles = camera_angles(asked["condition_view"], view_names(unet.num_views))
         sample |= {"camera": camera_vectors(angles, domains), "seed": seed}
-        batch = data.to_device(data.stack([sample]), next(unet.parameters()).device)
+        device = next(unet.parameters()).device
+        batch = {key: torch.tensor(np.stack([value])).to(device) for key, value in sample.items()}
         generate = sampler(unet, frozen, asked["steps"], asked["guidance"], asked["eta"])
         with eval_mode(unet), eval_mode(frozen):
             images = generate(batch)[0]
@@ -342,7 +344,7 @@ def build_unet_config(cfg, roots: dict[str, str], frozen: Frozen) -> dict:
 
 
 def build_unet(
-    unet_config: dict, cfg, roots: dict[str, str], log: Logger, saved: Saved | None = None
+    unet_config: dict, cfg, roots: dict[str, str], log: "Logger", saved: Saved | None = None
 ) -> UNet:
     """The network of a training, with its first weights unless `saved` will replace them; what
     does not train is frozen.
@@ -542,7 +544,7 @@ from .nets.published import FIXED, RENAMED  # noqa: F401
 PUBLISHED = WEIGHT_FILES
 
 
-def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: Logger) -> None:
+def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log: "Logger") -> None:
     """Log where the weights of each main part came from, unless the run resumes from `saved`."""
     if saved and saved.resumes:
         return

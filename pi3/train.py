@@ -32,11 +32,10 @@ from common.resume.record import OptionKinds
 from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
-from common.zoo.origins import start_lora
+from common.zoo.origins import Parts, start_lora
 
 from .command_line import SHARED, idle_options
 from .dataset import describe_short_sequences, open_data, plan, prepare, training_data

@@ -32,9 +32,9 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
-from common.training.parameter_table import Parts
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
+from common.zoo.origins import Parts
 
 from .baselines import sgbm
 from .command_line import SHARED, idle_options

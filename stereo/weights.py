@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
 from common import config, dist
 from common.files.mapped import load_torch, read_metadata
-from common.log import Logger
 from common.resume.saved import Saved
 from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
 from common.zoo import hub
@@ -23,6 +23,9 @@ from common.zoo.pretrained import fitting
 
 from .model import FoundationStereo
 from .nets.shared_norm import share_batch_norms
+
+if TYPE_CHECKING:  # `load_model` imports no training code
+    from common.log import Logger
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
@@ -133,7 +136,7 @@ def load_weights(
     return fit_weights(model, weights, allow, origin, option)
 
 
-def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo:
+def build_model(cfg, log: "Logger", saved: dict | None = None) -> FoundationStereo:
     """The network of a training, with its first weights, unless it resumes from `saved`."""
     if cfg.bn not in (None, "train", "sync", "frozen"):  # in training GPUs share their statistics
         raise ValueError(f"bn is '{cfg.bn}', it must be train, frozen or null")
@@ -168,7 +171,7 @@ def build_model(cfg, log: Logger, saved: dict | None = None) -> FoundationStereo
     return model
 
 
-def _adopt_iters(cfg, inference: dict, log: Logger) -> None:
+def _adopt_iters(cfg, inference: dict, log: "Logger") -> None:
     """Validate as the initial weights were validated, unless `val.iters` is set."""
     before = cfg.val.iters
     config.adopt(cfg.val, config.read(DEFAULTS).val, {"iters": inference.get("iters", before)})

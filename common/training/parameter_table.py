@@ -1,9 +1,6 @@
 """The table that a run logs at its start: each part's size, learning rate and initial weights."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from typing import Any
 
 from torch import Tensor, nn
@@ -11,31 +8,11 @@ from torch.optim import Optimizer
 
 from ..scoring.history import aligned
 from ..weights import matches
-from ..zoo.origins import UNTRAINED, origins_of
+from ..zoo.origins import UNTRAINED, Parts, Rate, origins_of
 
-_FACTORS = "LoRA factors"
 # Where frozen, these affect no output: most exist only so that the published files load
 _UNUSED = ("*.lora_[AB]", "*.mask_token", "*.reference_rho", "stem_4", "context_zqr_convs")
 _UNUSED += ("cnet.down", "cnet.norm")
-_Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
-
-
-@dataclass(frozen=True)
-class Parts:
-    """titles: {title: patterns for the start of its parameters' names}; the first match counts, and
-    other parameters go by their top-level module. rate: for a schedule that may not peak at the
-    base rate. others: networks beside the model, by title.
-    """
-
-    titles: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    rate: _Rate | None = None
-    others: Mapping[str, nn.Module] = field(default_factory=dict)
-
-    def title_of(self, name: str) -> str:
-        for title, patterns in {_FACTORS: ["*.lora_[AB]."], **self.titles}.items():
-            if any(fnmatchcase(name, f"{pattern}*") for pattern in patterns):
-                return title
-        return name.partition(".")[0]
 
 
 def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: int) -> list[str]:
@@ -71,7 +48,7 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
     return lines
 
 
-def _peak_rate(group: dict[str, Any], rate: _Rate | None, steps: int) -> float:
+def _peak_rate(group: dict[str, Any], rate: Rate | None, steps: int) -> float:
     base = float(group.get("base_lr", group["lr"] * group.get("factor", 1)))
     if rate is None:
         return base

@@ -1,7 +1,8 @@
-"""Which of a network's parameters were loaded from where, and which are new and have to train."""
+"""A network's parts: which were loaded from where, and which are new and have to train."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from itertools import accumulate
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
@@ -14,6 +15,8 @@ NEW = "new"
 WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
 COPY = "new, a copy of another part"
 UNTRAINED = (NEW, WIDENED, COPY)
+_FACTORS = "LoRA factors"
+Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
 
 
 class _Checkpoint(Protocol):
@@ -79,3 +82,23 @@ def start_lora(
     train_whole(model, new)
     for line in warnings:
         warn(line)
+
+
+@dataclass(frozen=True)
+class Parts:
+    """How the log's table divides a network.
+
+    titles: {title: patterns for the start of its parameters' names}; the first match counts, and
+    other parameters go by their top-level module. rate: for a schedule that may not peak at the
+    base rate. others: networks beside the model, by title.
+    """
+
+    titles: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    rate: Rate | None = None
+    others: Mapping[str, nn.Module] = field(default_factory=dict)
+
+    def title_of(self, name: str) -> str:
+        for title, patterns in {_FACTORS: ["*.lora_[AB]."], **self.titles}.items():
+            if any(fnmatchcase(name, f"{pattern}*") for pattern in patterns):
+                return title
+        return name.partition(".")[0]

@@ -1,5 +1,5 @@
 import sys
 
-from .formats import masks
+from .inference import masks
 
 sys.modules[__name__] = masks

@@ -12,20 +12,22 @@ All but the last are options of infer.py. Any may be missing, as in published we
 """
 
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from common.log import Logger
 from common.runtime import system
 
-from ..dataset import PRED_TYPES, MultiViewDataset
 from ..model import UNet
-from ..nets.camera import view_names
-from ..readers import OBJECT_SIZE, SIZE_RANGE
+from ..nets.camera import DOMAINS, view_names
+from .inputs import OBJECT_SIZE, SIZE_RANGE
+
+if TYPE_CHECKING:  # `load_model` imports no training code
+    from common.log import Logger
 
 Settings = dict[str, Any]
 
+PRED_TYPES = {"joint": DOMAINS, "normal": ("normal",), "color": ("color",)}
 DEFAULTS: Settings = {
     "steps": UNet.steps,
     "guidance": UNet.guidance,
@@ -140,9 +142,9 @@ def _without_validation(cfg: Any, inherited: Settings) -> Settings:
     return settings
 
 
-def measure_objects(dataset: MultiViewDataset) -> list[float]:
+def measure_objects(dataset: Any) -> list[float]:
     """The share of the input image that the object's longer side takes, in each of the first
-    samples. Empty if they have no images, as those of a cache.
+    samples of a `MultiViewDataset`. Empty if they have no images, as those of a cache.
     """
     sizes = []
     for position in range(min(len(dataset), _MEASURED)):
@@ -153,7 +155,7 @@ def measure_objects(dataset: MultiViewDataset) -> list[float]:
     return sizes
 
 
-def validate_as_trained(cfg: Any, settings: Settings, log: Logger) -> None:
+def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
     """Keep the validation that chooses the best weights to what the run trains. An option on the
     command line is followed, with a warning.
     """

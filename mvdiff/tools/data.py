@@ -46,10 +46,11 @@ from ..augment import compose
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
 from ..formats.cache import hash_content, open_cache, possible_colors
-from ..formats.masks import FOLDERS, guess_mask, read_cut_out
 from ..formats.user_objects import UserObjects
+from ..inference.inputs import clear_veil, has_alpha, list_pictures
+from ..inference.masks import FOLDERS, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
-from ..readers import RECORD, clear_veil, has_alpha, list_objects, list_pictures
+from ..readers import RECORD, list_objects
 from ..train import parse
 from ..weights import load_frozen, weights_folders
 

@@ -84,7 +84,7 @@ def reader_of(folder, train, val=None):
     sets_of = lambda it: [Opened("data", SimpleNamespace(user_set=it), lambda: it.names, list)]
     sets = RunData(cfg)
     sets.train_on(source, read, sets_of, None)
-    sets.hold_out(val and UserSet(val), sets_of, None)
+    sets.hold_out(val and UserSet(val), sets_of, ("moge", "", None))
     log = Logger(folder)
     sets.prepare_classes("varied", log)
     return sets.reader(log)

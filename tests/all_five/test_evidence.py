@@ -20,7 +20,8 @@ from common.sets.folders import camera_of, list_pairs, read_frame
 from moge.readers import read_instance
 from moge.tools import data as moge_data
 from mvdiff.formats import masks
-from mvdiff.readers import Renderings, read_input
+from mvdiff.inference.inputs import read_input
+from mvdiff.readers import Renderings
 from mvdiff.tools import data as mvdiff_data
 from pi3 import infer as pi3_infer
 from pi3.formats.folder import RGBDFolder

@@ -295,6 +295,16 @@ def test_scripts_start_without_what_takes_seconds_to_import():
     assert not imported & {"torch._dynamo", "torch.distributed.tensor", "triton", "sympy"}
 
 
+@pytest.mark.parametrize("name", FOLDERS)
+def test_load_model_imports_no_training_or_data_set_code(name):
+    code = f"import sys; from {name}.weights import load_model; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
+    own = {module.split(".")[1] for module in loaded if module.startswith(("common.", f"{name}."))}
+    training = {"train", "training", "run", "state", "checkpoint", "log", "validation", "scoring"}
+    assert "weights" in own
+    assert not own & {*training, "data", "sets", "dataset", "readers", "formats", "augment"}
+
+
 def test_a_configuration_is_read_without_torch():
     code = "import sys, common.config; print({'torch', 'numpy', 'fsspec'} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=ROOT) == b"set()\n"

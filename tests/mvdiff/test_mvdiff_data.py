@@ -24,9 +24,10 @@ from mvdiff.draw import draw_object, to_uint8
 from mvdiff.eval import evaluate
 from mvdiff.formats import agreement
 from mvdiff.formats.cache import Cache, cache_settings, hash_content
+from mvdiff.inference.inputs import frame_object, read_input
 from mvdiff.model import sampler
 from mvdiff.nets.camera import VIEWS, camera_angles, normal_rotations, view_names
-from mvdiff.readers import fit_square, frame_object, list_objects, open_picture, read_input
+from mvdiff.readers import fit_square, list_objects, open_picture
 from mvdiff.tools import data as tools
 from mvdiff.tools.data import check, prepare
 from mvdiff.weights import load_frozen, load_model

@@ -13,12 +13,12 @@ from runs import ROOT, run, script
 
 from common.files import storage
 from mvdiff import infer
+from mvdiff.inference.inputs import read_input
 from mvdiff.inference.mesh import _fit, reconstruct
 from mvdiff.inference.mesh._files import write_mesh
 from mvdiff.inference.mesh._score import score
 from mvdiff.inference.mesh._views import read_views
 from mvdiff.nets.camera import AZIMUTHS, VIEWS
-from mvdiff.readers import read_input
 
 TOOL = "mvdiff/tools/mesh.py"
 # A slab that is turned by 22.5 degrees, midway between two cameras, and off-centre
