@@ -40,7 +40,7 @@ _PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
 _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
 _TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
 _WHERE = {
-    "mask": "images without sky, which only close its holes",
+    "mask": "images without sky, except where it misses pixels that have depth",
     "normal": "images without dense depth",
     "metric_scale": "images without a unit",
 }
