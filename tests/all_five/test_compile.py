@@ -13,7 +13,9 @@ from bench.recipes import configured_step, read_config
 def test_without_a_compiler_the_run_says_why_and_trains_eagerly(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     short = {"max_steps": 2, "workers": 0}
-    run(*SYSTEMS[name].words(data, tmp_path / "eager", short))
+    # stereo prepares its regions in another layout, which some processors round differently
+    same_layout = {"compile": "true"} if name == "stereo" else {}
+    run(*SYSTEMS[name].words(data, tmp_path / "eager", short, same_layout), TORCHDYNAMO_DISABLE="1")
     words = SYSTEMS[name].words(data, tmp_path / "asked", short, {"compile": "true"})
     empty = {"PATH": str(tmp_path / "none"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
     output = run(*words, timeout=800, **empty)
@@ -35,7 +37,7 @@ def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_facto
 
     monkeypatch.setattr(torch, "compile", record)
     monkeypatch.setattr("moge.training.compiling._compiled", record)  # without its cache
-    monkeypatch.setattr(f"{name}.compiling.report_failures", print)  # it has a global effect
+    monkeypatch.setattr(f"{name}.training.compiling.report_failures", print)  # a global effect
     options = {"max_steps": 1, "workers": 0, "compile": "true"}
     options |= {"data.area_range": "[2000,2000]"} if name == "moge" else {}
     words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
