@@ -6,8 +6,7 @@ PY = .venv/bin/python
 
 .PHONY: demo smoke constraints test-versions test test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
 
-# glibc keeps freed memory instead of asking for it anew: 39.6 instead of 42.4 s of CPU for two files of tests.
-# Python keeps what it compiled, even where the environment forbids it: the second run starts in 9 instead of 16 s.
+# For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
 PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal
 
@@ -17,21 +16,26 @@ SMOKE = -m "not slow" $(shell cat tests/smoke.txt)
 CONSTRAINTS ?= constraints.txt
 IS_COVERED = $(PY) -c "import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))"
 
+TORCH_VERSION = $(PY) -c "import importlib.metadata as m; print(m.version('torch'))" 2> /dev/null
+
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install
 	@test -x $(PY) || $(PYTHON) -m venv .venv
 	@if cat $^ | cmp -s - $@; then true; else echo "installing $(lastword $(1)) into .venv, which may take minutes"; \
+	before=$$($(TORCH_VERSION)); \
 	if $(IS_COVERED); then pins="$(addprefix -c ,$(CONSTRAINTS))"; \
 	else pins=; echo "constraints.txt covers Python 3.10 to 3.14, not $$($(PY) -V): installing without it"; fi; \
 	if command -v uv > /dev/null; then uv pip install -q --python $(PY) $(1) $$pins; \
-	else $(PY) -m pip install -q --disable-pip-version-check $(1) $$pins; fi; fi
+	else $(PY) -m pip install -q --disable-pip-version-check $(1) $$pins; fi || exit; \
+	after=$$($(TORCH_VERSION)); \
+	test "$${before:-$$after}" = "$$after" || echo "replaced PyTorch $$before in .venv by $$after: see docs/installation.md"; fi
 	@cat $^ > $@
 endef
 
 .venv/ready: $(wildcard requirements*.txt) $(CONSTRAINTS)
 	$(call install,-r requirements-dev.txt)
 
-# The demo does not need the 64 packages of the tests and exports
+# The demo does not need the packages of the tests and exports
 .venv/demo: requirements.txt $(CONSTRAINTS)
 	$(call install,-r requirements.txt)
 
@@ -122,8 +126,8 @@ bench: .venv/ready
 	$(PY) bench/bench.py
 	$(PY) bench/checkpoint.py
 
-# For the day a GPU is at hand: tests, timings and short trainings; goes on where it was interrupted.
-# Such a machine may have PyTorch in its own Python, and no way to install anything: then that runs.
+# Tests, timings and short trainings on a real GPU; resumes after an interruption.
+# A GPU machine may have no way to install packages, so its own PyTorch is used unless .venv is ready.
 gpu:
 	if test ! -e .venv/ready && $(PYTHON) -c "import torch" 2> /dev/null; then $(PYTHON) bench/gpu.py; \
 	else $(MAKE) .venv/ready && $(PY) bench/gpu.py; fi
