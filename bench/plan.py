@@ -285,10 +285,10 @@ def limit(way: dict) -> str:
     fast, slow = way["host_s"]
     if slow <= way["kernels_s"]:
         return "the GPU"
-    host = f"the host ({between(way['host_s'])} s)"
+    host = f"the CPU ({between(way['host_s'])} s)"
     if fast >= way["kernels_s"]:
         return host
-    return f"{host}, above {1e6 * way['kernels_s'] / way['launches']:.0f} us per launch"
+    return f"{host} if a launch takes over {1e6 * way['kernels_s'] / way['launches']:.0f} us"
 
 
 def between(values: list[float]) -> str:
@@ -309,14 +309,10 @@ PLANS = Path(__file__).with_name("plans.json")  # {recipe: its plan on H100}
 PAGE = ROOT / "docs" / "planning.md"
 BEGIN = "<!-- written by: python bench/plan.py --table -->"
 END = "<!-- end -->"
-HEAD = """\
-| recipe | batch per GPU | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours |
-|---|---|---|---|---|---|---|---|
-"""
-SPEED_HEAD = """\
-| recipe | launches | with `compile` | waits | kernels, s | bottleneck | `checkpointing=false` |
-|---|---|---|---|---|---|---|
-"""
+HEAD = (
+    "| recipe | batch per GPU | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours"
+    " | `checkpointing=false` |\n|---|---|---|---|---|---|---|---|---|\n"
+)
 
 
 def write_plans(names: list[str]) -> None:
@@ -325,23 +321,11 @@ def write_plans(names: list[str]) -> None:
         recipe = RECIPES[name]
         words = [*recipe_words(name), *recipe.paper]
         result = plan(recipe.system, words, "h100", recipe.gpus)
-        result["with_compile"] = _count_compiled(recipe.system, words, recipe.gpus)
         result["estimate"] = _estimate(name)
         plans = read_plans() | {name: result}  # another process may count other recipes
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
     PAGE.write_text(document(read_plans()), encoding="utf-8")
-
-
-def _count_compiled(system: str, words: list[str], gpus: int) -> dict[str, float]:
-    """The step of a command line with compile=true added, on an H100."""
-    words = [*words, "compile=true"]
-    cfg = read_config(system, words, gpus)
-    size = cfg.data.frames if system == "lbm" else cfg.batch_size
-    checkpointing = cfg.checkpointing not in (False, "off")
-    counted = count(system, words, gpus, checkpointing, size, compiled=True)
-    launches = round(counted["launches"])
-    return {"launches": launches, "graphs": counted["graphs"], "kernels_s": counted["h100"]}
 
 
 def _estimate(name: str) -> dict[str, float]:
@@ -369,13 +353,7 @@ def document(plans: dict[str, dict]) -> str:
         cells += [between(ways[way]["memory_gb"]) for way in ("false", "true")]
         cells += [between(ways["true"]["largest_batch"][size]) for size in ("24", "40", "80")]
         cells += [between(ways[result["configured"]]["gpu_hours"])]
-        table += f"| {' | '.join(cells)} |\n"
-    table += f"\n{SPEED_HEAD}"
-    for name, result in plans.items():
-        way = result["checkpointing"][result["configured"]]
-        cells = [name, f"{way['launches']:,}", f"{result['with_compile']['launches']:,}"]
-        cells += [str(way["waits"]), f"{way['kernels_s']:.2f}"]
-        table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
+        table += f"| {' | '.join([*cells, without_checkpointing(result)])} |\n"
     table += f"\n| kernels, s | {' | '.join(plans)} |\n|---|{'---|' * len(plans)}\n"
     for title, key in (("lower bound", "least_s"), ("estimate", "kernels_s")):
         cells = [f"{result['estimate'][key]:.2f}" for result in plans.values()]
@@ -386,7 +364,7 @@ def document(plans: dict[str, dict]) -> str:
 def without_checkpointing(result: dict) -> str:
     """What checkpointing=false gains, and the smallest card that it surely fits."""
     if result["configured"] == "false":
-        return "is the default"
+        return f"the default; {gain(result):.2f} times as fast"
     if gain(result) < 1.01:
         return "gains nothing"
     need = result["checkpointing"]["false"]["memory_gb"][1] + CONTEXT

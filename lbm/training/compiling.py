@@ -1,4 +1,6 @@
-"""The region that `compile` compiles: the transformer, which runs once for each frame."""
+"""The region that `compile` compiles: the transformer, which runs once for each frame. One graph
+serves all frames. The backbone and the losses stay eager.
+"""
 
 from collections.abc import Callable
 from typing import cast

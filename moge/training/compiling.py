@@ -1,5 +1,6 @@
 """The regions that `compile=true` compiles: the encoder's blocks, and the functions of the losses
 and alignments that are marked with `@region`. Sizes change with every step, so all are dynamic.
+The regions end where the host waits for the device. The decoder and random sampling stay eager.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The region that `compile=true` compiles: the UNet."""
+"""The region that `compile=true` compiles: the UNet. The frozen encoders stay eager."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,7 @@
-"""The regions that `compile=true` compiles: the transformer blocks."""
+"""The regions that `compile=true` compiles: the transformer blocks.
+
+The heads and the losses stay eager.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -2,7 +2,8 @@
 
 An iteration is two graphs, with the gathers from the cost volumes between them. These stay eager:
 their backward pass adds to one gradient in place, which a graph would copy in every iteration.
-Validation and drawing run eagerly.
+The graphs serve any image size. The features, the cost volume, the hourglass, validation and
+drawing run eagerly.
 """
 
 from collections.abc import Callable

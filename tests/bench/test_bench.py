@@ -236,9 +236,9 @@ def test_plan(monkeypatch):
     # Small batches are bound by the host, whose time does not grow with them
     small = plan.plan("pi3", [*words, "batch_size=4"], "h100", 1)["checkpointing"]["false"]
     assert small["kernels_s"] == pytest.approx(0.04) and small["step_s"][0] == pytest.approx(0.05)
-    assert plan.limit(small) == "the host (0.05 to 0.2 s)"
+    assert plan.limit(small) == "the CPU (0.05 to 0.2 s)"
     borderline = {"host_s": [0.1, 0.4], "kernels_s": 0.2, "launches": 20000}
-    assert plan.limit(borderline).endswith("(0.1 to 0.4 s), above 10 us per launch")
+    assert plan.limit(borderline).endswith("(0.1 to 0.4 s) if a launch takes over 10 us")
 
 
 def test_a_plan_with_compile_counts_the_generated_code(monkeypatch):
