@@ -13,6 +13,11 @@
 #
 #   sbatch --nodes=4 job.sh lbm/train.py --config lbm/configs/default.yaml
 #   sbatch --array=0-2 job.sh lbm/train.py seed=%a workspace=workspace/seed_%a
+#
+# For another scheduler: torchrun reports a SIGTERM to itself as a failure, with a traceback,
+# although all ranks have saved and exited with 0. If the exit code matters, signal the ranks.
+# SIGUSR1 kills torchrun; its workers notice within 5 seconds, save and exit. From PyTorch 2.14,
+# `torchrun --signals-to-handle SIGTERM,SIGINT,SIGHUP,SIGQUIT,SIGUSR1` passes it on instead.
 
 export MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 export MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))

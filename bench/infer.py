@@ -6,6 +6,14 @@ python bench/infer.py lbm stereo --checkout ../earlier_version
 The network is replaced by stored results and a pause of 20 ms, about what a GPU takes. What remains
 is I/O and plotting, on all cores. The time is that of a whole command with the included
 `small` model, less that of the same command with a few items, which leaves out its start.
+
+Frames, images or pairs per second, measured on two cores of an AMD EPYC:
+
+    lbm                 39     slower with refinement or --backward, which plot in a second pass
+    lbm --no_video      46
+    moge, video         27
+    moge, images        1.8
+    stereo --scale 1    4.2
 """
 
 import argparse

@@ -10,6 +10,22 @@ start.pt                 the weights that a run began with, if they were trained
 
 The weights are written after the other parts, and latest.pt after them, so that neither ever stands
 for half a save. PyTorch's files have checksums, which are compared before a file is used.
+
+A checkpoint's "format" is a number. Each format adds to the one before:
+
+2  `param_names` in each group of the optimizer state, as in PyTorch
+3  the run's `record`, beside the optimizer state; for older checkpoints, resume/record.py builds it
+   from the run's folder
+4  `replaced` and `changed_at` in that record
+5  `inference` beside the weights: the settings that they are run with. Without it, the scripts use
+   their defaults
+6  in the record, `class_mode`: how the run reads a user's data set class, by default as 0.10 did;
+   `stores_settings`: false for a run that began before format 5; `protected`: the outputs with a
+   rule for missing labels. Beside the weights, `trained_whole`: new tensors that train in a frozen
+   network
+7  in the record, `first_format`: the format in which the run began, 6 for all earlier ones;
+   `init_section`: its section of own.yaml. Beside the weights, `provenance`: the weights that the
+   run started from, and their licences
 """
 
 import errno

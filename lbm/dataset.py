@@ -118,7 +118,15 @@ class KubricDataset(EpochDataset):
         return as_tensors(sample, channels_first=("video",))
 
     def read(self, position: int, attempt: int = 0) -> dict[str, np.ndarray]:
-        """The sample of a position; with attempt > 0 another in place of the one that failed."""
+        """The sample of a position in the run, as in `read(0)`; with attempt > 0 another in place
+        of the one that failed.
+
+        video             (T, H, W, 3) uint8
+        tracks            (T, N, 2), pixels
+        visible, known    (T, N)
+        queries           (N, 3): frame, x, y
+        valid             (N,), false for padding
+        """
         return self.sample(*self._choose(position, attempt))
 
     def path_of(self, position: int, attempt: int = 0) -> str:

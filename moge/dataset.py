@@ -220,7 +220,17 @@ class MoGeDataset(EpochDataset):
                 yield [(position, *size) for position in positions]
 
     def read(self, key: tuple[int, int, int], attempt: int = 0) -> dict:
-        """The sample of a key; other attempts take others. With `data.samples` so many repeat."""
+        """The sample of a key (position in the run, width, height), as in `read((0, 112, 84))`;
+        other attempts take others. With `data.samples` so many repeat.
+
+        image                             (H, W, 3) uint8
+        depth                             (H, W)
+        depth_mask_fin, depth_mask_inf    (H, W): known depth, infinite depth
+        normal                            (H, W, 3), NaN where unknown
+        intrinsics                        (3, 3), normalised
+        is_metric                         whether the depth is in metres
+        label_type                        the row in the table of losses
+        """
         if not self.samples:
             return self.draw(key, attempt)
         position, width, height = key

@@ -89,7 +89,17 @@ class MultiViewDataset(EpochDataset):
         return len(self.names)
 
     def read(self, position: int, attempt: int = 0) -> dict:
-        """The sample of a position; attempt > 0: of another object, as the first one failed."""
+        """The sample of a position in the run, as in `read(0)`, with D domains and V views;
+        attempt > 0: of another object, as the first one failed.
+
+        rgba          (D, V, R, R, 4) uint8
+        condition     (R, R, 4) uint8, the input image
+        clip          (3, 224, 224) uint8, the same for the image encoder
+        background    (3,)
+        camera        (D, V, 10)
+        is_normal     (D,)
+        rotation      (V, 3, 3)
+        """
         return self.load(*self._choose(position, attempt))
 
     def _choose(self, position: int, attempt: int) -> tuple[str, np.random.Generator]:

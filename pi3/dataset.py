@@ -113,8 +113,15 @@ class Mixture(EpochDataset):
         return {name: value[0] for name, value in batch.items() if name != "conditions"}
 
     def read(self, key: tuple[int, int, int, int], attempt: int = 0) -> dict:
-        """The sample of a key; with attempt > 0 another one of the same data set. So is one with a
-        view that shows no depth replaced, which is no fault of a file.
+        """The sample of a key (position in the run, views, width, height), as in
+        `read((0, 2, 112, 84))`; with attempt > 0 another one of the same data set. One with a view
+        that shows no depth is replaced too, which is no fault of a file.
+
+        images                    (N, H, W, 3) uint8
+        depth                     (N, H, W), 0 where unknown
+        intrinsics                (N, 3, 3), pixels
+        poses                     (N, 4, 4), camera to world
+        has_normals, has_depth    which losses apply
         """
         return _with_depth(lambda skipped: self._draw(key, attempt + skipped))
 

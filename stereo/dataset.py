@@ -206,8 +206,14 @@ class StereoDataset(EpochDataset):
         return max(64, height), max(64, width)
 
     def read(self, position: int, attempt: int = 0) -> dict:
-        """The sample of a position; with attempt > 0 another in place of the one that failed. A
-        pair with hardly any ground truth is replaced here, as that is no fault of a file.
+        """The sample of a position in the run, as in `read(0)`; with attempt > 0 another in place
+        of the one that failed. A pair with hardly any ground truth is replaced here, as that is no
+        fault of a file.
+
+        left_image, right_image    (H, W, 3) uint8
+        disparity                  (H, W), pixels
+        disparity_mask             (H, W)
+        label                      the row in the table of losses
         """
         for skipped in range(_TRIES - 1):
             try:

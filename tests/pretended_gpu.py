@@ -13,8 +13,25 @@ There is one card, which several ranks share. Python processes that the script s
 The process loads the CUDA runtime of bench/imagined/, whose device memory is the host's, and
 pretended/cpu_kernels.py replaces each of PyTorch's CUDA kernels by the CPU's. All above the kernels
 is PyTorch's own code for a GPU: autocast, GradScaler, generators, `map_location`, pinned memory,
-inference mode. docs/contributing.md lists what it cannot show. It needs Linux, `cc` and a CUDA
-build of torch.
+inference mode. It needs Linux, `cc` and a CUDA build of torch.
+
+Not simulated, and what happens instead:
+- CUDA's kernels and cuDNN, with their rounding, limits of size and dtype, and order of sums: the
+  CPU's kernels run, and 16-bit products are summed in float32.
+- Flash and memory-efficient attention: PyTorch's unfused attention runs.
+- Inductor's kernels: torch.compile stops after Dynamo and AOTAutograd. bench/generated.py generates
+  the kernels and compiles them for sm_90, without running them.
+- lbm's compiled Triton kernel: it fails to load, so lbm falls back to plain PyTorch; with
+  TRITON_INTERPRET=1 it is interpreted. Another test compiles it for an A100 and an H100.
+- CUDA graphs: a capture records the operators with their tensors and refuses waits; a replay runs
+  them again on the same memory.
+- mmcv's kernel: a stand-in checks the arguments.
+- NCCL, and any device but cuda:0: ranks share the one card and communicate by gloo.
+- Races between streams, or with non_blocking copies: everything is finished when a call returns.
+- Speed, waits and running out of memory: bench/imagined_gpu.py counts kernels, waits and bytes, and
+  bench/launches.py notes their grids and checks CUDA's limits of size.
+- Selecting NCCL, expandable_segments, the switches of cuDNN and TF32, and onnxruntime's GPU
+  provider: this code runs, but has no effect.
 """
 
 import os

@@ -5,6 +5,24 @@ records are in FOLDER/.written, one for each item, so that several processes can
 New files are staged there too, and replace the item's earlier ones once all are complete; only a
 first conversion is written in place, so that an interruption keeps what is done.
 A single output file: any but an input or a checkpoint, once the new one is complete.
+
+When a command runs again, the earlier results of an input
+- stay if the input fails, an option is wrong, or the command is interrupted or killed;
+- stay if a frame or pair that they include can no longer be read: repair it, or add --overwrite to
+  accept a result without it;
+- stay beside the new files if only the format differs, as with --format png, or without --csv,
+  --glb or --mesh;
+- are replaced if the input, the weights or an option that affects the result has changed. Files
+  that are not written again are stale: they are removed, and listed in the output.
+
+Inputs and weights count as changed if their name, folder, size or modification time differs. Inputs
+may be read-only, and all files follow the umask. The disk needs room for both versions of one item:
+an image, a sequence, or the whole set for stereo's `convert`, mvdiff's `prepare` and collage.py.
+
+Two cases of moge: without room for a video's old and new depth maps, it removes the old ones once
+the first new one is in depth_unfinished/. An image and a video of the same name (a Live Photo) may
+share a folder: fov.json belongs to the one that ran last, and the other's is kept as fov_image.json
+or fov_video.json.
 """
 
 import errno

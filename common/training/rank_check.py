@@ -1,5 +1,10 @@
 """Checks that all ranks run the same experiment: code, options, data and initial weights.
 
+Only command-line and config values are compared, so a program may derive others from the rank.
+Paths and the options in `_MAY_DIFFER` may differ. Of the data, the names and the order of the
+samples are compared, not their content. Initial weights may differ by rounding, and entirely with
+per-rank seeds.
+
 The ranks exchange one digest of their notes. Only if those differ do they exchange the notes, to
 find the cause. All ranks call these functions alike, and all raise the same ValueError.
 """

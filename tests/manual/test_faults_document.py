@@ -1,4 +1,4 @@
-"""docs/troubleshooting.md: each fault that it lists has tests."""
+"""docs/troubleshooting.md: each fault that it lists has tests, and so have some further ones."""
 
 import re
 
@@ -21,32 +21,9 @@ TESTS = {  # by the fault's name on the page
         "test_faults_passing.py::test_failed_writes_are_repeated_unless_replaced",
         "test_faults_passing.py::test_the_last_save_waits_for_room",
     ],
-    "the disk is full while logging": [
-        "test_faults.py::test_a_briefly_full_disk_leaves_no_trace",
-        "test_common_log.py::test_full_disk_ends_the_log_not_the_run",
-    ],
     "SIGTERM or SIGUSR1 to any process": [
         "test_faults.py::test_stop_signals_and_resumes_leave_no_trace",
         "test_faults.py::test_stop_signal_to_the_launcher_or_all",
-    ],
-    "the terminal closes (SIGHUP)": [
-        "test_faults_passing.py::test_a_hang_up_is_a_stop_signal_except_under_nohup",
-        "test_faults_passing.py::test_four_ranks_outlast_a_full_disk_missing_data_and_a_hang_up",
-    ],
-    "a signal or a crash during a validation": [
-        "test_clusters.py::test_a_run_that_is_killed_in_a_validation_loses_no_step",
-        "test_clusters.py::test_checkpoints_before_validations_displace_no_others",
-    ],
-    "a rank dies under `torchrun --max-restarts 1`": [
-        "test_faults.py::test_dead_rank_is_restarted_by_torchrun",
-        "test_common_dist.py::test_restart_after_a_dead_rank_starts_clean",
-    ],
-    "a process ends without a restart": [
-        "test_common_dist.py::test_a_dead_rank_ends_the_other_with_a_message",
-        "test_common_dist.py::test_all_ranks_name_what_has_failed_on_the_first",
-    ],
-    "a download is interrupted": [
-        "test_hub.py::test_a_download_that_breaks_off_is_one_line_and_falls_back"
     ],
     "a rank hangs": [
         "test_faults.py::test_hanging_rank_ends_the_run_by_name",
@@ -55,9 +32,6 @@ TESTS = {  # by the fault's name on the page
     "NaN or Inf in the loss or gradient of one rank": [
         "test_faults.py::test_bad_steps_are_skipped_on_all_ranks_together",
         "test_devices.py::test_a_step_makes_its_tensors_where_its_inputs_are",
-    ],
-    "overflow of fp16 gradients": [
-        "test_faults.py::test_bad_steps_are_skipped_on_all_ranks_together"
     ],
     "damaged, missing or empty samples": [
         "test_faults.py::test_broken_samples_are_replaced_counted_and_limited",
@@ -74,39 +48,9 @@ TESTS = {  # by the fault's name on the page
     "the training data does not come back": [
         "test_faults.py::test_a_rank_without_data_has_all_save_first"
     ],
-    "`TMPDIR` is too long for a socket, or is cleaned": [
-        "test_faults_passing.py::test_workers_run_with_a_long_tmpdir",
-        "test_faults_passing.py::test_workers_are_restarted_after_tmpdir_is_cleaned",
-    ],
-    "the weights on the GPUs drift apart": [
-        "test_faults.py::test_drifting_ranks_are_found_and_nothing_is_saved",
-        "test_common_dist.py::test_checksum_sees_any_bit_and_the_order",
-    ],
-    "another number of processes": [
-        "test_faults.py::test_world_size_may_change",
-        "test_common_data.py::test_a_step_has_the_same_positions_for_any_world_size",
-    ],
-    "`/dev/shm` is full": ["test_clusters.py::test_batches_arrive_although_dev_shm_is_full"],
-    "a file system without `fsync` or `mmap`": [
-        "test_clusters.py::test_checkpoints_are_saved_without_fsync",
-        "test_clusters.py::test_files_are_read_where_they_cannot_be_mapped",
-    ],
     "a loader worker is killed": [
         "test_faults.py::test_killed_loader_worker",
         "test_common_data.py::test_killed_worker_ends_with_a_clear_message",
-    ],
-    "options change on resume": [
-        "test_faults.py::test_changed_config_is_told_honoured_or_refused",
-        "test_common_log.py::test_changed_config_is_printed_on_resume",
-    ],
-    "weights that do not fit": [
-        "test_faults.py::test_partial_weights_for_a_start_are_refused_by_name",
-        "test_common_checkpoint.py::test_weights_that_do_not_fit_are_reported_whole",
-        "test_mvdiff_model.py::test_weights_that_do_not_fit_are_named",
-    ],
-    "two runs in one workspace": [
-        "test_faults.py::test_stop_signal_to_the_launcher_or_all",
-        "test_common_log.py::test_second_run_in_a_folder_is_refused_until_the_first_is_dead",
     ],
     "malicious files": [
         "test_faults_fuzz.py::test_damaged_files_are_refused_by_name_and_do_no_harm",
@@ -119,14 +63,91 @@ TESTS = {  # by the fault's name on the page
         "test_mvdiff_model.py::test_hostile_and_damaged_weights_are_refused_by_name",
     ],
 }
+FURTHER = {  # faults that a run handles or reports by itself; the comments say how
+    # Training continues; log lines and curves are written once there is space; images logged in the
+    # meantime are lost.
+    "the disk is full while logging": [
+        "test_faults.py::test_a_briefly_full_disk_leaves_no_trace",
+        "test_common_log.py::test_full_disk_ends_the_log_not_the_run",
+    ],
+    # All ranks save within two steps, and exit with 0.
+    "the terminal closes (SIGHUP)": [
+        "test_faults_passing.py::test_a_hang_up_is_a_stop_signal_except_under_nohup",
+        "test_faults_passing.py::test_four_ranks_outlast_a_full_disk_missing_data_and_a_hang_up",
+    ],
+    # No step is lost, as the run is saved before each validation.
+    "a signal or a crash during a validation": [
+        "test_clusters.py::test_a_run_that_is_killed_in_a_validation_loses_no_step",
+        "test_clusters.py::test_checkpoints_before_validations_displace_no_others",
+    ],
+    # The restarted ranks resume from the last checkpoint.
+    "a rank dies under `torchrun --max-restarts 1`": [
+        "test_faults.py::test_dead_rank_is_restarted_by_torchrun",
+        "test_common_dist.py::test_restart_after_a_dead_rank_starts_clean",
+    ],
+    # The others end too, and print why.
+    "a process ends without a restart": [
+        "test_common_dist.py::test_a_dead_rank_ends_the_other_with_a_message",
+        "test_common_dist.py::test_all_ranks_name_what_has_failed_on_the_first",
+    ],
+    # One line names the file to download; `infer.py` uses `small` if `base` is incomplete.
+    "a download is interrupted": [
+        "test_hub.py::test_a_download_that_breaks_off_is_one_line_and_falls_back"
+    ],
+    # All ranks skip the step and halve the loss scale; only at a scale of 1 is it a bad step.
+    "overflow of fp16 gradients": [
+        "test_faults.py::test_bad_steps_are_skipped_on_all_ranks_together"
+    ],
+    # The loader workers use `/tmp`, or are restarted.
+    "`TMPDIR` is too long for a socket, or is cleaned": [
+        "test_faults_passing.py::test_workers_run_with_a_long_tmpdir",
+        "test_faults_passing.py::test_workers_are_restarted_after_tmpdir_is_cleaned",
+    ],
+    # The run ends at the next log line or save, and nothing is saved; not checked with pi3's
+    # `parallel=fsdp`.
+    "the weights on the GPUs drift apart": [
+        "test_faults.py::test_drifting_ranks_are_found_and_nothing_is_saved",
+        "test_common_dist.py::test_checksum_sees_any_bit_and_the_order",
+    ],
+    # The run resumes; losses agree within rounding, or nearly so with batch norms.
+    "another number of processes": [
+        "test_faults.py::test_world_size_may_change",
+        "test_common_data.py::test_a_step_has_the_same_positions_for_any_world_size",
+    ],
+    # Batches take a slower path from the loader workers, with a warning.
+    "`/dev/shm` is full": ["test_clusters.py::test_batches_arrive_although_dev_shm_is_full"],
+    # Checkpoints are saved and loaded without them, with a warning.
+    "a file system without `fsync` or `mmap`": [
+        "test_clusters.py::test_checkpoints_are_saved_without_fsync",
+        "test_clusters.py::test_files_are_read_where_they_cannot_be_mapped",
+    ],
+    # Each changed training option is printed, and applied or refused.
+    "options change on resume": [
+        "test_faults.py::test_changed_config_is_told_honoured_or_refused",
+        "test_common_log.py::test_changed_config_is_printed_on_resume",
+    ],
+    # Refused, with the names that differ.
+    "weights that do not fit": [
+        "test_faults.py::test_partial_weights_for_a_start_are_refused_by_name",
+        "test_common_checkpoint.py::test_weights_that_do_not_fit_are_reported_whole",
+        "test_mvdiff_model.py::test_weights_that_do_not_fit_are_named",
+    ],
+    # The second does not start, and names the first.
+    "two runs in one workspace": [
+        "test_faults.py::test_stop_signal_to_the_launcher_or_all",
+        "test_common_log.py::test_second_run_in_a_folder_is_refused_until_the_first_is_dead",
+    ],
+}
 PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
 
 
 def test_every_fault_has_tests_that_exist():
     table = PAGE.split("| fault | result |\n|---|---|\n")[1].split("\n\n")[0]
     faults = re.findall(r"^\| (.*?) \| .+ \|$", table, re.M)
-    assert faults == list(TESTS) and len(faults) == 26 and all(TESTS.values())
-    named = [name.split("::") for names in TESTS.values() for name in names]
+    assert faults == list(TESTS) and f"list {len(FURTHER)} more" in PAGE
+    tests = TESTS | FURTHER
+    assert len(tests) == 26 and all(tests.values())
+    named = [name.split("::") for names in tests.values() for name in names]
     assert len(named) >= 40
     for file, test in named:
         (path,) = (ROOT / "tests").rglob(file)

@@ -1,5 +1,7 @@
 """The data sets and training loops of docs/python.md, as they are printed."""
 
+import ast
+import inspect
 import mmap
 import re
 import warnings
@@ -17,8 +19,6 @@ from moge.weights import load_model
 from mvdiff.dataset import MultiViewDataset
 from pi3.dataset import Mixture
 from stereo.dataset import StereoDataset, StereoSet
-
-CLASSES = (KubricDataset, StereoDataset, MoGeDataset, Mixture, MultiViewDataset)
 
 
 def blocks(page: str) -> list[str]:
@@ -62,13 +62,13 @@ def comparable(sample: dict) -> dict:
     return {key: value.nan_to_num() for key, value in sample.items() if torch.is_tensor(value)}
 
 
-def test_read_takes_the_documented_keys_and_gives_the_documented_arrays(execute):
-    (block,) = [block for block in blocks("python.md") if ".read(0)" in block]
-    samples = execute(block, **{kind.__name__: kind for kind in CLASSES})["samples"]
-    page = (ROOT / "docs" / "python.md").read_text()
-    for name in SYSTEMS:
-        row = re.search(rf"^\| {name} \| (.*)", page, re.M)[1]
-        assert set(re.findall(r"`(\w+)`", row)) <= samples[name].keys()
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_read_takes_the_documented_key_and_gives_the_documented_arrays(name, tmp_path_factory):
+    dataset = small_dataset(name, tmp_path_factory)
+    text = inspect.getdoc(dataset.read)
+    sample = dataset.read(ast.literal_eval(re.search(r"`read\((.*?)\)`", text)[1]))
+    rows = re.findall(r"^(\w[\w, ]*?)  ", text, re.M)
+    assert len(rows) >= 4 and set(", ".join(rows).split(", ")) <= sample.keys()
 
 
 def test_a_frozen_teacher_trains_a_student(execute):

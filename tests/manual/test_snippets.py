@@ -59,7 +59,7 @@ ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
     ("docs/changing.md", "python"): 1,  # test_changing.py
     ("docs/copying.md", "python"): 1,  # test_plain.py
-    ("docs/python.md", "python"): 8,  # test_own_loop.py
+    ("docs/python.md", "python"): 7,  # test_own_loop.py
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py
 }
 
