@@ -29,4 +29,5 @@ def test_the_page_names_what_the_original_documents_do():
 
 def test_no_released_name_is_missing_from_the_page():
     released = (ROOT / "tests" / "released" / "documented.txt").read_text().split()
-    assert set(released) <= PAGE.keys()
+    documented = [resolve_name(name) for name in PAGE]  # a moved module has its new path there
+    assert [name for name in released if resolve_name(name) not in documented] == []
