@@ -20,7 +20,14 @@ NAMES |= {"projectionmatrix": "p", "intrinsics": "k", "cameramatrix": "k"}
 NAMES |= dict.fromkeys(("d", "coeffs", "distcoeffs", "distortioncoefficients"), "distortion")
 NAMES |= dict.fromkeys(("srect02", "imagesize", "resolution"), "size")
 # The headings in a file of a ZED camera end in these: width, height
-ZED = {"2K": (2208, 1242), "FHD": (1920, 1080), "HD": (1280, 720), "VGA": (672, 376)}
+ZED = {
+    "2K": (2208, 1242),
+    "FHD1200": (1920, 1200),
+    "FHD": (1920, 1080),
+    "HD": (1280, 720),
+    "SVGA": (960, 600),
+    "VGA": (672, 376),
+}
 # What else a file says of a camera, in words: its name, and its kind of lens
 DESCRIBING = re.compile("name|topic|frameid|stream|sensor|type|model")
 

@@ -28,6 +28,8 @@ FISHEYE = re.compile(r"equidistant|fisheye|kannala|\b(omni|equi|ds|eucm)\b", re.
 def pinhole(fx: float, fy: float, cx: float, cy: float) -> np.ndarray:
     """The matrix (3, 3) of a camera."""
     return np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]], np.float64)
+
+
 # From the centre of the first pixel, where K is 0, to the corner of the image
 HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])
 
@@ -64,7 +66,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
         if len(cameras) == 1:
             return camera_of(cameras[0], path)
         chosen = choose(cameras, image, name)
-        check_lens(text, sections, [chosen])
+        check_lens(text, sections, cameras, chosen)
         camera = camera_of(chosen, path)
     if len({matrix_key(other) for other in cameras}) > 1:
         tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")

@@ -22,7 +22,6 @@ from common.files.lenses import check_lens
 
 # The matrices of the left and the right view: KITTI, OpenCV, Middlebury
 PAIRS = (("p2", "p3"), ("prect02", "prect03"), ("p0", "p1"), ("p1", "p2"), ("cam0", "cam1"))
-ZED |= {"FHD1200": (1920, 1200), "SVGA": (960, 600)}
 FORMS = (
     "expected the nine numbers of K and the baseline in metres, a calib.txt of Middlebury or "
     "KITTI, or a JSON file with fx and baseline"
@@ -47,14 +46,14 @@ def read_camera(
     unusual. camera: the name of the left one, where a file has several for such images.
     """
     path = Path(path).expanduser()
-    text = whole_text = storage.read_text(path)
+    text = storage.read_text(path)
+    with storage.blame(path):
+        _check_lenses(text)
     with storage.blame(path, f"not a calibration; {FORMS}"):
         if text.lstrip()[:1] == "{":
             content = json.loads(text, object_hook=without_words)
             text = json.dumps(content.get(name, content), indent=0)
         sections = sections_in(text)
-        if not any(map(_has_projection, sections)):  # P is of rectified images, whatever the lens
-            check_lens(whole_text, sections, numbered(list(filter(has_camera, sections))))
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
         cameras = choose(sections, made_for or size, camera)
@@ -131,8 +130,17 @@ def has_camera(section: Section) -> bool:
     return not keys.isdisjoint({"fx", "p", "cam0", "k"}) or any(keys >= {*pair} for pair in PAIRS)
 
 
+def _check_lenses(text: str) -> None:
+    """See `check_lens`. A matrix P is of rectified images, whatever the lens."""
+    sections = sections_in(text)
+    if not any(map(_has_projection, sections)):
+        cameras = [section for section in sections if has_camera(section)]
+        check_lens(text, sections, numbered(cameras))
+
+
 def _has_projection(section: Section) -> bool:
-    matrices = (section.fields.get(key, []) for key in ("p", *(left for left, _ in PAIRS)))
+    keys = ["p", *(left for left, _ in PAIRS)]
+    matrices = [section.fields.get(key, []) for key in keys]
     return any(len(numbers) == 12 and any(numbers) for numbers in matrices)
 
 

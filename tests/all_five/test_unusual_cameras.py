@@ -66,7 +66,7 @@ FISHEYES = [
     ("Kannala Brandt4", f"K: {K}\nDistortion: Kannala Brandt4\nCoeffs: -0.007 0.04 0 0 0\n"),
     ("fisheye_model", f"fisheye_model: 1\ncamera_matrix: {K}\n"),
     ("unified, with xi", json.dumps(PINHOLE | {"xi": 1.7})),
-    ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6})),
+    ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6, "beta": 1.04})),
 ]
 PINHOLES = [
     basalt("pinhole"),
