@@ -104,9 +104,12 @@ def _trace(name: str, locate: _Locate, before: float = math.inf) -> list[Origin]
     from which on their file cannot have been written.
     """
     try:
-        source = locate(name)
-    except FileNotFoundError:  # the short name of weights that are downloaded by hand
+        return _look_up(locate(name), locate, before)
+    except (OSError, ValueError):  # such as another user's folder, which an old run started from
         return [_UNTRACED]
+
+
+def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]:
     file = _file_of(source)
     if included := _included(file or Path(source), locate):
         return included
