@@ -61,7 +61,9 @@ def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bo
         "depth": read_depth(folder / name),
     }
     meta = read_meta(folder / "meta.json")
-    instance |= {key: meta[key] for key in ("intrinsics", "metric", "confirmed") if key in meta}
+    instance |= {key: meta[key] for key in ("intrinsics", "metric") if key in meta}
+    if confirmed := _confirmed_in(meta):
+        instance["confirmed"] = confirmed
     if segmentation:
         ids, labels = read_segmentation(folder / "segmentation.png")
         instance |= {"segmentation": ids, "labels": labels}
@@ -107,7 +109,7 @@ def read_meta(path: str | Path) -> dict:
     fx, fy, cx, cy = K[0, 0], K[1, 1], K[0, 2], K[1, 2]
     if min(fx, fy) <= 0 or not np.allclose(K, [[fx, 0, cx], [0, fy, cy], [0, 0, 1]], atol=1e-3):
         raise ValueError(f"{path}: intrinsics must read [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]")
-    if K.max() > LONGEST_FOCAL and "intrinsics" not in meta.get("confirmed", ()):
+    if K.max() > LONGEST_FOCAL and "intrinsics" not in _confirmed_in(meta):
         remedy = "divide the first row by the image's width and the second by its height"
         remedy += f"; {CONFIRM_CAMERA}"
         if max(cx, cy) > 1:
@@ -116,6 +118,14 @@ def read_meta(path: str | Path) -> dict:
         doubt = "the field of view is about a degree or less; if the focal lengths are in pixels"
         tell_once(f"WARNING: {Path(path).parent.parent}: {doubt}, {remedy}")
     return meta | {"intrinsics": K}
+
+
+def _confirmed_in(meta: dict) -> list[str]:
+    """What a meta.json confirms. A user's file may have that key for something else."""
+    names = meta.get("confirmed")
+    if not isinstance(names, list):
+        names = [names]
+    return [name for name in names if name in ("unit", "intrinsics")]
 
 
 def read_depth(path: str | Path) -> np.ndarray:
