@@ -120,9 +120,8 @@ def write_project(
 ) -> str:
     """Write the project, and return a line about it.
 
-    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of `write_scene`, or of
-    cameras.npz. colours: (N, h, w, 3) uint8, for its depth maps. most: the largest number of
-    points.
+    images: each (H, W, 3) uint8 RGB with its file. scene: the arrays of cameras.npz. colours:
+    (N, h, w, 3) uint8, for its depth maps. most: the largest number of points.
     """
     depth = np.where(scene["keep"], scene["depth"], np.nan)
     poses = scene["camera_to_world"].astype(np.float64)
@@ -187,7 +186,8 @@ def _shared_lenses(views: Sequence[_View], scene: dict[str, np.ndarray]) -> np.n
     own = lenses_of(scene["intrinsics"], scene["size"].tolist(), size)
     cameras = [view.camera for view in views]
     focals = medians(own[:, :2].T.ravel(), 2 * cameras)[: len(views)]
-    tolerance = NOISE * float(np.median(scene.get("misfit", 0))) + _ROUNDING
+    misfit = scene.get("misfit", np.inf)  # files of 0.11 have none, and get plain lenses as then
+    tolerance = NOISE * float(np.median(misfit)) + _ROUNDING
     lenses = simplest(own, plain_lenses(focals), cameras, size, tolerance)
     for view, focal in zip(views, lenses[:, :2].min(1), strict=True):
         if not focal > 0:

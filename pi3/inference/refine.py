@@ -75,7 +75,8 @@ def refine(
     own, misfit = fit_intrinsics(points)
     own, is_known = with_known(own, intrinsics)
     own = lenses_of(own, grid, size)
-    groups = [None if it else (name,) for name, it in zip(camera_ids, is_known, strict=True)]
+    pairs = zip(camera_ids, is_known, strict=True)
+    groups = [None if known else (name,) for name, known in pairs]
     camera = numbered(groups)  # known lenses are fixed, so they can count as one camera
     centred = lenses_of(intrinsics_from_points(torch.from_numpy(points)).numpy(), grid, size)
     plain, is_rough = camera_model.guess_lenses(centred, camera)

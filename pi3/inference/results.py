@@ -51,8 +51,8 @@ def _is_preview(path: Path) -> bool:
 def write_scene(
     folder: Path, out: Arrays, about: Arrays, images: np.ndarray, most: int, unit: str
 ) -> tuple[Arrays, tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first with the
-    "misfit" of `fit_intrinsics`, and the points, colours and poses of the second.
+    """Write cameras.npz, points.ply and the previews. Returns the arrays of the first, and the
+    points, colours and poses of the second.
 
     out: the network's output. about: "names", "keep" (N, H, W) and what else cameras.npz gets.
     images: (N, H, W, 3) uint8. most: points in the cloud. unit: of lengths, for the colour scale.
@@ -66,7 +66,7 @@ def write_scene(
         K, misfit = fit_intrinsics(out["local_points"])
         _tell_misfit(float(misfit.mean()))
     arrays = {"names": about["names"], "camera_to_world": poses, "intrinsics": K}
-    arrays |= {"size": np.array(images.shape[2:0:-1]), "depth": depth} | about
+    arrays |= {"size": np.array(images.shape[2:0:-1]), "depth": depth, "misfit": misfit} | about
     np.savez_compressed(folder / "cameras.npz", **arrays)  # pyright: ignore[reportArgumentType]
 
     kept = depth[keep]
@@ -82,7 +82,7 @@ def write_scene(
     shown = np.linspace(0, len(images) - 1, min(4, len(images))).astype(int)
     chosen = images[shown], [preview(view) for view in shown], [names[view] for view in shown]
     write_image(folder / "overview.jpg", overview(*chosen, kept, unit))
-    return arrays | {"misfit": misfit}, (points, colours, poses)
+    return arrays, (points, colours, poses)
 
 
 def _tell_misfit(misfit: float) -> None:
