@@ -15,7 +15,7 @@ import numpy as np
 
 from common.files import storage
 from common.files.calibration import Section, ambiguous, by_name, is_left
-from common.files.calibration import ZED, named_size, numbered, sections_in
+from common.files.calibration import named_size, numbered, sections_in
 from common.files.cameras import normalised, pinhole, scale_camera
 from common.files.cells import is_number, matrix_of, read_numbers
 from common.files.lenses import check_lens
@@ -226,4 +226,4 @@ def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
 
 # ------------------------------------------------------------------------------ released names
 
-from common.files.calibration import key_of, sections_of  # noqa: F401
+from common.files.calibration import ZED, key_of, sections_of  # noqa: F401
