@@ -16,7 +16,8 @@ import torch
 from PIL import Image
 from scipy import sparse
 from scipy.ndimage import gaussian_filter
-from tqdm import tqdm
+
+from common.runtime.bars import progress_bar
 
 from ..baselines import essential_matrix, matched, sift
 from ..nets.geometry import Window, intrinsics_from_points, window
@@ -61,7 +62,7 @@ def refine(
     unit = float(np.median(points[..., 2]))
     grid = (points.shape[2], points.shape[1])
     features, sizes, shapes = [], [], []
-    for image in tqdm(images, "find features", views, **BAR):
+    for image in progress_bar(images, "find features", views, **BAR):
         shapes.append(image.shape)
         found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
         features.append(found)
@@ -106,7 +107,7 @@ def refine(
     counts = np.bincount(sights.view, minlength=views)
     starts = [start for start in np.argsort(-counts)[: max(1, TRIALS // views)] if counts[start]]
     total = len(starts) * views
-    with tqdm(total=total, desc="estimate poses", miniters=0, smoothing=0, **BAR) as bar:
+    with progress_bar(None, "estimate poses", total, miniters=0, smoothing=0, **BAR) as bar:
         found = [join_views(start, first, sights, bar) for start in starts]
     cameras, places, _ = min(found, key=lambda result: result[2])
     if warn and not is_known.any():
@@ -194,7 +195,7 @@ def find_links(
     pairs = []
     in_image = np.concatenate([found for found, _ in features])
     still = np.zeros(len(places), bool)
-    for i, j in tqdm(list(combinations(range(len(features)), 2)), "match images", **BAR):
+    for i, j in progress_bar(list(combinations(range(len(features)), 2)), "match images", **BAR):
         pair = np.stack(matched(features[i], features[j])) + first[[i, j], None]
         way = np.linalg.norm(in_image[pair[0]] - in_image[pair[1]], axis=1)
         # What stands still while the rest moves is fixed to the camera, or drawn over the image.
@@ -202,7 +203,7 @@ def find_links(
             still[pair[:, way < 1.5]] = True
         pairs.append(pair)
     links = [np.empty((2, 0), int)]
-    for pair in tqdm(pairs, "verify matches", **BAR):
+    for pair in progress_bar(pairs, "verify matches", **BAR):
         pair = pair[:, ~still[pair].any(0)]
         if pair.shape[1] < FEWEST:
             continue
