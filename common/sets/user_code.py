@@ -1,9 +1,9 @@
 """Runs the code of a user's data set, FILE.py:NAME.
 
 Forked workers inherit the data set and share its memory, as under a plain DataLoader. But open
-files, such as those of HDF5 and LMDB, threads, and a random generator that its items draw from must
-not cross a fork. A data set that holds any is released before the fork, and each process builds it
-again when it first needs it.
+files, such as those of HDF5 and LMDB, and threads must not cross a fork. A data set that holds any
+is released before the fork, and each process builds it again when it first needs it. If its items
+draw from a random generator that it keeps, only the workers build it again.
 """
 
 import gc
@@ -50,6 +50,7 @@ class _File:
 
 
 _files: dict[Path, _File] = {}
+_inherited: list[object] = []  # a worker must not free these: they may delete the parent's files
 _lock = threading.RLock()  # where threads load the data, they take turns
 _inside = threading.local()  # `depth` of this thread's calls of `running`
 
@@ -274,11 +275,9 @@ def is_built_by_each_worker(path: Path) -> bool:
 
 def forks_are_costly() -> bool:
     """Whether starting workers would make this process or them build a data set again."""
-    return any(file.was_released or _must_release(file) for file in _files.values())
-
-
-def _must_release(file: _File) -> bool:
-    return _holds_handles(file) or (file.module is not None and draws_from_own_generator(file.path))
+    if any(map(draws_from_own_generator, _files)):
+        return True
+    return any(file.was_released or _holds_handles(file) for file in _files.values())
 
 
 def prepare_workers() -> None:
@@ -294,15 +293,15 @@ def prepare_workers() -> None:
 
 
 def _release_file(file: _File) -> bool:
-    """Drop as much of a file's objects as must not cross a fork. False: nothing."""
+    """Drop as much of a file's objects as it takes to close its handles. False: it has none."""
     for name in file.built.keys() - file.builders.keys():  # the last item may have opened them
         del file.built[name]
-    if not _must_release(file):
+    draws_from_own_generator(file.path)  # sets `has_drawn` while the data sets are there
+    if not _holds_handles(file):
         return False
-    has_drawn = draws_from_own_generator(file.path)
     file.built.clear()
     gc.collect()
-    if has_drawn or _holds_handles(file):
+    if _holds_handles(file):
         _drop_module(file)
         gc.collect()  # a module and its classes refer to each other
     file.handles = set()
@@ -319,11 +318,20 @@ def _release() -> None:
             _release_file(file)
 
 
-def _unlock() -> None:
-    """After a fork, the thread that may hold the lock does not exist."""
+def _start_child() -> None:
+    """After a fork, drop the inherited generators. The parent keeps their module, which it needs
+    to unpickle objects of the user's classes in a batch.
+    """
     global _lock
-    _lock = threading.RLock()
+    _lock = threading.RLock()  # the thread that may hold it does not exist here
+    if getattr(_inside, "depth", 0):
+        return
+    for file in _files.values():
+        if file.has_drawn:
+            _inherited.append((file.built, file.module))
+            file.built = {}
+            _drop_module(file)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_release, after_in_child=_unlock)
+    os.register_at_fork(before=_release, after_in_child=_start_child)

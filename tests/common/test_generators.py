@@ -1,5 +1,7 @@
 """Workers share a user's data set, unless its items draw from a generator that it keeps."""
 
+import os
+
 import pytest
 
 from common import data
@@ -88,3 +90,27 @@ def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
     source.item(0)
     UserSet(f"{tmp_path}/mine.py:Other")
     assert user_code.draws_from_own_generator(source.file)
+
+
+def test_items_may_hold_objects_of_the_files_own_classes(tmp_path):
+    text = FILE.replace("float(DRAW)", "at_top.random(), 'transform': self.transforms[0]")
+    (tmp_path / "mine.py").write_text(text)
+    source = UserSet(f"{tmp_path}/mine.py:Set")
+    source.probe(source.item)
+    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
+    batches = list(data.loader(read, [[0], [1]], 2))
+    assert [type(batch["transform"][0]).__name__ for batch in batches] == 2 * ["Transform"]
+    assert batches[0]["x"] != batches[1]["x"]
+
+
+def test_workers_leave_the_temporary_files_of_the_main_process(tmp_path):
+    unpacking = "self.folder = __import__('tempfile').TemporaryDirectory()\n        self.table ="
+    text = FILE.replace("DRAW", "at_top.random()").replace("self.table =", unpacking)
+    (tmp_path / "mine.py").write_text(text)
+    source = UserSet(f"{tmp_path}/mine.py:Set")
+    source.probe(source.item)
+    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
+    assert len(list(data.loader(read, [[0]], 1))) == 1
+    dataset, _ = user_code.built_of(source.file)["Set"]
+    with dataset.folder as folder:
+        assert os.path.isdir(folder)
