@@ -91,6 +91,8 @@ def set_tf32(allowed: bool) -> None:
     """Whether float32 products and convolutions may round to TF32. By PyTorch's default, only the
     convolutions do.
     """
+    # After a program's "high", `allow_tf32` alone leaves a mix that torch.compile cannot read
+    torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_tf32 = allowed
     torch.backends.cudnn.allow_tf32 = allowed
 
@@ -103,8 +105,13 @@ def without_tf32() -> Iterator[None]:
         before = matmul.fp32_precision == "tf32", cudnn.conv.fp32_precision == "tf32"
     else:
         before = matmul.allow_tf32, cudnn.allow_tf32
+    is_medium = False
+    with suppress(RuntimeError):  # likewise
+        is_medium = torch.get_float32_matmul_precision() == "medium"
     set_tf32(False)
     try:
         yield
     finally:
         matmul.allow_tf32, torch.backends.cudnn.allow_tf32 = before
+        if is_medium:
+            torch.set_float32_matmul_precision("medium")

@@ -49,6 +49,16 @@ def test_tf32_is_restored(products, convolutions):
     assert (matmul.allow_tf32, cudnn.allow_tf32) == (products, convolutions)
 
 
+@pytest.mark.parametrize("precision", ["high", "medium"])
+def test_a_program_may_set_the_precision_of_products(precision):
+    torch.set_float32_matmul_precision(precision)
+    with gpu.without_tf32():
+        assert torch.get_float32_matmul_precision() == "highest"  # torch.compile reads it
+    assert torch.get_float32_matmul_precision() == precision
+    gpu.set_tf32(False)
+    assert torch.get_float32_matmul_precision() == "highest"
+
+
 @pytest.mark.torch_from("2.9")
 def test_tf32_may_have_been_set_by_its_newer_name():
     matmul = torch.backends.cuda.matmul
