@@ -51,7 +51,8 @@ def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str
 
 def is_name(name: str | Path) -> bool:
     found = NAME.fullmatch(str(name))
-    if found is None or Path(name).exists():
+    local = re.sub(r":\d+$", "", str(name))  # the folder of RUN:STEP
+    if found is None or Path(name).exists() or Path(local).is_dir():
         return False
     owner, model = found["repo"].split("/")
     return owner not in NO_OWNERS and not model.endswith(ENDINGS)

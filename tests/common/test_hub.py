@@ -274,3 +274,12 @@ def test_a_published_backbone_goes_into_lbm(fetch):
     before = model.backbone.layer3[0].conv1.weight.clone()
     load_resnet18(model, fetch("timm/resnet18.a1_in1k"))
     assert not model.backbone.layer3[0].conv1.weight.equal(before)
+
+
+def test_a_step_of_a_run_in_nested_folders_is_no_name(tmp_path, monkeypatch):
+    folder = tmp_path / "runs/moge/first/checkpoint"
+    folder.mkdir(parents=True)
+    (folder / "00000005.pt").touch()
+    monkeypatch.chdir(tmp_path)
+    assert not hub.is_name("runs/moge/first:5")
+    assert find_weights("runs/moge/first:5").samefile(folder / "00000005.pt")
