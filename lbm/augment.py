@@ -224,8 +224,12 @@ def stretch(
     height, width = size
     old = frames.shape[1:3]
     way = cv2.INTER_AREA if height < old[0] or width < old[1] else cv2.INTER_LINEAR
-    frames = np.stack([cv2.resize(frame, (width, height), interpolation=way) for frame in frames])
-    return frames, tracks * np.float32([width / old[1], height / old[0]])
+    resized = []
+    for frame in frames:
+        parts = np.split(frame, range(4, frame.shape[2], 4), 2)  # INTER_AREA takes 4 channels
+        parts = [cv2.resize(part, (width, height), interpolation=way) for part in parts]
+        resized.append(np.dstack(parts))
+    return np.stack(resized), tracks * np.float32([width / old[1], height / old[0]])
 
 
 def is_out_of_reach(frame_size: tuple[int, int], size: tuple[int, int]) -> bool:
