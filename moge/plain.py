@@ -513,9 +513,17 @@ def read_image(path: Path) -> np.ndarray:
     with Image.open(path) as image:
         has_16_bits = ";16" in str(image.tile)  # Pillow keeps the high byte: dark, if 14 are used
         pixels = np.array(image.convert("RGB"))
-        if image.mode.startswith(("I", "F")) or (has_16_bits and pixels.max() < 64):
+        is_dark = has_16_bits and pixels.max() < 64
+        if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
             raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
         return pixels
+
+
+def _uses_16_bits(path: Path) -> bool:
+    """Whether one of 8 colour images in this one's folder needs more than 14 bits."""
+    files = sorted(path.parent.glob(f"*{path.suffix}"))
+    images = (cv2.imread(str(file), cv2.IMREAD_UNCHANGED) for file in files[:: len(files) // 8 + 1])
+    return any(it is not None and it.ndim == 3 and it[..., :3].max() >= 2**14 for it in images)
 
 
 def jitter_colors(images: np.ndarray, rng: np.random.Generator) -> np.ndarray:

@@ -224,7 +224,7 @@ def test_it_imports_little(system):
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"
-    " list_images write_scalars _stream_batches"
+    " list_images _uses_16_bits write_scalars _stream_batches"
     " _LossLog _print _print_device _print_resume".split(),
 )
 def test_shared_functions_are_alike(name):
@@ -994,6 +994,12 @@ def test_colours_of_more_than_8_bits_are_read_or_refused(bits, tmp_path):
     else:
         with pytest.raises(ValueError, match="png has more than 8 bits: train"):
             PLAIN["lbm"].read_image(tmp_path / "a.png")
+
+
+def test_a_dark_frame_of_a_16_bit_video_is_read(tmp_path):
+    for number, level in enumerate([0, 20, 200]):
+        cv2.imwrite(str(tmp_path / f"{number}.png"), np.full((4, 4, 3), level << 8, np.uint16))
+    assert [PLAIN["lbm"].read_image(tmp_path / f"{n}.png").max() for n in range(3)] == [0, 20, 200]
 
 
 def test_pi3_reads_far_origins_and_large_depth(tmp_path):
