@@ -43,7 +43,10 @@ def section_of(
         return stored
     if init in INCLUDED:
         return str(init)
-    return ancestor_of(str(run.weights if run else init)) if init and ancestor_of else "none"
+    if not init or ancestor_of is None:
+        return "none"
+    weights = run.weights if run else init  # those that a run started from may be gone
+    return ancestor_of(str(weights))
 
 
 def take(tree: dict[str, Any], name: str) -> dict[str, Any]:
