@@ -61,8 +61,6 @@ class Run:
         self._hosts = rank_check.compare_commands(cfg, kinds, self._code)
         self.command = command_of(cfg, kinds.free)
         self.log = Logger(cfg.workspace)
-        for line in [*section_lines(cfg), *warnings_of(cfg)]:
-            self.log.text(line)
         folder = self.log.folder / "checkpoint"
         self.checkpoints = Checkpoints(folder, cfg.keep_last, cfg.keep_every, self.log.text)
         self.earlier: Path | None = None  # where `start` has moved an earlier run
@@ -77,12 +75,17 @@ class Run:
             pickled.stop_warning()
 
         self.saved, found_in, self._continues = self._find_start()
+        self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
+        if cfg.parse_as_new and not self.resumed_folder:
+            _replace_recipe(cfg, cfg.parse_as_new())
+            self.command = command_of(cfg, kinds.free)
+        for line in [*section_lines(cfg), *warnings_of(cfg)]:
+            self.log.text(line)
         self._start_kind: Source = found_in
         self.is_new = self._start_kind in ("none", "elsewhere")
         self._stored = self._record_of(self.saved)
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
         self._requested = self._ask(self.saved)
-        self.resumed_folder = self.saved.folder if self.saved and self.saved.resumes else None
         self._requested.class_mode = self._stored.class_mode if self.resumed_folder else "fixed"
         # By which a script keeps the earlier behaviour for a run that an earlier version began
         self.first_format = self._stored.first_format if self.resumed_folder else FORMAT
@@ -405,6 +408,18 @@ class Run:
         """The content of latest.pt, which every save changes."""
         path = self.checkpoints.folder / "latest.pt"
         return path.read_bytes() if path.is_file() else None
+
+
+def _replace_recipe(cfg: config.Config, new: config.Config) -> None:
+    """`config.parse` gives a repeated `checkpoint=none` the recipe of the workspace's run. If the
+    command starts over instead, take the options in which that of a new run differs.
+    """
+    parsed = config.flatten(cfg.as_parsed or {}, cfg.free_sections)
+    for key, value in config.flatten(new, cfg.free_sections).items():
+        if key != "workspace" and value != parsed.get(key):
+            config.assign(cfg, key, value, cfg.free_sections)
+    object.__setattr__(cfg, "given", new.given[:-1])  # the last one is its empty workspace
+    object.__setattr__(cfg, "kept", ())
 
 
 def _scripts() -> list[dict[str, Any]]:

@@ -1,6 +1,9 @@
 """A resumed run keeps what an upgrade has changed in own.yaml, and nothing else."""
 
 import pytest
+import runs
+import torch
+from systems import tiny_data
 from test_sections import parse, stored_run
 
 from common import config
@@ -29,3 +32,25 @@ def test_an_edit_applies_where_only_another_section_has_changed(tmp_path):
         stored_run(config.parse(words, "", tmp_path / "default.yaml"), class_mode=mode)
         (tmp_path / "own.yaml").write_text("{small: {lr: 3.0}, base: {lr: 3.0}}")
         assert config.parse(words, "", tmp_path / "default.yaml").lr == rate
+
+
+def test_a_command_that_starts_over_gets_todays_recipe(tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "moge")
+    words = "moge/train.py --config moge/configs/own.yaml init=small checkpoint=none val=null"
+    words += " data.replay=0 data.check=false workers=0 accumulation=1 batch_size=1"
+    train = lambda *more: runs.script(
+        *words.split(), f"data={data}", f"workspace={tmp_path}", *more
+    )
+    recipe = lambda: config.read(tmp_path / "config.yaml").data.match_aspect
+
+    # As version 0.11 leaves a run
+    train("max_steps=1", "data.match_aspect=false")
+    saved = runs.checkpoint(tmp_path, 1, "optimizer")
+    saved["record"]["first_format"] = 6
+    torch.save(saved, tmp_path / "checkpoint/00000001_optimizer.pt")
+    assert "the run keeps its data.match_aspect" in train("max_steps=1") and not recipe()
+
+    output = train("max_steps=1", "lr=1e-3")
+    assert "starts at step 0" in output and "the run keeps" not in output and recipe()
+    assert config.read(tmp_path / "config.yaml").optimizer.params[0].lr == 1e-3
+    assert "resume: the command matches" in train("max_steps=2", "lr=1e-3")
