@@ -65,6 +65,12 @@ def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatc
     assert "error: the loss was 0 in every step" in output
 
 
+def test_a_loss_that_the_log_does_not_show_may_train(tmp_path, tmp_path_factory, monkeypatch):
+    logged = {"loss/loss": 0.0, "train/grad_norm": 0.5}
+    monkeypatch.setattr("common.log.Logger.means", lambda _: dict(logged))
+    assert "last, step 1" in runs.script(*validated("lbm", tmp_path, tmp_path_factory))
+
+
 def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
     """One step from `small`, which searches up to 64 px, on pairs with bands of disparities."""
     image = np.random.default_rng(0).integers(0, 255, (64, 96, 3), np.uint8)
