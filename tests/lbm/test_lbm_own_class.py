@@ -324,7 +324,7 @@ MY_CLIPS = """class MyClips:
 
 """
 KUBRIC = "class KubricDataset(EpochDataset):\n"
-IMPORT = "from .dataset import {}open_data, training_data, videos_in\n"
+IMPORT = "from .dataset import {}open_data, training_data\n"
 EDITS = [
     ("dataset.py", KUBRIC, MY_CLIPS + KUBRIC),
     ("train.py", IMPORT.format(""), IMPORT.format("MyClips, ")),
