@@ -156,9 +156,8 @@ class Logger:
         try:
             self.started = True
             when = self._created
-            for (
-                line
-            ) in self.early_lines:  # one that was not printed gets the time of the one before
+            for line in self.early_lines:
+                # One that was not printed gets the time of the line before
                 when = max(when, self._early_times.get(line, when))
                 self._append("log.txt", _stamped(line, when))
         except OSError as error:

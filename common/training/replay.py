@@ -154,9 +154,7 @@ def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
                 if attempt == 0:
                     say("waiting for another run that is generating them")
                 time.sleep(0.2)
-            except (
-                OSError
-            ) as error:  # the file system has no locks; each scene is written atomically
+            except OSError as error:  # no locks on this file system; each scene is atomic
                 say(f"WARNING: {folder} is not locked: {error}")
                 break
         yield
