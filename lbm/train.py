@@ -1,6 +1,7 @@
 """Train LBM, an online tracker of any pixel in a video.
 
 one process    python lbm/train.py --config lbm/configs/tiny.yaml
+fine-tune      python lbm/train.py --config lbm/configs/own.yaml --init official --data data/own
 four GPUs      torchrun --nproc_per_node 4 lbm/train.py --data DATA --total_batch_size 16
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 4 ...
 resume         the same command again
@@ -30,6 +31,7 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
+from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.origins import Parts, new_parameters, start_lora, train_whole
@@ -130,6 +132,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+    log_result(state, __file__, "VIDEO")
 
 
 def train_step(

@@ -2,6 +2,7 @@
 metres.
 
 one process    python moge/train.py --config moge/configs/tiny.yaml
+fine-tune      python moge/train.py --config moge/configs/own.yaml --init official --data data/own
 MoGe-1         torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v1.json
                    --total_batch_size 256 --steps 160000
 MoGe-2         ... --config moge/configs/v2.json --total_batch_size 128 --steps 120000
@@ -33,6 +34,7 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
+from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
@@ -129,6 +131,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+    log_result(state, __file__, "IMAGE")
 
 
 def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:

@@ -1,6 +1,8 @@
 """Train multi-view diffusion: colours and normals of six views from one image of an object.
 
 one process    python mvdiff/train.py --config mvdiff/configs/tiny.yaml
+fine-tune      python mvdiff/train.py --config mvdiff/configs/own.yaml --init official
+                   --data data/own
 eight GPUs     torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/image.yaml
                    --init variations --total_batch_size 512
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
@@ -31,6 +33,7 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
+from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.weights import fit_weights, read_tensors
@@ -154,6 +157,7 @@ def main() -> None:
     if dist.is_main():
         _write_unet(log.folder, pipeline_config, state.ema or model, state.inference)
     check_outcome(state, validation)
+    log_result(state, __file__, "IMAGE")
 
 
 def train_step(

@@ -1,6 +1,7 @@
 """Train Pi3: points and cameras of an unordered set of images, in three stages.
 
 one process    python pi3/train.py --config pi3/configs/tiny.yaml
+fine-tune      python pi3/train.py --config pi3/configs/own.yaml --init official --data data/own
 stage 1        torchrun --nproc_per_node 8 pi3/train.py --config pi3/configs/train_pi3_lowres.yaml
 stage 2        ... --config pi3/configs/train_pi3_highres.yaml init=outputs/pi3_lowres
 stage 3        ... --config pi3/configs/train_pi3_conf.yaml init=outputs/pi3_highres
@@ -32,6 +33,7 @@ from common.resume.record import OptionKinds
 from common.run import Run
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
+from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.lora import frozen_layers
@@ -129,6 +131,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+    log_result(state, __file__, "IMAGES")
 
 
 def train_step(

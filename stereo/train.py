@@ -1,7 +1,9 @@
 """Train FoundationStereo, disparity from a rectified pair of images.
 
 one process  python stereo/train.py --config stereo/configs/tiny.yaml
-eight GPUs   torchrun --nproc_per_node 8 stereo/train.py --total_batch_size 128
+fine-tune    python stereo/train.py --config stereo/configs/own.yaml --init model_best_bp2.pth
+                 --data data/own
+eight GPUs   torchrun --nproc_per_node 8 stereo/train.py --data data/fsd --total_batch_size 128
 two machines torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
 resume       the same command again
 """
@@ -32,6 +34,7 @@ from common.run import Run
 from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
+from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
 from common.zoo.origins import Parts
@@ -128,6 +131,7 @@ def main() -> None:
     log.finish()
     checkpoints.finish()
     check_outcome(state, validation)
+    log_result(state, __file__, "LEFT RIGHT")
 
 
 def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int) -> None:
