@@ -44,7 +44,7 @@ def _set_data(cfg: Config, data: Given) -> None:
     given = cfg.data.root
     if data.name == "data.root" and "://" in given:  # reading a config needs no network
         return
-    cfg.data.root = _clips_in(given)
+    cfg.data.root = clips_in(given)
     roots = [str(it.value) for it in cfg.given if it.key == "data.root" and it is not data]
     replaced = [beside(root, _VIDEOS) for root in roots if Path(root).name in _CLIPS]
     if cfg.val.root and cfg.val.root not in replaced:  # a set of its own, such as DAVIS
@@ -52,13 +52,13 @@ def _set_data(cfg: Config, data: Given) -> None:
     if cfg.val.root == beside(cfg.data.root, _VIDEOS):
         return
     is_released_form = data.name == "data.root" and cfg.data.root == given
-    if is_released_form and (not cfg.val.root or _videos_beside(cfg.val.root)):
+    if is_released_form and (not cfg.val.root or videos_beside(cfg.val.root)):
         return  # up to 0.10, this ran with the config's validation
     is_converted = Path(cfg.data.root).name in _CLIPS
-    put_default(cfg, data, "val.root", _videos_beside(cfg.data.root) if is_converted else None)
+    put_default(cfg, data, "val.root", videos_beside(cfg.data.root) if is_converted else None)
 
 
-def _clips_in(root: str) -> str:
+def clips_in(root: str) -> str:
     """The folder of training clips in a converter's output; any other root as it is."""
     for name in _CLIPS:
         folder = inside(root, name)
@@ -67,7 +67,8 @@ def _clips_in(root: str) -> str:
     return root
 
 
-def _videos_beside(path: str) -> str | None:
+def videos_beside(path: str) -> str | None:
+    """The file of held-out videos beside a converter's training clips, if there is one."""
     return inside(beside(path, "") or ".", _VIDEOS)
 
 

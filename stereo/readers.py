@@ -151,7 +151,7 @@ def list_pairs(
         rows = rows[first_test:]
     for option, names in {"index": index, "exclude": exclude}.items():
         if names:
-            named = named_rows(lines, names, option)
+            named = named_rows(lines, names, option, root.name)
             keep = lambda row, named=named, wanted=option == "index": (row in named) == wanted
             rows, lacking = np.array([*filter(keep, rows)], int), [*filter(keep, lacking)]
     if len(rows) == 0:
@@ -184,8 +184,12 @@ def _depth_above_scenes(pairs: list[Pair]) -> int:
     return max((len(Path(os.path.commonpath(two)).parts) for two in pairwise(folders)), default=0)
 
 
-def named_rows(lines: Iterable[str], names: str | list[str], option: str) -> set[int]:
-    """The lines of pairs that are named, or lie in a named folder: in a list, or in a text file."""
+def named_rows(
+    lines: Iterable[str], names: str | list[str], option: str, part: str = ""
+) -> set[int]:
+    """The lines of pairs that are named, or lie in a named folder: in a list, or in a text file.
+    part: the name of the root. A list for train/ or val/ may be that of the folder with both.
+    """
     title = set()
     if isinstance(names, str):
         option += f" {names}"
@@ -199,11 +203,13 @@ def named_rows(lines: Iterable[str], names: str | list[str], option: str) -> set
     found, rows = set(), set()
     for row, line in enumerate(lines):
         name = line.split("\t")[1]
-        named = wanted.intersection([name, *name.split("/")[:-1]])
+        named = wanted.intersection([name, f"{part}/{name}", *name.split("/")[:-1]])
         if named:
             found |= named
             rows.add(row)
     unknown = wanted - found - (title if found else set())
+    if other := {"train": "val/", "val": "train/"}.get(part):
+        unknown = {name for name in unknown if not name.startswith(other)}
     if unknown:
         some = " or ".join(sorted(unknown)[:3])
         raise ValueError(f"{option}: no pair and no folder is called {some}")

@@ -7,7 +7,7 @@ python lbm/tools/data.py pack ROOT OUT         pack into a few large files, to t
 python lbm/tools/data.py index ROOT            rebuild the index of sequences
 
 `check` reads the data as a training does, and accepts its options: --config FILE, key=value. Its
-ROOT may be FILE.py:NAME, a data set class.
+ROOT is whatever `train.py --data` takes.
 """
 
 import io
@@ -38,18 +38,32 @@ from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.images import read_image, write_image
-from common.sets import check_files, survey, verdict
+from common.sets import check_files, help_texts, survey, verdict
 from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
 
-from ..command_line import SHARED
+from ..command_line import SHARED, clips_in, videos_beside
 from ..dataset import FolderClips, KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
+from ..eval import check as check_videos
 from ..formats import agreement
 from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
 from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS
 from . import _clips, _prepared
+
+_CHECK_HELP = """\
+It compares the patch around a point in all frames. A correlation of 0.90 is typical of exact
+tracks, 0.47 of annotated mouse paws. Of the held-out videos in the output of `convert`, it tests a
+sample.
+
+Finds: x and y swapped; mirrored or rotated frames; coordinates as fractions, relative to the first
+frame, or for another size or crop; frames out of order, shifted or at another frame rate;
+renumbered points (from 10 points on); inverted or wrong visibility.
+
+Misses: shifts of a few per cent where the camera only turns, or of one frame where motion is
+uniform.
+"""
 
 
 def check(
@@ -80,6 +94,15 @@ def check(
         extent = verdict.extent(len(findings), len(dataset))
         print(f"{agreement.describe(findings.values())}{extent}, see {out}")
     return survey.report(findings, unusable, scope, lambda item: dataset.names[item])
+
+
+def _check_held_out(path: str) -> list[str]:
+    """Test a converter's held-out videos as a training does. Returns a proven fault."""
+    try:
+        print(f"{path}: {check_videos(path, 'davis', 'correct them, and convert them again')}")
+    except ValueError as error:
+        return [str(error)]
+    return []
 
 
 def prepare(
@@ -399,10 +422,11 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     positive = config.number(int, 1)
     checking = commands.add_parser("check", help="list bad sequences, plot others")
+    help_texts.describe(checking, _CHECK_HELP)
     survey.add_options(checking, "data.exclude")
     add_overwrite(checking)
     add = checking.add_argument
-    add("root", help="folder of sequences, or FILE.py:NAME")
+    add("root", help="output of `convert` or a folder of sequences, also packed; or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("prepare", help="write copies that load faster")
     add_overwrite(command)
@@ -444,9 +468,12 @@ def main() -> None:
     elif args.command == "check":
         cfg = config.parse(rest, __doc__, DEFAULTS, shared=SHARED)
         resize = cfg.data.resize is not False  # null: as in a new training
-        dataset = open_data(cfg, root=args.root, check=False, resize=resize)
+        clips = clips_in(args.root)
+        dataset = open_data(cfg, root=clips, check=False, resize=resize)
         with check_files.writing(args):
             bad = check(dataset, args.out, survey.scope_of(args))
+        if clips != args.root and (held_out := videos_beside(clips)):
+            bad += _check_held_out(held_out)
         print(f"{len(bad)} faults in {len(dataset)} sequences")
     else:
         bad = prepare(args.root, args.out, args.quality, args.workers, args.overwrite)

@@ -36,12 +36,13 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import numpy as np
 
 from common import config, dist
+from common.command_line import inside
 from common.draw import contact_sheet
 from common.files import storage
 from common.files.disk import write_whole
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
-from common.sets import check_files, survey, verdict
+from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import split
 
 from ..draw import instance_row
@@ -50,6 +51,14 @@ from ..formats.instances import open_instances, refuse_class
 from ..readers import CONFIRM_CAMERA, read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
+
+_FINDS = """\
+  files       8-bit depth; holes that are not 0; implausible sizes
+
+Poses are estimated, where consecutive images overlap."""
+_REMEDIES = """\
+Correct the files, or convert again with --depth_scale (TUM: 5000), --camera_size or --distance.
+"""
 
 
 def check(
@@ -64,7 +73,7 @@ def check(
     the problems.
     """
     instances = open_instances(root, depth, read_index=read_index, read_instance=read_instance)
-    names = instances.names(index)
+    names = [name for file in _indexes(root, index) for name in instances.names(file)]
     drawn = set(names[:: math.ceil(len(names) / 12)])
 
     def read(item: int) -> list[np.ndarray] | None:
@@ -83,6 +92,18 @@ def check(
     figures = agreement.figures_of(findings.values()) + verdict.extent(len(findings), len(names))
     print("\n".join([figures, *bad, f"{len(names)} instances, {len(bad)} problems"]))
     return bad
+
+
+def _indexes(root: str, index: str) -> list[str]:
+    """The index files to read. A set that has only its two splits is read as training reads it."""
+    if index != ".index.txt" or inside(root, index) or not inside(root, ".train.txt"):
+        return [index]
+    held_out = inside(root, ".val.txt")
+    splits = [".train.txt"]
+    if held_out and storage.read_text(held_out).strip():
+        splits.append(".val.txt")
+    print(f"{root} has no {index}: reading {' and '.join(splits)}")
+    return splits
 
 
 def check_converted(out: Path, names: list[str]) -> list[str]:
@@ -262,16 +283,21 @@ def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     command = commands.add_parser("check", help="list unusable instances and plot others")
+    help_texts.describe(command, help_texts.RGBD_CHECK.format(finds=_FINDS), _REMEDIES)
     survey.add_options(command, "exclude")
     add_overwrite(command)
     add = command.add_argument
-    add("root", help="a folder, or FILE.py:NAME, a class of yours: see docs/changing.md")
+    add(
+        "root",
+        help="a folder, also packed, or FILE.py:NAME, a class of yours: see docs/changing.md",
+    )
     add("--index", default=".index.txt", help="index file of the data set")
     add("--depth", default="depth.png", help="name of the depth maps")
     words = "metres in which depth is stored; default: unknown, it is right up to scale"
     add("--depth_unit", type=float, default=0.0, help=words)
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("convert", help="convert RGB-D frames to this format")
+    help_texts.describe(command, help_texts.RGBD_FILES, help_texts.CAMERAS)
     add = command.add_argument
     add("source", type=Path)
     add("out", type=Path)

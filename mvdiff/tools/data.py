@@ -38,7 +38,7 @@ from common.files.photographs import MAP_NAME
 from common.images import read_image, write_image
 from common.runtime import system, watch
 from common.runtime.gpu import set_tf32
-from common.sets import check_files, survey
+from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.user_set import is_class
 
@@ -50,11 +50,21 @@ from ..formats.user_objects import UserObjects
 from ..inference.inputs import clear_veil, has_alpha, list_pictures
 from ..inference.masks import FOLDERS, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
-from ..readers import RECORD, list_objects
+from ..readers import RECORD, lacks_normals, list_objects
 from ..train import parse
 from ..weights import load_frozen, weights_folders
 
 _RENDERINGS = ("[!.]*/rgb_*", "[!.]*/[!.]*/rgb_*")  # hidden folders are no data
+_CHECK_HELP = """\
+It compares the surfaces and silhouettes that views share, and tests the length, direction and
+coverage of the normals. A folder without normals is checked in colour, and a prepared one at its
+own resolution and views.
+
+Finds: normals in other axes, with a wrong sign or channel order, with a colour profile, clipped, or
+of another view; views in another order; flipped images; inverted masks.
+
+Misses: BGR; the order of the views if all objects are round.
+"""
 
 
 def check(
@@ -77,6 +87,19 @@ def check(
         write_image(picture, np.concatenate(rows))
         print(f"{dataset.describe(findings)}; see {picture}")
     return survey.report(findings, unusable, scope, dataset.names.__getitem__, as_json=True)
+
+
+def _form_of(root: str) -> dict[str, str | int]:
+    """The defaults of `check` that a data set's own files determine."""
+    if is_class(root):
+        return {}
+    if lacks_normals(root):
+        print(f"{root} has no normals: only the colours can be checked")
+        return {"pred_type": "color"}
+    if not storage.is_file(Path(root, RECORD)):
+        return {}
+    record = storage.read_json(Path(root, RECORD))
+    return {"resolution": record["resolution"], "num_views": len(record["views"])}
 
 
 def convert(
@@ -268,10 +291,11 @@ def main() -> None:
     parser = config.parser(__doc__)
     command = parser.add_subparsers(dest="command", required=True).add_parser
     checking = command("check", parents=[form], help="list bad objects, plot others")
+    help_texts.describe(checking, _CHECK_HELP)
     survey.add_options(checking, "data.invalid_list", is_all=True)
     add_overwrite(checking)
     add = checking.add_argument
-    add("root", help="folder of renderings, or FILE.py:NAME of a data set")
+    add("root", help="folder of renderings, also prepared or packed; or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
     converting = command("convert", help="convert turntable images")
@@ -291,7 +315,11 @@ def main() -> None:
     add("options", nargs=argparse.REMAINDER, help="options of train.py")
     storage.add_command(command)
     command("index", help="rebuild the index of objects, in ROOT/.index").add_argument("root")
-    args = parser.parse_args(config.commands(sys.argv[1:], pack="prepare"))
+    words = config.commands(sys.argv[1:], pack="prepare")
+    args = parser.parse_args(words)
+    if args.command == "check":
+        checking.set_defaults(**_form_of(args.root))
+        args = parser.parse_args(words)
 
     root = args.source if args.command == "convert" else args.root
     if is_class(root) and args.command not in ("check", "cache"):

@@ -27,6 +27,7 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, data, dist
+from common.command_line import inside
 from common.draw import contact_sheet
 from common.files import index, storage
 from common.files.depth import fit_depth, in_metres, unit
@@ -38,7 +39,7 @@ from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
 from common.runtime import system
-from common.sets import check_files, survey, verdict
+from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
@@ -57,6 +58,21 @@ from . import captures, colmap
 from .colmap import SIDE, Capture
 
 SIZE = (168, 126)  # of the views that are read and drawn
+_FINDS = """\
+  poses       inverted, left-handed, relative, of other frames, with other axes or quaternion
+              order, or in another unit than the depth"""
+_REMEDIES = """\
+In `poses and depth fit, 96%`, the figure is the share of points that reproject to within 3 % of the
+image width: about 95 % in exact data, 85 to 95 % with a hand-held Kinect. Below 15 % it warns.
+
+Correct the files, or name their convention: --poses world_to_camera (COLMAP, OpenCV), --axes opengl
+(ARKit, Blender, NeRF), --depth_scale, --pose_scale, --half_pixel (COLMAP's pixel centres).
+`convert` and eval.py have the same options, and train.py has them in data.folder.
+"""
+_CONVERT_HELP = """\
+Of several COLMAP models, the largest is used and named. The columns of a trajectory are those named
+in its header, or else in TUM's order.
+"""
 
 
 def find_readers(root: Path, form: dict) -> dict[str, Reader]:
@@ -69,6 +85,8 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
             options = form if kind == "folder" else {}
             with suppress(FileNotFoundError):
                 readers[f"{kind} {split}"] = open_reader(kind, root, split, **options)
+        if kind == "scannet" and any(map(_has_own_camera, readers.values())):
+            continue
         if readers and form and kind != "folder":
             raise ValueError(f"--{next(iter(form))} has no effect on data in the format {kind}")
         if readers:
@@ -80,6 +98,22 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
         raise FileNotFoundError(f"{root}: no such folder, or {known}, depth/ and pose/") from None
     command = f"python pi3/tools/data.py convert {system.quote(root)} OUT"
     raise FileNotFoundError(f"{capture} is a capture: {command} makes a sequence of it")
+
+
+def _has_own_camera(reader: Reader) -> bool:
+    """Whether sequences that are named like ScanNet's have the camera files of plain folders."""
+    names = ("intrinsics.txt", "intrinsics", "camera.json")
+    return any(inside(str(reader.sequences[0]), name) for name in names)
+
+
+def _find_held_out(root: Path, readers: dict[str, Reader], form: dict) -> dict[str, Reader]:
+    """{"layout val": reader} of ROOT/val, on which a training validates; empty without one."""
+    kind = next(iter(readers)).split()[0]
+    folder = inside(str(root), "val")
+    if folder and kind not in ("scannet", "co3d", "seven_scenes", "re10k"):  # with fixed splits
+        with suppress(FileNotFoundError):
+            return {f"{kind} val": open_reader(kind, folder, "test", **form)}
+    return {}
 
 
 def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> list[str]:
@@ -406,8 +440,9 @@ def main() -> None:
     count = config.number(int, 1)
     commands = parser.add_subparsers(dest="command", required=True)
     command = commands.add_parser("check", help="list unusable frames and plot samples")
+    help_texts.describe(command, help_texts.RGBD_CHECK.format(finds=_FINDS), _REMEDIES)
     add = command.add_argument
-    add("root", type=Path, help="data set folder, in any supported format, or FILE.py:NAME")
+    add("root", type=Path, help="folder in any supported format, also packed; or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     add("--samples", type=count, default=3, help="samples from each split")
     add("--views", type=config.number(int, 2), default=4, help="views in a sample")
@@ -417,6 +452,7 @@ def main() -> None:
     survey.add_options(command, "data.SET.exclude", is_all=True)
     add_overwrite(command)
     command = commands.add_parser("convert", help="convert captures to folders for training")
+    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_FILES, help_texts.CAMERAS)
     add = command.add_argument
     add("source", type=Path, help="a capture, or a folder of captures")
     add("out", type=Path)
@@ -456,7 +492,10 @@ def main() -> None:
         print("--invalid_list has no effect any more: frames without a pose are found and left out")
     if not is_class(args.root):
         index.forget(args.root)  # frames may have been added or repaired in their places
+    if held_out := inside(str(args.root), "val"):
+        index.forget(held_out)
     readers = find_readers(args.root, form)
+    readers |= _find_held_out(args.root, readers, form)
     with check_files.writing(args):
         problems = _check_all(readers.values(), args)
     found = ", ".join(f"{name}: {len(reader)} sequences" for name, reader in readers.items())

@@ -9,8 +9,8 @@ python stereo/tools/data.py index ROOT             rebuild the index of pairs
 
 The result has left/rgb/NAME.png, right/rgb/NAME.png, left/disparity/NAME.png and, if known,
 right/disparity/NAME.png; disparities that are mostly below half a pixel are NAME.npy.
-docs/data-formats.md lists the formats that are read. For `check`, ROOT may also be a data set
-class, FILE.py:NAME.
+docs/data-formats.md lists the formats that are read. For `check`, ROOT is whatever
+`train.py --data` takes.
 """
 
 import argparse
@@ -38,7 +38,7 @@ from common.files.faults import noting
 from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
-from common.sets import check_files, survey, verdict
+from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import split
 from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
@@ -50,6 +50,19 @@ from ..readers import below, check_size, differing, examine_pairs, list_pairs, m
 from ..readers import read_truth, read_views, spread
 
 _HALF_STEP = 0.0005  # pixels, by which a PNG may round a disparity: 0.1 % of half a pixel
+_CHECK_HELP = """\
+It compares feature matches with the stored disparity, within 2 pixels or 5 %. To allow for glass,
+it warns only if under 25 % agree.
+
+Finds: disparity in a different unit, depth instead of disparity, or resized images (set `codec`);
+left and right swapped; flipped or shifted maps; unrelated or unrectified images; lens distortion;
+converging cameras (set `x_offset`).
+
+Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
+"""
+_CONVERT_HELP = """\
+If the root has sets of several layouts, all are read and named; --format chooses one.
+"""
 
 
 def check(
@@ -224,17 +237,19 @@ def main() -> None:
     parser = config.parser(__doc__)
     natural = config.number(int, 0)
     form = argparse.ArgumentParser(add_help=False)  # what a folder of pairs holds
-    form.add_argument("root")
+    form.add_argument("root", help="folder of pairs, also packed; for `check` also FILE.py:NAME")
     form.add_argument("--format", default="auto", choices=FORMATS)
     form.add_argument("--codec", default="", help="how disparities are coded (see codes.py)")
     words = "pixels by which disparities may be negative: the right images are shifted by it"
     form.add_argument("--x_offset", type=natural, default=0, help=words)
     command = parser.add_subparsers(dest="command", required=True).add_parser
     checking = command("check", parents=[form], help="list bad pairs, plot others")
+    help_texts.describe(checking, _CHECK_HELP)
     checking.add_argument("--out", default="check.png", help="output image")
     survey.add_options(checking, "exclude")
     add_overwrite(checking)
     converting = command("convert", parents=[form], help="convert to the format above")
+    help_texts.describe(converting, _CONVERT_HELP)
     add_overwrite(converting)
     add = converting.add_argument
     add("out")
