@@ -84,7 +84,7 @@ def run(
         return forks.start(*args, ranks=ranks, output=output, cwd=cwd, **env).end(code, timeout)
 
 
-def script(*words, code: int = 0) -> str:
+def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
     """As `run`, but in this process, which saves the 0.1 s of a fork: run a file, or with -m a
     module, from its first line to its end and return its output.
     """
@@ -94,7 +94,7 @@ def script(*words, code: int = 0) -> str:
     argv, first, folder = sys.argv, sys.path[0], os.getcwd()
     output = io.StringIO()
     ended = 0
-    os.chdir(ROOT)
+    os.chdir(cwd)
     try:
         with redirect_stdout(output), redirect_stderr(output):
             if words[0] == "-m":
@@ -235,12 +235,15 @@ def section(page: str, title: str) -> str:
     return text.split(f"\n## {title}\n")[1].split("\n## ")[0]
 
 
-def readme_commands(path: Path) -> list[str]:
-    """Every command in the ```bash blocks of a README: continued lines joined, comments and blank
-    lines dropped.
+def readme_commands(path: Path, title: str = "") -> list[str]:
+    """Every command in the ```bash blocks of a README, or of its section with this title: continued
+    lines joined, comments and blank lines dropped.
     """
+    text = path.read_text()
+    if title:
+        text = text.split(f"\n## {title}\n")[1].split("\n## ")[0]
     commands, inside, pending = [], False, ""
-    for line in path.read_text().splitlines():
+    for line in text.splitlines():
         if line.startswith("```"):
             inside = line.strip() == "```bash"
         elif inside and line.split("#")[0].strip():
@@ -257,10 +260,15 @@ PAGES = ("training", "recipes", "data-formats", "evaluation")
 
 
 def manual_commands(system: str) -> list[str]:
-    """The commands with which the manual runs a system: those of its README, then of PAGES."""
-    pages = [ROOT / system / "README.md", *(ROOT / "docs" / f"{name}.md" for name in PAGES)]
+    """The commands with which the manual runs a system: all of its README, then those of PAGES,
+    then the official ones in its aliases.yaml.
+    """
+    pages = [ROOT / "docs" / f"{name}.md" for name in PAGES]
     runs_it = re.compile(rf"\b{system}/[\w/]+\.py|-m synth {system}\b")
-    found = [text for page in pages for text in readme_commands(page) if runs_it.search(text)]
+    found = readme_commands(ROOT / system / "README.md")
+    found += [text for page in pages for text in readme_commands(page) if runs_it.search(text)]
+    aliases = (ROOT / system / "configs" / "aliases.yaml").read_text()
+    found += re.findall(r"^# (torchrun .*)", aliases, re.M)
     return list(dict.fromkeys(found))
 
 

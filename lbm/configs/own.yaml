@@ -1,7 +1,5 @@
 # Fine-tuning on your own frames with tracks, or with a few key points a frame: see docs/fine-tuning.md.
-# python lbm/tools/data.py convert my_clips data/own --val 2
-# python lbm/tools/data.py check data/own/kubric --config lbm/configs/own.yaml
-# python lbm/train.py --config lbm/configs/own.yaml --init official --data data/own
+# The commands, from the data to a folder to share, are under "Fine-tune" in lbm/README.md.
 # `--init small` needs no GPU
 data:
   root: data/own/kubric

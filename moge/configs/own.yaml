@@ -1,7 +1,5 @@
 # Fine-tuning on your own images with depth: see docs/fine-tuning.md.
-# python moge/tools/data.py convert my_rgbd data/own --val 50
-# python moge/tools/data.py check data/own
-# python moge/train.py --config moge/configs/own.yaml --data data/own --init official
+# The commands, from the data to a folder to share, are under "Fine-tune" in moge/README.md.
 # A data set class: --data my_data.py:Train --val my_data.py:HeldOut, see docs/changing.md
 # official: the published MoGe-2, see README.md; `--init base` needs no GPU
 data:

@@ -1,6 +1,6 @@
 # Those sets of MoGe-2's mix that `tools/data.py convert` makes of public data, with the published label types and weights.
 # python moge/tools/data.py convert data/wai/blendedmvs data/moge/BlendedMVS       # and the others; videos: --stride 10
-# torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v2.json --config moge/configs/public.yaml --total_batch_size 128 --steps 120000 --workspace workspace/public
+# The training command is under "Reproduce the paper" in moge/README.md.
 # Take out what you do not have. Depth is as it was measured, not completed by a network as for the published weights: so what is
 # unknown must not teach the mask, `finite_depth_mask`. `depth_unit`: where lengths are metres.
 data:

@@ -1,5 +1,5 @@
 # Stage 1, one domain at a time: each object is all colours or all normals, no cross-domain attention; everything trains.
-# torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/image.yaml --data DATA --init variations --total_batch_size 512
+# The training command is under "Reproduce the paper" in mvdiff/README.md.
 data: {pred_type: mix}
 model: {cd_attention_mid: false}
 trainable_modules: []

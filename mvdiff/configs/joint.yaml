@@ -1,5 +1,5 @@
 # Stage 2, joint: normals and colours of every object; only the new cross-domain attention trains, from the end of stage 1.
-# torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/joint.yaml --data DATA --total_batch_size 512
+# The training command is under "Reproduce the paper" in mvdiff/README.md.
 init: workspace/mvdiff_image
 data: {pred_type: joint}
 model: {cd_attention_mid: true}

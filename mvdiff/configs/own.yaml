@@ -1,6 +1,5 @@
 # Fine-tuning on your own objects: meshes with normals, or turntable images, which have colours alone. See docs/fine-tuning.md.
-# python mvdiff/train.py --config mvdiff/configs/own.yaml --data my_views --init official
-# python mvdiff/train.py --config mvdiff/configs/own.yaml --data my_views --init variations --data.pred_type color --model.cd_attention_mid false
+# The commands, from the data to a folder to share, are under "Fine-tune" in mvdiff/README.md.
 # `--init small` needs no GPU
 data: {root: data/own, pred_type: joint}
 val: {objects: 2, train_objects: 2, first: true}    # the last objects, and all other poses of their meshes, are not trained on

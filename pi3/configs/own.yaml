@@ -1,7 +1,5 @@
 # Fine-tuning on your own sequences: see docs/fine-tuning.md.
-# python pi3/tools/data.py convert my_capture my_sequences --val 1    COLMAP, Polycam, Record3D, ARKitScenes, TUM
-# python pi3/tools/data.py check my_sequences
-# python pi3/train.py --config pi3/configs/own.yaml --data my_sequences
+# The commands, from the data to a folder to share, are under "Fine-tune" in pi3/README.md.
 # It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `--init base` needs no GPU
 # Pi3X, for lengths in metres, and known cameras and depth beside the images: `--init x`
 name: pi3_own                        # the run goes to outputs/pi3_own, unless --workspace names another folder
@@ -41,6 +39,6 @@ base:                                # with `--init base`, whose encoder stays f
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true
   batch_size: 8
-  lr: 5.0e-4                         # with the next line, the depth error on a shelf falls from 14.5 to 10.4 %; with neither, to 12.1 %
+  lr: 5.0e-4                         # higher learning rate and point weight: better depth, slightly worse cameras
   loss: {points: 4.0}
   epochs: 2                          # on 30 frames, 300 steps overfit the cameras: with more data, raise --steps

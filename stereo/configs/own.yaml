@@ -1,7 +1,5 @@
 # Fine-tuning on your own rectified pairs: see docs/fine-tuning.md.
-# python stereo/tools/data.py convert my_pairs data/own --val 20
-# python stereo/tools/data.py check data/own/train
-# python stereo/train.py --config stereo/configs/own.yaml --data data/own --init model_best_bp2.pth
+# The commands, from the data to a folder to share, are under "Fine-tune" in stereo/README.md.
 # A data set class of your own: --data my_data.py:Train --val my_data.py:HeldOut
 # `--init small` and `--init base` need no GPU
 data:

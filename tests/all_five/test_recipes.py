@@ -10,7 +10,7 @@ from importlib import import_module
 
 import pytest
 import torch
-from runs import ROOT, readme_commands
+from runs import ROOT, manual_commands
 
 from bench.plan import steps_of
 from bench.recipes import RECIPES, read_config, recipe_words
@@ -91,13 +91,13 @@ def test_published_recipe(name):
 
 
 def readme_command(name: str) -> tuple[int, list[str]]:
-    """The GPUs and the options of the first torchrun command for a recipe in its README."""
+    """The GPUs and the options of the first torchrun command for a recipe in the manual."""
     system, file, *_ = RECIPES[name]
-    for text in readme_commands(ROOT / system / "README.md"):
+    for text in manual_commands(system):
         found = re.fullmatch(rf"torchrun --nproc_per_node (\d+) {system}/train.py (.*)", text)
         if found and (file in text or file == "default.yaml"):
             return int(found[1]), shlex.split(found[2].replace("--config my_data.yaml", ""))
-    raise AssertionError(f"{system}/README.md has no command for {file}")
+    raise AssertionError(f"the manual has no command for {system}'s {file}")
 
 
 def table_of(system: str) -> dict[str, list[str]]:

@@ -7,7 +7,9 @@ import shutil
 import cv2
 import numpy as np
 import pytest
-from runs import ROOT, generated, manual_commands, run, run_small, share_once
+from manual_runs import run_manual, zip_up
+from open_scenes import render_scene, write_wai
+from runs import ROOT, generated, manual_commands, run, share_once
 
 from common.config import read
 from common.images import read_image, write_image
@@ -15,7 +17,7 @@ from moge.readers import read_index
 
 README = ROOT / "moge" / "README.md"
 SMALL = """--data.image_sizes [[56,42]] --batch_size 1 --accumulation 1 --max_steps 1 --workers 0
-    --val.datasets [] --vis_every 0 --data.replay 0 --val.keep off --val.drawn 1
+    --vis_every 0 --data.replay 0 --val.keep off --val.drawn 1
     --total_batch_size null"""
 ENCODER = {"embed_dim": 48, "depth": 2, "num_heads": 2, "img_size": 56}
 V1 = {
@@ -44,39 +46,41 @@ V2 = {  # the published network, narrow and on a small encoder
 }
 
 
-@pytest.fixture(scope="module")
-def place(tmp_path_factory):
+@pytest.fixture
+def place(tmp_path, tmp_path_factory):
     """A folder with all that the commands name, small: data, RGB-D frames, photos, a panorama."""
     options = ("--scenes", "6", "--val_scenes", "2", "--size", "64x80")
     images = generated(tmp_path_factory, "moge", *options)
-    here = tmp_path_factory.mktemp("moge")
-    shutil.copytree(images, here / "my_set")
+    for name in ("data/my_set", "data/tiny/moge", "download/iBims-1"):
+        shutil.copytree(images, tmp_path / name)
+    zip_up(tmp_path / "download", tmp_path / "data/eval/iBims-1.zip")
+    write_wai(tmp_path / "data/wai/blendedmvs/yard", render_scene(2))
+    for entry in read(ROOT / "moge/configs/public.yaml").data.datasets[1:]:
+        shutil.copytree(images, tmp_path / entry.path)
     photo = images / "val" / "0000" / "image.jpg"
     for folder in ("photos", "my_rgbd/color", "my_rgbd/depth"):
-        (here / folder).mkdir(parents=True)
-    shutil.copy(photo, here / "photos" / "a.jpg")
-    shutil.copy(photo, here / "photo.jpg")
-    write_image(here / "panorama.jpg", np.tile(read_image(photo), (1, 2, 1))[:, :128])
+        (tmp_path / folder).mkdir(parents=True)
+    shutil.copy(photo, tmp_path / "photos" / "a.jpg")
+    shutil.copy(photo, tmp_path / "photo.jpg")
+    write_image(tmp_path / "panorama.jpg", np.tile(read_image(photo), (1, 2, 1))[:, :128])
     for name in ("000", "001"):
-        shutil.copy(photo, here / "my_rgbd" / "color" / f"{name}.jpg")
-        depth = here / "my_rgbd" / "depth" / f"{name}.png"
+        shutil.copy(photo, tmp_path / "my_rgbd" / "color" / f"{name}.jpg")
+        depth = tmp_path / "my_rgbd" / "depth" / f"{name}.png"
         cv2.imwrite(str(depth), np.full((64, 80), 1500, np.uint16))
     camera = [[70, 0, 39.5], [0, 70, 31.5], [0, 0, 1]]
-    np.savetxt(here / "my_rgbd" / "intrinsics.txt", camera)
-    sets = {"mine": {"path": str(here / "my_set"), "split": ".val.txt", "width": 56, "height": 42}}
-    (here / "eval.json").write_text(json.dumps(sets))
-    return here
+    np.savetxt(tmp_path / "my_rgbd" / "intrinsics.txt", camera)
+    sets = {"mine": {"path": "data/my_set", "split": ".val.txt", "width": 56, "height": 42}}
+    (tmp_path / "eval.json").write_text(json.dumps(sets))
+    return tmp_path
 
 
-def small_training(text: str, place) -> list:
+def small_training(text: str) -> list:
     """Further arguments of a training command: small data, a small network, one step."""
     extra = SMALL.split()
-    if "own.yaml" in text:
-        val = {"path": None, "split": ".val.txt", "width": 56, "height": 42}
-        extra += ["--val.datasets", json.dumps([val])]
-    else:
-        entry = {"path": str(place / "my_set"), "label_type": "synthetic"}
-        extra += ["--data.datasets", json.dumps([entry])]
+    if "own.yaml" not in text:  # once is enough
+        extra += ["--data.check", "false", "--val.datasets", "[]"]
+    if "v1.json" in text:
+        extra += ["--data.datasets", "[{path: data/my_set, label_type: synthetic}]"]
     if "v2.json" in text:
         for option, value in V2.items():
             extra += [option, value]
@@ -84,71 +88,49 @@ def small_training(text: str, place) -> list:
         extra += ["--model", json.dumps(V1)]
     if re.search(r"v[12]\.json", text):
         extra += ["--backbone_weights", "null", "--allow_random_backbone", "true"]
-    if "tiny.yaml" in text:
-        extra += ["--workspace", place / "workspace_moge_tiny"]
     return extra
 
 
-def test_every_command_runs(place):
-    paths = {
-        "data/tiny/moge": place / "my_set",
-        "data/my_set": place / "my_set",
-        "data/my_rgbd": place / "my_rgbd",
-        "data/own": place / "own",
-        "moge/configs/eval.json": place / "eval.json",
-        "workspace/": f"{place}/workspace_",
-        " model.pt": f" {place}/workspace_moge_tiny",
-        "--init official": f"--init {place}/workspace_moge_tiny",
-        " photos": f" {place}/photos",
-        "--out geometry": f"--out {place}/geometry",
-        "-o my_model/": f"-o {place}/my_model/",
-        "-o look": f"-o {place}/look",
-        "--pictures look": f"--pictures {place}/pictures",
+def small_form(text: str) -> tuple[str, list]:
+    text = re.sub(r" (official|model\.pt)\b", " workspace/moge_tiny", text)
+    text = text.replace("moge/configs/eval.json", "eval.json")
+    text = text.replace("workspace/finetune", "workspace/moge_tuned")
+    if "-m synth" in text:
+        few = "--scenes 1 --val_scenes 1 --size 32x40"
+        return text.replace("data/tiny/moge", "generated"), few.split()
+    if "moge/train.py" in text:
+        return text, small_training(text)
+    options = {
+        "convert my_rgbd": "--val 1",
+        "--benchmark": "--limit 1 --width 12 --height 9",
+        "moge/eval.py": "--limit 1",
+        "moge/infer.py": "--num_tokens 12",
     }
-    for name in (
-        "check.png",
-        "scores.json",
-        "results.json",
-        "benchmarks.json",
-        "panorama.jpg",
-    ):
-        paths[name] = place / name
-    commands = share_once(manual_commands("moge"))
-    assert len(commands) >= 17
-    for text in commands:
-        extra = []
-        if "-m synth" in text:
-            text = text.replace("data/tiny/moge", str(place / "new"))
-            extra = ["--scenes", "1", "--val_scenes", "1", "--size", "32x40"]
-        elif "moge/train.py" in text:
-            extra = small_training(text, place)
-        elif "moge/eval.py" in text:
-            extra = ["--limit", "1"]
-        elif "moge/infer.py" in text:
-            extra = ["--num_tokens", "12"]
-        run_small(text, extra, paths)
+    return text, next((options[key].split() for key in options if key in text), [])
 
-    assert (place / "workspace_debug/checkpoint/00000001_ema.pt").exists()
-    assert (place / "workspace_v2/checkpoint/00000001.pt").exists()
-    assert "constant plane" in json.loads((place / "scores.json").read_text())["results"]["my_set"]
+
+def test_every_command_runs(place):
+    run_manual("moge", share_once(manual_commands("moge")), place, small_form)
+    assert (place / "workspace/debug/checkpoint/00000001_ema.pt").exists()
+    assert "constant plane" in json.loads((place / "scores.json").read_text())["results"]["moge"]
     assert "mine" in json.loads((place / "benchmarks.json").read_text())["results"]
     assert (place / "geometry/a/pointcloud.ply").exists()
     assert (place / "geometry/panorama/distance.npy").exists()
-    assert (place / "check.png").exists() and list((place / "pictures").glob("*.jpg"))
+    assert (place / "check.png").exists() and list((place / "look").glob("*.jpg"))
     assert list((place / "look").rglob("pointcloud.ply"))
-    assert read_index(place / "own") == ["my_rgbd/000", "my_rgbd/001"]
-    assert (place / "workspace_finetune/checkpoint/00000001.pt").exists()
+    assert read_index(place / "data/own", ".train.txt") == ["my_rgbd/000"]
+    assert read_index(place / "data/own", ".val.txt") == ["my_rgbd/001"]
 
     # the published form, by the snippet
     snippet = README.read_text().split("```python\n")[1].split("```")[0]
-    snippet = snippet.replace('"official"', repr(str(place / "my_model")))
+    snippet = snippet.replace('"official"', repr(str(place / "out/moge_own")))
     values = {}
     exec(snippet.replace("photo.jpg", str(place / "photo.jpg")), values)
     assert values["out"]["points"].shape == (64, 80, 3)
 
 
 def test_help_lists_every_key():
-    text = run("moge/train.py", "--help")
+    text = run("moge/train.py", "--help", "all")
     defaults = read(ROOT / "moge" / "configs" / "default.yaml")
     for key in [*defaults, *(f"  {name}" for name in (*defaults.data, *defaults.val))]:
         assert f"\n{key}:" in text, key

@@ -2,34 +2,24 @@
 one another.
 """
 
-import shlex
+import re
 import shutil
 
 import cv2
+import pi3_downloads
 import pytest
 import torch
-from runs import ROOT, manual_commands, run, run_small
-from safetensors.torch import save_file
+from manual_runs import in_one_process, run_manual, zip_up
+from runs import manual_commands, run
 from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
 from test_pi3_own import walk, write_colmap
-from test_pi3_train import NET, WIDTHS, call
+from test_pi3_train import NET, WIDTHS
 from videos import make_video
 
 from common import config
-from pi3 import eval as evaluation
-from pi3 import infer, train
+from pi3 import train
 from pi3.model import Pi3, Pi3X
 from pi3.nets.segformer import SegFormer
-from pi3.tools import convert, data
-
-SCRIPTS = {
-    "pi3/train.py": train,
-    "pi3/eval.py": evaluation,
-    "pi3/infer.py": infer,
-    "pi3/tools/data.py": data,
-    "pi3/tools/convert.py": convert,
-}
-
 
 X_WIDTHS = {"metric_dim": 48, "metric_heads": 3, "conv_widths": [16, 16, 16]}
 KNOWN = "my_sequences/one/color --conditions my_sequences/one"
@@ -47,7 +37,6 @@ SMALL = [
     "val.resolution=[56,42]",
     "val.image_num=2",
     "load_vggt=false",
-    "sky.ckpt=segformer.pth",
 ]
 
 
@@ -66,59 +55,63 @@ def place(tmp_path_factory):
     shutil.copytree(scenes / "scene000/scene000/Easy/P000/image_left", photos)
     frames = [cv2.imread(str(photos / f"{i % 3:06d}_left.png")) for i in range(25)]
     make_video(here / "walk.mp4", [cv2.resize(frame, (96, 64))[..., ::-1] for frame in frames])
-    torch.save({"state_dict": SegFormer().state_dict()}, here / "segformer.pth")
+    (here / "ckpts").mkdir()
+    sky = here / "ckpts" / "segformer.b0.512x512.ade.160k.pth"
+    torch.save({"state_dict": SegFormer().state_dict()}, sky)
     weights = Pi3(**WIDTHS, train_conf=True).state_dict()
     torch.save({"model": weights, "config": WIDTHS}, here / "model.pt")
     weights = Pi3X(**WIDTHS, **X_WIDTHS).state_dict()
     torch.save({"model": weights, "config": WIDTHS | X_WIDTHS}, here / "x.pt")
-    (here / "ckpts" / "Pi3").mkdir(parents=True)
-    save_file(Pi3(**WIDTHS).state_dict(), here / "ckpts" / "Pi3" / "model.safetensors")
-    write_colmap(here / "my_capture", walk(4), "bin")
-    (here / "pi3").symlink_to(ROOT / "pi3")
-    (here / "demo").symlink_to(ROOT / "demo")
+    frames = walk(4)
+    write_colmap(here / "my_captures" / "one", frames[:2], "bin")
+    write_colmap(here / "my_captures" / "two", frames[2:], "bin")
+    pi3_downloads.sintel(here / "depth")
+    (here / "images/training").mkdir(parents=True)
+    (here / "depth/training/final").rename(here / "images/training/final")
+    zip_up(here / "images", here / "MPI-Sintel-training_images.zip")
+    zip_up(here / "depth", here / "MPI-Sintel-depth-training-20150305.zip")
     return here
 
 
-def test_every_command_runs(place, monkeypatch):
-    monkeypatch.chdir(place)
-    for text in manual_commands("pi3"):
-        text = text.replace("model.safetensors", "model.pt")  # of small networks
-        text = text.replace("checkpoint x ", "checkpoint x.pt ")
-        text = text.replace("photos --conditions my_sequences/NAME", KNOWN)
-        words = shlex.split(text)
-        if "synth" in words:
-            few = "--scenes 1 --val_scenes 1 --frames 2 --size 48x64".split()
-            run_small(text, few, {"data/tiny/pi3": place / "generated"})
-            assert list((place / "generated" / "val").rglob("*_left.png"))
-            continue
-        script = next(word for word in words if word in SCRIPTS)
-        words = words[words.index(script) + 1 :]
-        if script == "pi3/train.py":
-            words += SMALL
-            if "train_pi3x" in text:
-                words += ["init=model.pt", *(f"model.{name}={X_WIDTHS[name]}" for name in X_WIDTHS)]
-            if "own.yaml" not in text:  # once is enough
-                words += ["data.check=false"]
-            if "train_pi3" in text:
-                words += ["val.samples.scannet=1", "val.samples.co3d=1"]
-            else:
-                is_own = "my_sequences" in text
-                words += ["val.samples.folder=2" if is_own else "val.samples.tartanair=2"]
-        elif script == "pi3/eval.py":
-            words += ["--width", "56", "--max_points", "500", "--min_frames", "2"]
-        elif script == "pi3/infer.py":
-            words += ["--pixel_limit", "3000", "--chunk", "2", "--overlap", "1"]
-            if "demo/" in text:  # the first command; three of its photographs
-                words += ["--interval", "6"]
-        call(monkeypatch, SCRIPTS[script], *words)
-    for name in ("pi3_own", "pi3x", "pi3_lowres", "pi3_highres", "pi3_conf", "pi3_two_nodes"):
+def small_training(text: str) -> list:
+    extra = list(SMALL)
+    if "train_pi3x" in text:
+        extra += ["init=model.pt", *(f"model.{name}={X_WIDTHS[name]}" for name in X_WIDTHS)]
+    if "own.yaml" not in text:  # once is enough
+        extra += ["data.check=false"]
+    if "train_pi3" in text:
+        return [*extra, "val.samples.scannet=1", "val.samples.co3d=1"]
+    return [*extra, "val.samples.tartanair=2" if "tiny.yaml" in text else "val.samples.folder=2"]
+
+
+def small_form(text: str) -> tuple[str, list]:
+    text = re.sub(r" (official|model\.safetensors)\b", " model.pt", in_one_process(text))
+    text = text.replace("checkpoint x ", "checkpoint x.pt ")
+    text = text.replace("photos --conditions my_sequences/NAME", KNOWN)
+    if "-m synth" in text:
+        few = "--scenes 1 --val_scenes 1 --frames 2 --size 48x64"
+        return text.replace("data/tiny/pi3", "generated"), few.split()
+    if "pi3/train.py" in text:
+        return text, small_training(text)
+    options = {
+        "pi3/eval.py": "--width 56 --max_points 500 --min_frames 2",
+        "demo/": "--pixel_limit 3000 --chunk 2 --overlap 1 --interval 6",  # three of its images
+        "pi3/infer.py": "--pixel_limit 3000 --chunk 2 --overlap 1",
+    }
+    return text, next((options[key].split() for key in options if key in text), [])
+
+
+def test_every_command_runs(place):
+    run_manual("pi3", manual_commands("pi3"), place, small_form)
+    assert list((place / "generated" / "val").rglob("*_left.png"))
+    for name in ("pi3_own", "pi3x", "pi3_lowres", "pi3_highres", "pi3_conf"):
         assert (place / "outputs" / name / "checkpoint" / "00000001.pt").exists(), name
-    for file in ("check.png", "scores.json", "pi3.safetensors", "scene/points.ply"):
+    for file in ("check.png", "scene/points.ply", "data/own/one", "data/own/val/two"):
         assert (place / file).exists(), file
     assert (place / "pictures" / "one_map.png").exists()
 
 
 def test_help_lists_every_option():
-    text = run("pi3/train.py", "--help")
+    text = run("pi3/train.py", "--help", "all")
     for key in config.flatten(config.read(train.DEFAULTS)):
         assert f"{key.split('.')[-1]}:" in text, key

@@ -1,0 +1,67 @@
+"""Runs the manual's commands of a system in a folder that has small stand-ins for their inputs."""
+
+import re
+import shlex
+import shutil
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+
+from runs import ROOT, metrics, readme_commands, run, script
+
+DOWNLOADS = ("hf download ", "curl ")  # the folder already has a small version of their files
+LAUNCHER = re.compile(r"^torchrun .*?(?=\b\w+/\w+\.py)")
+
+
+def zip_up(folder: Path, archive: Path) -> None:
+    """Write a folder's content as a stand-in for a download."""
+    shutil.make_archive(str(archive).removesuffix(".zip"), "zip", folder)
+
+
+def in_one_process(text: str) -> str:
+    return LAUNCHER.sub("python ", text)
+
+
+def run_manual(
+    system: str, commands: list[str], place: Path, small_form: Callable[[str], tuple[str, list]]
+) -> None:
+    """Run commands in `place`, and check the results of the README's two recipes among them.
+    small_form: returns a command with stand-ins for published weights, and options to shorten it.
+    """
+    for name in (system, "demo"):
+        (place / name).symlink_to(ROOT / name)
+    outputs = {}
+    for text in commands:
+        if not text.startswith(DOWNLOADS):
+            outputs[text] = _run(*small_form(text), place)
+
+    _, score = _check_recipe(system, "Reproduce the paper", "/checkpoint/latest.pt", place)
+    assert re.search(r"^published.*: --checkpoint", outputs[score], re.M)
+    workspace, _ = _check_recipe(system, "Fine-tune", "", place)
+    assert any(key.startswith("val") for key in metrics(workspace)[1])
+
+
+def _run(text: str, extra: list, place: Path) -> str:
+    """`python` runs in this process, and torchrun as two real ones."""
+    words = []
+    for word in shlex.split(in_one_process(text))[1:]:
+        words += sorted(place.glob(word)) if "*" in word else [word]
+    if text.startswith("torchrun"):
+        return run(*words, *extra, ranks=2, cwd=place)
+    assert text.startswith("python "), text
+    return script(*words, *extra, cwd=place)
+
+
+def _check_recipe(system: str, title: str, file: str, place: Path) -> tuple[Path, str]:
+    """A recipe scores and shares this file of its last workspace, and the shared folder loads.
+    Returns the workspace and the command that scores it.
+    """
+    *before, score, share = readme_commands(ROOT / system / "README.md", title)
+    trainings = [text for text in before if f"{system}/train.py" in text]
+    workspace = [re.search(r"--workspace (\S+)", text)[1] for text in trainings][-1]
+    assert score.startswith(f"python {system}/eval.py --checkpoint {workspace}{file} ")
+    assert share.startswith(f"python {system}/tools/convert.py -i {workspace}{file} -o ")
+    folder = place / share.split()[-1]
+    assert (folder / "README.md").exists()
+    assert import_module(f"{system}.weights").load_model(str(folder)) is not None
+    return place / workspace, score
