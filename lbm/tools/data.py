@@ -360,6 +360,7 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
     sizes = {picture.shape[:2] for picture in pictures}
     if len(sizes) != 1:
         raise ValueError(f"{folder / 'frames'}: the images differ in size: {sorted(sizes)}")
+    tracks = np.where(np.abs(tracks) <= np.finfo(np.float32).max, tracks, np.nan)
     marked = visible.sum()
     missing = (tracks == 0).all(-1) & visible  # as pose programs write what they have not found
     if tracks[0][visible[0]].any() and 2 * missing.sum() < marked:

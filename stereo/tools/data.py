@@ -173,7 +173,10 @@ def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool
             written = below(out, written)
             compare("images", np.stack(read_views(written)), np.stack(views))
             for side, truth in truths.items():
-                compare("disparities", read_truth(written, side), truth, _HALF_STEP)
+                # A PNG may round a disparity up to the width, which means unknown
+                is_inside = truth < truth.shape[1] - 2 * _HALF_STEP
+                found = read_truth(written, side)
+                compare("disparities", found[is_inside], truth[is_inside], _HALF_STEP)
 
         proof.read_back(pair.disparity, read, [out / file for file in files], is_first)
         proof.count(left > 0)
