@@ -38,6 +38,7 @@ from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.images import read_image, write_image
+from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
@@ -145,7 +146,7 @@ def prepare(
                     write_arrays(target, np.save, frames)
 
     with ThreadPoolExecutor(workers) as pool:  # decoding and writing leave the interpreter's lock
-        list(tqdm(pool.map(write, items), "prepare", len(items), unit="seq"))
+        list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
     return bad
 
 
@@ -183,7 +184,7 @@ def convert(
 
     def videos() -> Iterator[tuple[str, dict]]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
-        for number, folder in enumerate(tqdm(folders, "convert", unit="video")):
+        for number, folder in enumerate(progress_bar(folders, "convert", unit="video")):
             try:
                 video, tracks, visible, known = whole = read_own(folder)
             except (OSError, ValueError) as error:  # the others go on
@@ -273,7 +274,7 @@ def _write_clips(
 ) -> list[str]:
     """Write clips of `whole`, as `read_own` returns it, and read some back. Returns their names."""
     names = []
-    for start in tqdm(starts, video.name, unit="clip", leave=False):
+    for start in progress_bar(starts, video.name, unit="clip", leave=False):
         names.append(f"{video.name}_{start:04d}")
         clip = [part[start : start + frames] for part in whole]
         write_sequence(out / names[-1], *clip)

@@ -37,6 +37,7 @@ from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.photographs import MAP_NAME
 from common.images import read_image, write_image
 from common.runtime import system, watch
+from common.runtime.bars import progress_bar
 from common.runtime.gpu import set_tf32
 from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
@@ -115,7 +116,7 @@ def convert(
     items = {folder: _object_item(folder, out, clockwise) for folder in folders}
     outputs.check(items.values())
     bad = []
-    for done, (folder, item) in enumerate(tqdm(items.items(), "convert", unit="object")):
+    for done, (folder, item) in enumerate(progress_bar(items.items(), "convert", unit="object")):
         try:
             with noting(bad), outputs.staging(item) as stage:
                 convert_object(folder, stage / item.name, resolution, clockwise)
@@ -225,7 +226,7 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     bad = []
     with outputs.converting(item, bad) as folder:
         write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
-        for name in tqdm(dataset.names, "prepare", unit="object"):
+        for name in progress_bar(dataset.names, "prepare", unit="object"):
             with noting(bad):
                 pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
                 write_arrays(folder / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
@@ -256,7 +257,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     counts = {"written": 0, "kept": 0}
     bad = []
     mine = range(dist.rank(), len(dataset), dist.world_size())
-    for item in tqdm(mine, "cache", unit="object", disable=not dist.is_main()):
+    for item in progress_bar(mine, "cache", unit="object", disable=not dist.is_main()):
         name = dataset.names[item]
         watch.at(counts["written"], "cache")
         with noting(bad):

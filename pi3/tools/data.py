@@ -24,7 +24,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import cv2
 import numpy as np
-from tqdm import tqdm
 
 from common import config, data, dist
 from common.command_line import inside
@@ -39,6 +38,7 @@ from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
 from common.runtime import system
+from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
 from common.sets.proof import PRECISION, Proof, compare
@@ -275,7 +275,7 @@ def convert(
             with outputs.converting(items[name], faults) as stage:
                 if not has_unit:  # first, as an interruption keeps what is written
                     _note_no_unit(stage / place)
-                for frame, what in tqdm(list(frames.items())[::stride], name, unit="frame"):
+                for frame, what in progress_bar(list(frames.items())[::stride], name, unit="frame"):
                     with noting(faults), proof.counting():
                         given = _fitted(frame, read_frame(what), side)
                         figures = write_frame(stage / place, frame, given, side)

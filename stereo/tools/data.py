@@ -27,7 +27,6 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 
 import cv2
 import numpy as np
-from tqdm import tqdm
 
 from common import config, dist
 from common.config import commands
@@ -38,6 +37,7 @@ from common.files.faults import noting
 from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
+from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import split
 from common.sets.proof import Proof, compare, note_left_out
@@ -140,7 +140,7 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
 
 def _write_pairs(pairs: Sequence[Pair], out: Path, proof: Proof) -> list[str]:
     bad, names = [], []
-    for number, pair in enumerate(tqdm(pairs, desc="convert", unit="pair")):
+    for number, pair in enumerate(progress_bar(pairs, "convert", unit="pair")):
         with noting(bad):
             _convert_pair(pair, out, f"{number:06d}", proof, not names)
             names.append(f"{number:06d} {pair.name}\n")
