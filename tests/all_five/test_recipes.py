@@ -10,7 +10,7 @@ from importlib import import_module
 
 import pytest
 import torch
-from runs import ROOT, manual_commands
+from runs import ROOT, readme_commands
 
 from bench.plan import steps_of
 from bench.recipes import RECIPES, read_config, recipe_words
@@ -93,7 +93,8 @@ def test_published_recipe(name):
 def readme_command(name: str) -> tuple[int, list[str]]:
     """The GPUs and the options of the first torchrun command for a recipe in the manual."""
     system, file, *_ = RECIPES[name]
-    for text in manual_commands(system):
+    pages = (ROOT / system / "README.md", ROOT / "docs" / "recipes.md")
+    for text in (text for page in pages for text in readme_commands(page)):
         found = re.fullmatch(rf"torchrun --nproc_per_node (\d+) {system}/train.py (.*)", text)
         if found and (file in text or file == "default.yaml"):
             return int(found[1]), shlex.split(found[2].replace("--config my_data.yaml", ""))
