@@ -351,8 +351,8 @@ def test_colours_alone_need_no_normals(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home, ignore=shutil.ignore_patterns("normals*"))
     words = ("check", home, "--out", tmp_path / "sheet.png", "--resolution", RES)
-    assert call(tools.main, *words) == 1
-    assert call(tools.main, *words, "--pred_type", "color") == 0
+    assert call(tools.main, *words, "--pred_type", "joint") == 1
+    assert call(tools.main, *words) == 0
 
 
 @pytest.mark.parametrize("alpha", [True, False])
