@@ -100,3 +100,24 @@ def test_a_colmap_project_from_cameras_npz_has_the_cameras_of_infer_py(tmp_path)
     for name, arrays in {"now": scene, "earlier": earlier}.items():
         colmap.write_project(tmp_path / name, views, images, arrays, colours, 100)
         assert (tmp_path / name / "sparse/0/cameras.bin").read_bytes() == expected
+
+
+def test_disparities_just_below_the_width_are_converted(tmp_path):
+    for path in (invariances.write_pairs(tmp_path / "in", SMALL) / "disparity").iterdir():
+        disparity = np.load(path)
+        disparity[0, -1] = 127.9999
+        np.save(path, disparity)
+    assert "0 faults in 2 pairs" in script(
+        "stereo/tools/data.py", "convert", tmp_path / "in", tmp_path / "out"
+    )
+
+
+def test_hidden_points_beyond_float32_are_converted(tmp_path):
+    invariances.write_video(tmp_path / "in", SMALL, 3)
+    content = dict(np.load(tmp_path / "in/tracks.npz"))
+    content["tracks"] = content["tracks"].astype(np.float64)
+    content["tracks"][2, 0] = np.finfo(np.float64).max
+    content["visible"][2, 0] = False
+    np.savez(tmp_path / "in/tracks.npz", **content)
+    options = [tmp_path / "in", tmp_path / "out", "--frames", 3]
+    assert "1 clips in" in script("lbm/tools/data.py", "convert", *options)
