@@ -13,6 +13,7 @@ import pytest
 from open_scenes import render_scene, write_omega, write_wai
 from runs import ROOT, call, generated, script
 from stereo_trees import forms, put, random_pair
+from systems import SYSTEMS
 from test_classes import HEAD
 from test_pi3_data import small_scenes, write_co3d, write_scannet
 from test_pi3_own import walk, write_sequence
@@ -70,6 +71,12 @@ def training_config(system: str, root, *options):
     own = ROOT / system / "configs" / "own.yaml"
     words = ["--config", own, "--data", root, *options]
     return import_module(f"{system}.train").parse(list(map(str, words)))
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_the_help_says_what_the_check_finds_and_misses(system):
+    text = script(f"{system}/tools/data.py", "check", "--help")
+    assert "\nFinds:" in text and "\nMisses:" in text
 
 
 # ------------------------------------------------------------------------------ lbm
