@@ -332,7 +332,7 @@ def advice(steps: int | None = None) -> str:
     """For a run in which nothing has improved. steps: its length, if that is known."""
     if steps is not None and steps < _FEW_STEPS:
         too_few = "1 step is" if steps == 1 else f"{steps} steps are"
-        return f"{too_few} too few to expect a gain: raise --steps, or --max_steps if it is set"
+        return f"{too_few} too few to expect a gain: train for longer"
     return "docs/fine-tuning.md lists what to check, under `If nothing improved`"
 
 

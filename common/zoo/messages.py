@@ -16,9 +16,7 @@ _NAMES = (
 )
 NAMES = _NAMES.format("listed by infer.py --help")
 INFER_NAMES = _NAMES.format("listed below") + "; default: base"
-REFINE_DEFAULT = (
-    "default: as the weights say: on for base, and after fine-tuning it only if it helped"
-)
+REFINE_DEFAULT = "default: stored with the weights (on for base; after a fine-tuning, if it helped)"
 
 
 def config_of_run(name: str | Path) -> dict:
