@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -252,20 +253,16 @@ def parse(
     """The defaults, with the values of every `--config FILE` and then of the command line.
 
     argv: words such as --key value, --key=value, key=value, --switch, --no-switch; section.key
-    where nested. free: sections that a file replaces whole, with keys of its own. --help prints
-    `doc` and the defaults file. Names that the options have elsewhere stand in aliases.yaml beside
-    it; null there means that the option has no meaning here, and a "?" behind the option that null
-    in a file leaves it as it is. A file's sections `small` and `base` apply to some initial
-    weights only: see options/presets.py. nullable: patterns of the numbers that may
-    be null. counts: numbers that must be at least 1, as `batch_size` and `accumulation` must.
+    where nested. free: sections that a file replaces whole, with keys of its own. `--help all`
+    prints `doc` and the defaults file. Names that the options have elsewhere stand in aliases.yaml
+    beside it; null there means that the option has no meaning here, and a "?" behind the option
+    that null in a file leaves it as it is. A file's sections `small` and `base` apply to some
+    initial weights only: see options/presets.py. nullable: patterns of the numbers that may be
+    null. counts: numbers that must be at least 1, as `batch_size` and `accumulation` must.
     ValueError names what is wrong.
     """
     if "--help" in argv or "-h" in argv:
-        print(doc.strip())
-        if shared:
-            print(f"\n{hints.SHARED_HELP}")
-        print("\nOptions (--key value, --key=value or key=value; section.key where nested):\n")
-        print(defaults_file.read_text(encoding="utf-8"))
+        _print_help(argv, doc, defaults_file, shared)
         raise SystemExit(0)
     defaults = read(defaults_file)
     aliases_file = defaults_file.with_name("aliases.yaml")
@@ -333,6 +330,18 @@ def parse(
             raise ValueError(f"{key} must be at least 1, not {value}")
     object.__setattr__(config, "as_parsed", Config(config))
     return config
+
+
+def _print_help(argv, doc: str, defaults_file: Path, shared: Shared | None) -> None:
+    """A script without the shared options has no short form."""
+    print(doc.strip())
+    if shared:
+        print(f"\n{hints.SHARED_HELP}")
+    if shared and {("--help", "all"), ("-h", "all")}.isdisjoint(pairwise(argv)):
+        print("\n`--help all` also lists every other option, with its default.")
+        return
+    print("\nOptions (--key value, --key=value or key=value; section.key where nested):\n")
+    print(defaults_file.read_text(encoding="utf-8"))
 
 
 def _choose_section(
@@ -420,7 +429,7 @@ def _unknown(key: str, defaults: Config, aliases: dict, answer: str = "") -> _Un
     names |= {name: name for name in flatten(defaults)}
     hint = f"{answer}." if answer else hints.suggestion(key, names)
     hint = hint or "this trainer has no such option."
-    return _UnknownKey(f"unknown key '{key}': {hint} --help lists every key")
+    return _UnknownKey(f"unknown key '{key}': {hint} `--help all` lists every key")
 
 
 def _allows(nullable: tuple | None, key: str) -> bool:
@@ -497,7 +506,7 @@ def assign(config: Config, key: str, value, free: tuple, typed: bool = False) ->
         value = fit(value, default, key)
         signed = isinstance(default, int | float) and default < 0
         if isinstance(value, int | float) and not (signed or value >= 0):  # NaN is refused, too
-            raise ValueError(f"'{key}' must not be negative, but is {value}: --help explains it")
+            raise ValueError(f"'{key}' must not be negative, but is {value}: see `--help all`")
     section, _, last = key.rpartition(".")
     place = find(config, section) if section else config
     if not isinstance(place, dict | list):  # in a free section
