@@ -34,3 +34,12 @@ def test_a_terminal_gets_a_bar(capsys, monkeypatch):
 def test_synth_leaves_no_bar_in_a_log(tmp_path):
     output = runs.script("-m", "synth", "moge", tmp_path, "--scenes", "1", "--size", "16x16")
     assert (tmp_path / "train" / "0000").is_dir() and "\r" not in output
+
+
+def test_no_script_makes_a_bar_of_its_own():
+    """The training's own bar is made only on a terminal."""
+    folders = ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth", "bench", "demo")
+    sources = [path for name in folders for path in (runs.ROOT / name).rglob("*.py")]
+    makes_bar = re.compile(r"\b(tqdm|trange)\((?!disable=True\))|partial\(tqdm")
+    found = {path.name for path in sources if makes_bar.search(path.read_text())}
+    assert found == {"bars.py", "log.py"}
