@@ -519,12 +519,10 @@ def test_former_tool_commands(tmp_path, monkeypatch, capsys):
     weights = Pi3(**WIDTHS).state_dict()
     torch.save({"model": weights, "config": WIDTHS}, tmp_path / "model.pt")
     out = tmp_path / "model.safetensors"
-    with pytest.raises(SystemExit):
-        script("weights.py", "--ckpt", tmp_path / "model.pt", "--export", out)
+    script("weights.py", "--ckpt", tmp_path / "model.pt", "--export", out)
     assert read_weights(out)[0].keys() == weights.keys()
     write_small(tmp_path / "data", range(3))
     picture = tmp_path / "check.png"
-    with pytest.raises(SystemExit):
-        script("dataset.py", "--check", tmp_path / "data", "--out", picture, "--invalid_list", "x")
+    script("dataset.py", "--check", tmp_path / "data", "--out", picture, "--invalid_list", "x")
     output = capsys.readouterr().out
     assert "folder train: 1 sequences" in output and "--invalid_list has no effect" in output
