@@ -1,5 +1,8 @@
 # Other names of the options, from the official configurations and commands: {other name: option}.
-# null: it means nothing here, and is accepted.
+# null: it means nothing here, and is accepted. An example:
+# torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v1.json --workspace workspace/debug --gradient_accumulation_steps 2 --batch_size_forward 2 --checkpoint latest --enable_gradient_checkpointing True --vis_every 1000
+# Both layouts of the official configs are read, but all optimizer groups must have the same `type`.
+# --precision fp32 also turns TF32 off; --checkpoint_every lowers save_every to a divisor if needed.
 num_iterations: steps
 lr: optimizer.params.0.lr
 encoder_lr: optimizer.params.1.lr

@@ -1,5 +1,6 @@
 # Other names of the options, from other trainers' files and commands: {other name: option}.
-# null: it means nothing here, and is accepted.
+# null: it means nothing here, and is accepted. An example:
+# torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --train_data_dir data/mvdiff --pretrained_model_name_or_path weights/sd-image-variations --output_dir workspace/mvdiff_official
 train_data_dir: data.root
 train_dir: data.root
 object_list: data.object_list

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import forks
 import pytest
-from runs import ROOT, call, manual_commands, readme_commands, run
+from runs import ROOT, call, manual_commands, readme_commands, run, script
 from systems import SYSTEMS
 from tensorboard.backend.event_processing.event_multiplexer import EventMultiplexer
 
 import common
+from common.images import read_image
 from common.zoo.pretrained import ENCODER
 from demo import demo
 
@@ -97,11 +98,25 @@ def test_commands_and_folders_named_in_the_readme_exist():
     text, make = (ROOT / "README.md").read_text(), (ROOT / "Makefile").read_text()
     for target in re.findall(r"^make (\w[\w-]*)", text, re.M):
         assert re.search(rf"^{target}:", make, re.M), target
-    for script in re.findall(r"\$\(PY\) (\S+\.py)", make):
-        assert (ROOT / script).exists(), script
+    for path in re.findall(r"\$\(PY\) (\S+\.py)", make):
+        assert (ROOT / path).exists(), path
     for name in SYSTEMS:
         assert f"`python {name}/infer.py " in text
     assert "make test" in (ROOT / ".ci" / "run").read_text()
+
+
+def test_the_first_picture(tmp_path, fetch):
+    fetch(ENCODER)
+    _, *words, out = readme_commands(ROOT / "README.md")[2].split()
+    script(*words, tmp_path / out, *SHORT[words[0]].split())
+    promised = re.search(r"# open (\S+)", (ROOT / "README.md").read_text())[1]
+    assert read_image(tmp_path / promised).std() > 10
+
+
+def test_the_readme_installs_the_versions_that_make_does():
+    """Otherwise `make demo` would replace the PyTorch that the first commands have installed."""
+    constraints = re.search(r"^CONSTRAINTS \?= (.*)", (ROOT / "Makefile").read_text(), re.M)[1]
+    assert readme_commands(ROOT / "README.md")[1].endswith(f"-r requirements.txt -c {constraints}")
 
 
 def test_the_first_commands_train_copy_and_show_lbm(tmp_path):
@@ -109,7 +124,7 @@ def test_the_first_commands_train_copy_and_show_lbm(tmp_path):
     system = SYSTEMS["lbm"]
     for folder in ("lbm", "common", "synth"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
-    _, generate, train, copy, show, *_ = readme_commands(ROOT / "README.md")
+    generate, train, copy, show = readme_commands(ROOT / "README.md")[3:7]
     few = [f"--{key}={value}" for key, value in system.synth.items()]
     run(*generate.split()[1:], *few, cwd=tmp_path)
     _, _, ranks, *words = train.split()
@@ -121,7 +136,7 @@ def test_the_first_commands_train_copy_and_show_lbm(tmp_path):
     assert [point.step for point in board.Scalars("lbm_tiny/tb", "loss/loss")] == [1]
 
     subprocess.run(["bash", "-ec", copy], cwd=tmp_path, check=True)
-    code = "from third_party.trainers3d.lbm.weights import load_model"
+    code = "from trainers3d.lbm.weights import load_model"
     code += "; print(load_model('../workspace/lbm_tiny'))"
     assert "LBM(" in run("-c", code, cwd=tmp_path / "my_project")
 

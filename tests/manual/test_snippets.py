@@ -79,16 +79,13 @@ def test_every_snippet_and_diff_belongs_to_a_test():
 TRAINING = re.compile(r"^(?:python|torchrun|sbatch) (?:.* )?(\w+)/train\.py (.*)", re.M)
 
 
-def trainings(without_section: str = "") -> list[tuple[str, list[str]]]:
+def trainings() -> list[tuple[str, list[str]]]:
     """(system, arguments) of the manual's training commands, with `key=value` as `--key value`."""
     found = []
     for page in (ROOT / "README.md", *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")):
-        for section in page.read_text().replace("\\\n", "").split("\n## "):
-            if section.split("\n")[0] == without_section:
-                continue
-            for system, arguments in TRAINING.findall(section):
-                arguments = re.sub(r"(?<!\S)(?:--)?([\w.]+)=", r"--\1 ", arguments)
-                found.append((system, shlex.split(arguments, comments=True)))
+        for system, arguments in TRAINING.findall(page.read_text().replace("\\\n", "")):
+            arguments = re.sub(r"(?<!\S)(?:--)?([\w.]+)=", r"--\1 ", arguments)
+            found.append((system, shlex.split(arguments, comments=True)))
     return found
 
 
@@ -121,9 +118,9 @@ def test_different_trainings_have_different_workspaces():
     assert {workspace: found for workspace, found in commands.items() if len(found) > 1} == {}
 
 
-def test_only_the_official_commands_use_aliases():
+def test_the_manual_uses_no_aliases():
     used = []
-    for system, words in trainings(without_section="Commands of other trainers"):
+    for system, words in trainings():
         names = {word[2:] for word in words if word.startswith("--")}
         names -= {"lr", "encoder_lr"}  # our own short forms in moge and stereo
         used += [f"{system} --{name}" for name in names & aliases(system).keys()]
