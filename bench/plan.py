@@ -313,19 +313,49 @@ HEAD = (
     "| recipe | batch per GPU | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours"
     " | `checkpointing=false` |\n|---|---|---|---|---|---|---|---|---|\n"
 )
+SPEED_HEAD = """\
+| recipe | launches | with `compile` | waits | kernels, s | bottleneck | `checkpointing=false` |
+|---|---|---|---|---|---|---|
+"""
 
 
 def write_plans(names: list[str]) -> None:
-    """Count recipes, keep their plans in PLANS, and write the figures of all into PAGE."""
+    """Count recipes, keep their plans in PLANS, write the figures of all into PAGE, and print
+    their kernel launches.
+    """
     for name in names:
         recipe = RECIPES[name]
         words = [*recipe_words(name), *recipe.paper]
         result = plan(recipe.system, words, "h100", recipe.gpus)
+        result["with_compile"] = _count_compiled(recipe.system, words, recipe.gpus)
         result["estimate"] = _estimate(name)
         plans = read_plans() | {name: result}  # another process may count other recipes
         lines = [f'"{key}": {json.dumps(value)}' for key, value in plans.items()]
         PLANS.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
     PAGE.write_text(document(read_plans()), encoding="utf-8")
+    print(_launch_table(read_plans()), end="")
+
+
+def _count_compiled(system: str, words: list[str], gpus: int) -> dict[str, float]:
+    """The step of a command line with compile=true added, on an H100."""
+    words = [*words, "compile=true"]
+    cfg = read_config(system, words, gpus)
+    size = cfg.data.frames if system == "lbm" else cfg.batch_size
+    checkpointing = cfg.checkpointing not in (False, "off")
+    counted = count(system, words, gpus, checkpointing, size, compiled=True)
+    launches = round(counted["launches"])
+    return {"launches": launches, "graphs": counted["graphs"], "kernels_s": counted["h100"]}
+
+
+def _launch_table(plans: dict[str, dict]) -> str:
+    """What limits the step of each recipe, in Markdown."""
+    table = SPEED_HEAD
+    for name, result in plans.items():
+        way = result["checkpointing"][result["configured"]]
+        cells = [name, f"{way['launches']:,}", f"{result['with_compile']['launches']:,}"]
+        cells += [str(way["waits"]), f"{way['kernels_s']:.2f}"]
+        table += f"| {' | '.join([*cells, limit(way), without_checkpointing(result)])} |\n"
+    return table
 
 
 def _estimate(name: str) -> dict[str, float]:

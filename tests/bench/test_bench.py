@@ -166,6 +166,8 @@ def test_figures_in_the_manual_are_those_of_the_plans():
     plans = plan.read_plans()
     assert plans.keys() == RECIPES.keys()
     assert plan.PAGE.read_text() == plan.document(plans), "run python bench/plan.py --table"
+    launches = plan._launch_table(plans).splitlines()
+    assert [line.split(" | ")[0] for line in launches[2:]] == [f"| {name}" for name in plans]
 
 
 def counted(gigabytes: float, update: float = 0, **more) -> SimpleNamespace:
