@@ -94,7 +94,6 @@ def small_training(text: str) -> list:
 def small_form(text: str) -> tuple[str, list]:
     text = re.sub(r" (official|model\.pt)\b", " workspace/moge_tiny", text)
     text = text.replace("moge/configs/eval.json", "eval.json")
-    text = text.replace("workspace/finetune", "workspace/moge_tuned")
     if "-m synth" in text:
         few = "--scenes 1 --val_scenes 1 --size 32x40"
         return text.replace("data/tiny/moge", "generated"), few.split()
