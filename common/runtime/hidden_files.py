@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 _FOLDERS = ("common", "lbm", "stereo", "moge", "pi3", "mvdiff")
@@ -13,23 +14,33 @@ def warn_of_hidden_files(root: Path) -> None:
         return
     stale, hidden = [], []
     for folder in (root / name for name in _FOLDERS):
-        former = {path.stem for path in folder.glob("compat/[!_]*.py")}
-        if not former:  # not copied, or a namesake in the host project
+        if not (folder / "compat").is_dir():  # not copied, or a namesake in the host project
             continue
+        stale += _left_behind(folder)
         for path in sorted(folder.glob("[!_]*.py")):
             if (folder / path.stem / "__init__.py").exists():
-                hidden.append(f"{folder.name}/{path.name}")
-            elif path.stem in former:
-                stale.append(f"{folder.name}/{path.name}")
+                hidden.append(path)
     if stale:
         fault = "this version does not use that path, as the module of that name has moved"
-        remedy = "carry any edits over (compat/ has the new path), then delete or rename the file"
-        print(f"WARNING: {_listed(stale)}: {fault}; {remedy}", file=sys.stderr)
+        remedy = "carry any edits over (compat/ has the new path), then delete or rename it"
+        print(f"WARNING: {_listed(stale, root)}: {fault}; {remedy}", file=sys.stderr)
     if hidden:
         fault = "cannot be imported, as this version has a subfolder of that name"
-        print(f"WARNING: {_listed(hidden)}: {fault}; rename the file", file=sys.stderr)
+        print(f"WARNING: {_listed(hidden, root)}: {fault}; rename the file", file=sys.stderr)
 
 
-def _listed(names: list[str]) -> str:
+def _left_behind(folder: Path) -> Iterator[Path]:
+    """The files and packages at a path that compat/ forwards. Subfolders have their own compat/."""
+    for compat in [folder / "compat", *sorted(folder.glob("*/compat"))]:
+        for forwarder in sorted(compat.rglob("[!_]*.py")):
+            former = compat.parent / forwarder.relative_to(compat)
+            if former.exists():
+                yield former
+            elif (former.with_suffix("") / "__init__.py").exists():
+                yield former.with_suffix("")
+
+
+def _listed(paths: list[Path], root: Path) -> str:
+    names = [path.relative_to(root).as_posix() for path in paths]
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more

@@ -10,6 +10,8 @@ import pytest
 from runs import ROOT, run
 from test_layout import FOLDERS, forwarders
 
+from common.runtime.hidden_files import warn_of_hidden_files
+
 # They were split among several modules of today, or are code that only earlier programs run
 SPLIT = {
     "common": "commands finished forks former machine earlier.functions earlier.modules rgbd shards"
@@ -97,6 +99,27 @@ def test_files_that_hide_each_other_are_named(tmp_path):
     stale, hidden = python("import common", tmp_path).stderr.splitlines()
     assert stale.startswith("WARNING: common/aside.py, lbm/visibility.py: this version does not")
     assert hidden.startswith("WARNING: lbm/inference.py: cannot be imported")
+
+
+@pytest.mark.parametrize(
+    ("left", "named"),
+    [
+        ("mvdiff/mesh/__init__.py", "mvdiff/mesh"),
+        ("pi3/x/loss.py", "pi3/x/loss.py"),
+        ("common/sets/further.py", "common/sets/further.py"),
+    ],
+)
+def test_files_left_behind_in_a_subfolder_are_named(tmp_path, capsys, left, named):
+    for path in (ROOT / left.split("/")[0]).rglob("*.py"):
+        (tmp_path / path.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path.relative_to(ROOT)).touch()
+    (tmp_path / left).with_name("__pycache__").mkdir(parents=True)  # what `git pull` leaves
+    warn_of_hidden_files(tmp_path)
+    assert capsys.readouterr().err == ""
+
+    (tmp_path / left).touch()
+    warn_of_hidden_files(tmp_path)
+    assert capsys.readouterr().err.startswith(f"WARNING: {named}: this version does not use")
 
 
 def test_no_released_module_has_the_name_of_a_subfolder():
