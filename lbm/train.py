@@ -9,7 +9,6 @@ resume         the same command again
 
 import math
 import sys
-from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -84,7 +83,7 @@ def main() -> None:
     # Optimizer
     state = build_state(model.to(device), cfg, log)
     _warn_of_options(state, cfg)
-    rate = partial(rate_at, total_steps=total_steps, lr=cfg.lr)
+    rate = lambda step: rate_at(step, total_steps, cfg.lr)
 
     # Resume
     step = run.restore(state)

@@ -110,7 +110,7 @@ def main() -> None:
     state = build_state(model.to(device), cfg, log)
     _warn_of_options(state, cfg)
     pipeline_config = _store_settings(state, run, sets, roots, frozen, unet_config)
-    rate = partial(rate_at, cfg.lr_scheduler, warmup=cfg.warmup_steps, total=total_steps)
+    rate = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
 
     # Resume
     step = run.restore(state)

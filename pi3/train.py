@@ -89,7 +89,8 @@ def main() -> None:
     ready = _batch_preparer(cfg, device)
 
     # Optimizer
-    state = _build_run_state(model, sets, cfg, run)
+    published = run.first_format < 7  # such a run keeps the measure that it began with
+    state = _build_run_state(model, sets, cfg, run, published)
     _warn_of_options(state, cfg)
 
     # Resume
@@ -103,7 +104,7 @@ def main() -> None:
     batches = _open_batches(sets, cfg, run, state, step, last_step)
     run.start(state, last_step, Parts(PARTS))
     idle_heads = preserve.protect_outputs(state, cfg, run)  # for data with missing labels
-    validation = _build_validation(sets, cfg, state, checkpoints, ready, run.first_format < 7)
+    validation = _build_validation(sets, cfg, state, checkpoints, ready, published)
     clipped = _CLIPPED.format(cfg.clip_loss)
     unused = UnusedHeads(model, log.text, [*CONDITIONS, *idle_heads], clipped)
     validation.start(step, last_step)
@@ -321,13 +322,12 @@ def _batch_preparer(cfg, device: torch.device):
     return lambda batch: prepare(batch, cfg, segformer)
 
 
-def _build_run_state(model: Pi3, sets: RunData, cfg, run: Run) -> TrainState:
+def _build_run_state(model: Pi3, sets: RunData, cfg, run: Run, published: bool) -> TrainState:
     """Shard the model; then `build_state`, with the teacher and what is stored with the weights."""
     teacher = preserve.make_teacher(model, cfg, run.saved, run.log.text)
     shard(model, cfg)
     state = build_state(model, cfg, run.log)
     state.config = stored_config(cfg)
-    published = run.first_format < 7  # such a run keeps the measure that it began with
     state.inference = settings.of_run(cfg, run.saved, sets.held_out, published)
     state.teacher = teacher
     return state
