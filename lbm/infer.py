@@ -230,6 +230,7 @@ def _predict(
 
 # ------------------------------------------------------------------------------ released names
 
+from common.zoo.messages import NAMES  # noqa: F401
 from .inference.results import draw  # noqa: F401
 
 

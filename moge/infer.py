@@ -452,6 +452,7 @@ def _report(args: argparse.Namespace, inputs: list[_Work], scenes: dict[str, tup
 
 # ------------------------------------------------------------------------------ released names
 
+from common.zoo.messages import NAMES  # noqa: F401
 from .inference.results import overview  # noqa: F401
 
 

@@ -355,6 +355,7 @@ def _write(
 
 # ------------------------------------------------------------------------------ released names
 
+from common.zoo.messages import NAMES  # noqa: F401
 from .inference.chunks import surest  # noqa: F401
 from .inference.refine import is_wanted  # noqa: F401
 from .inference.results import overview  # noqa: F401

@@ -369,6 +369,7 @@ def write_results(
 
 # ------------------------------------------------------------------------------ released names
 
+from common.zoo.messages import NAMES  # noqa: F401
 from .weights import load_model  # noqa: F401
 
 
