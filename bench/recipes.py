@@ -260,7 +260,7 @@ def configured_step(
 
 
 def _teacher(system: str, model: nn.Module, cfg: Config) -> nn.Module | None:
-    """That of a fine-tuning, see preserve.py, as if the data had no unit. Sets `cfg.preserve`."""
+    """That of a fine-tuning, as if the data had no unit. Sets `cfg.preserve`."""
     outputs = []
     if system == "moge":
         outputs = [name for name in ("mask", "normal", "metric_scale") if has_output(model, name)]

@@ -168,7 +168,7 @@ class TrainState:
     inference: dict = field(
         default_factory=dict
     )  # how the weights are to be run, see options/settings.py
-    teacher: nn.Module | None = None  # the frozen initial network, see a folder's preserve.py
+    teacher: nn.Module | None = None  # the frozen initial network: FOLDER/training/preserve.py
     run_region: Callable | None = None  # runs compiled losses, see a folder's training/compiling.py
     protected: Sequence[str] = ()  # see `Record.protected`
     provenance: dict = field(default_factory=dict)  # of the initial weights, see zoo/provenance.py

@@ -7,7 +7,7 @@ A run is stopped only on proof:
 3. further scenes, drawn after the first suspicion, show the same fault with the same remedy.
 
 Any other fault is a warning that names the scenes and gives no order, and so is an exception inside
-the check. Each system's agreement.py does the measuring.
+the check. Each system's formats/agreement.py does the measuring.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Failures of torch.compile as lines in a run's log. FOLDER/compiling.py says what is compiled."""
+"""Failures of torch.compile as lines in a run's log. The regions: FOLDER/training/compiling.py."""
 
 import logging
 from collections.abc import Callable

@@ -1,1 +1,1 @@
-"""What infer.py and eval.py need: their inputs, post-processing, and the files they write."""
+"""What infer.py needs: video input, meshes, and the files it writes."""

@@ -1,1 +1,1 @@
-"""Data for dataset.py and readers.py: file layouts, a user's own class, and the check of labels."""
+"""Data for dataset.py: the cache of latents, a user's own class, and the check of labels."""

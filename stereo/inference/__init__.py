@@ -1,1 +1,1 @@
-"""What infer.py and eval.py need: their inputs, post-processing, and the files they write."""
+"""The files that infer.py writes: results and pseudo-labels."""

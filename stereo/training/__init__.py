@@ -1,1 +1,1 @@
-"""What only train.py needs: compiling, rules for fine-tuning, runs of earlier versions."""
+"""The parts of train.py: compiling, the comparison with SGBM, and earlier runs."""

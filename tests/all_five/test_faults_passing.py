@@ -241,7 +241,7 @@ print(guard.told_to_stop)
 def test_a_hanging_run_ends_although_it_cannot_print():
     code = """
 import sys, time
-from common import watch
+from common.runtime import watch
 sys.stderr = open("/dev/full", "w")
 watch.start(0.1)
 watch.at(0, "data")

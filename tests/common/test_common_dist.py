@@ -20,9 +20,10 @@ def write_script(tmp_path, script: str) -> None:
         import os, signal, sys, time
         from pathlib import Path
         import torch
-        from common import dist, watch
+        from common import dist
+        from common.runtime import watch
         from common.validation import broadcast_buffers
-        from common.guard import StepGuard
+        from common.state import StepGuard
         flag = lambda value: dist.all_sum({"flag": float(value)})["flag"] > 0
         torch.set_num_threads(1)
         out = Path(sys.argv[1])

@@ -13,7 +13,7 @@ from common.runtime import memory, system
 
 folder = Path("traits")
 held = log.lock(folder)
-second = "import sys; sys.path[0] = ''; from common import system as s"
+second = "import sys; sys.path[0] = ''; from common.runtime import system as s"
 second += "; s.lock_file(open('traits/lock', 'a+'))"
 pipes = {"stdin": subprocess.DEVNULL, "capture_output": True}
 assert b"PermissionError" in subprocess.run([sys.executable, "-c", second], **pipes).stderr
