@@ -55,7 +55,6 @@ from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
 from . import baselines, metrics
-from .augment import scale_intrinsics
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .draw import both_depths, top_down
 from .formats import agreement, protocol
@@ -66,7 +65,7 @@ from .inference import settings
 from .inference.camera_model import against_truth
 from .inference.refine import MOST_VIEWS, refine
 from .model import Pi3, Pi3X, as_arrays
-from .nets.geometry import inference_size, transform, window
+from .nets.geometry import inference_size, scale_intrinsics, transform, window
 from .nets.given import Given, known_views, resize_depth
 from .readers import KINDS, Reader, depth_flags, open_reader
 from .training.pi3x_loss import total_loss

@@ -61,12 +61,6 @@ def summary(rows: list | dict | None = None, *, sums: dict | None = None) -> dic
 # ------------------------------------------------------------------------------ for older programs
 
 
-def pixel_means(pred: Tensor, truth: Tensor, mask: Tensor) -> dict[str, Tensor]:
-    """The NAMES of `metrics`, with rmse squared."""
-    values = metrics(pred, truth, mask)
-    return {name: values[name] for name in NAMES} | {"rmse": values["rmse"].square()}
-
-
 def summary_of_sums(sums: dict[str, float]) -> dict:
     """As `summary`."""
     per_image = {name: sums[f"per_image.{name}"] / (sums["images"] or math.nan) for name in NAMES}
@@ -77,6 +71,12 @@ def summary_of_sums(sums: dict[str, float]) -> dict:
 
 
 # ------------------------------------------------------------------------------ released names
+
+
+def pixel_means(pred: Tensor, truth: Tensor, mask: Tensor) -> dict[str, Tensor]:
+    """The NAMES of `metrics`, with rmse squared."""
+    values = metrics(pred, truth, mask)
+    return {name: values[name] for name in NAMES} | {"rmse": values["rmse"].square()}
 
 
 def new_sums() -> dict[str, float]:

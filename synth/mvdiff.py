@@ -26,6 +26,7 @@ import numpy as np
 
 from common.files.disk import write_whole
 from synth import output, raster, shapes
+from synth.meshes import fit
 from synth.photos import find_photos, show_photos
 from synth.scene import Body, Camera, Posed, Scene, cast, render, turn, unit_vector
 from synth.world import Builder, random_chair, random_parts, rng_of
@@ -158,10 +159,10 @@ def write_object(folder: Path, seen: dict) -> None:
 
 @lru_cache(maxsize=1)  # all poses of a mesh come in a row
 def read_fitted(file: Path, up: str) -> raster.Mesh:
-    """A mesh as `raster.fit` places it. ValueError or OSError names the file."""
+    """A mesh as `meshes.fit` places it. ValueError or OSError names the file."""
     mesh = raster.read_mesh(file, up)
     try:
-        return raster.fit(mesh)
+        return fit(mesh)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
 

@@ -10,11 +10,12 @@ import numpy as np
 from PIL import Image
 
 from ..files import storage
+from ..files.cameras import read_camera
 from ..files.depth import read_depth
 from ..files.frames import list_frames
 from ..files.index import Listing
 from ..files.storage import list_folders
-from ..files.tables import read_camera, read_pose, with_pose
+from ..files.tables import read_pose, with_pose
 from .rgbd import Frame, Reader
 
 SCENE = re.compile(r"scene(\d{4})_\d\d")

@@ -15,6 +15,7 @@ import cv2
 import numpy as np
 
 from ..files import storage, tables
+from ..files.cameras import pinhole, scale_camera
 from ..files.depth import read_exr
 from ..files.disk import blame, safe_join
 from ..files.images import read_image, read_png16
@@ -175,7 +176,7 @@ def wai_intrinsics(camera: dict, half_pixel: bool) -> np.ndarray:
     if model != "PINHOLE" or any(map(camera.get, ("k1", "k2", "k3", "k4", "p1", "p2"))):
         remedy = "run map-anything's undistort stage first"
         raise ValueError(f"camera model {model}, with distortion: {remedy}")
-    K = tables.pinhole(*(camera[key] for key in ("fl_x", "fl_y", "cx", "cy")))
+    K = pinhole(*(camera[key] for key in ("fl_x", "fl_y", "cx", "cy")))
     if not np.isfinite(K).all() or min(K[0, 0], K[1, 1]) <= 0:
         raise ValueError(f"no camera: fl_x {K[0, 0]}, fl_y {K[1, 1]}, cx {K[0, 2]}, cy {K[1, 2]}")
     K[:2, 2] -= 0.5 if half_pixel else 0
@@ -296,7 +297,7 @@ def resize(
     image: np.ndarray, K: np.ndarray, size: tuple[int, int]
 ) -> tuple[np.ndarray, np.ndarray]:
     """An image (H, W, 3) and its intrinsics, brought to a smaller (width, height)."""
-    K = tables.scale_camera(K, image.shape[1::-1], size)
+    K = scale_camera(K, image.shape[1::-1], size)
     return cv2.resize(image, size, interpolation=cv2.INTER_AREA), K
 
 

@@ -9,6 +9,7 @@ import cv2
 import numpy as np
 from PIL import Image
 
+from common.files.cameras import Camera, normalised
 from common.files.depth import (
     STRETCHED,
     check_scale,
@@ -24,7 +25,6 @@ from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
 from common.files.png import TINIEST
 from common.files.storage import list_folders, read_json, tell_once
-from common.files.tables import Camera, normalised
 from common.runtime.bars import progress_bar
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.cameras import normalised
 from common.files.faults import noting
 from common.files.outputs import Item, Outputs
 from common.files.storage import read_json
-from common.files.tables import normalised
 from common.runtime.bars import progress_bar
 from common.sets.co3d import CO3D
 from common.sets.proof import Proof

@@ -8,9 +8,9 @@ import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.images import read_image
-from common.files.tables import pinhole
 from common.sets.rgbd import Frame
 
 from .colmap_text import Registered, read_cameras, read_images

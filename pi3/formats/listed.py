@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import pinhole
 from common.files.index import InScenes, Listing
-from common.files.tables import pinhole
 from common.sets.rgbd import Frame
 
 from . import sampling

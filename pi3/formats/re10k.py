@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import pinhole
 from common.files.disk import blame
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.files.tables import pinhole
 from common.sets.rgbd import Frame
 
 from .listed import ListedFrames, without_depth

@@ -8,10 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.frames import list_frames
 from common.files.images import read_image
-from common.files.tables import pinhole, read_table
+from common.files.tables import read_table
 from common.sets.rgbd import Frame
 
 from .colmap_text import make_pose

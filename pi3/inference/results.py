@@ -9,8 +9,9 @@ import torch
 
 from common.draw import colorize, sheet
 from common.files.disk import blame
+from common.files.images import read_png16
 from common.files.outputs import Item
-from common.images import read_png16, write_image, write_ply
+from common.images import write_image, write_ply
 from common.inference import progress
 
 from ..draw import depth_limits, top_down

@@ -16,6 +16,7 @@ import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import Camera, pinhole, read_camera
 from common.files.depth import fit_depth, in_metres, list_depths, read_depth, read_exr
 from common.files.disk import blame
 from common.files.frames import in_order
@@ -23,7 +24,7 @@ from common.files.images import read_png16
 from common.files.pairing import pair_with, seconds
 from common.files.photographs import list_photographs
 from common.files.storage import read_json
-from common.files.tables import Camera, pinhole, read_camera, read_table
+from common.files.tables import read_table
 from common.images import read_image
 from common.sets.folders import read_frame
 from common.sets.proof import note_left_out

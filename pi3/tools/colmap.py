@@ -13,10 +13,10 @@ import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.cameras import Camera, pinhole
 from common.files.depth import in_metres
 from common.files.disk import safe_join
 from common.files.frames import has_dotted_counters, in_order, order_of
-from common.files.tables import Camera, pinhole
 from common.sets.folders import read_view
 from common.sets.proof import note_left_out
 from common.sets.rgbd import Frame

@@ -10,10 +10,11 @@ from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 
 from common.draw import colorize, sheet
 from common.files.disk import blame
+from common.files.images import read_png16
 from common.files.outputs import Item, Outputs
 from common.files.ply import masked
 from common.files.png import encode_kitti, write_png16
-from common.images import read_png16, write_image, write_ply
+from common.images import write_image, write_ply
 from common.inference import digest_of
 
 from ..draw import disparity_limits, unproject
