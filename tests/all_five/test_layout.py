@@ -268,7 +268,7 @@ def test_scripts_have_the_same_head():
 def test_profilers_and_debuggers_start_scripts(words):
     """They set a __spec__ without a parent, or leave it to that of `builtins`."""
     output = run(*words.split(), "--help")
-    assert "usage: " in output or "\nOptions (" in output
+    assert "usage: " in output or "\nOptions of all five trainers:" in output
     assert "Error: " not in output
 
 
