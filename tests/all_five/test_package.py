@@ -190,7 +190,8 @@ def test_old_commands_of_the_installed_package(tmp_path):
 
 GENERATE = """
 from pathlib import Path
-from trainers3d.common import log, replay
+from trainers3d.common import log
+from trainers3d.common.training import replay
 options = "--scenes 1 --val_scenes 0 --size 32x32"
 replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge", options)
 """
