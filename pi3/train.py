@@ -90,7 +90,7 @@ def main() -> None:
 
     # Optimizer
     published = run.first_format < 7  # such a run keeps the measure that it began with
-    state = _build_run_state(model, sets, cfg, run, published)
+    state, is_sharded = _build_run_state(model, sets, cfg, run, published)
     _warn_of_options(state, cfg)
 
     # Resume
@@ -99,7 +99,6 @@ def main() -> None:
     # Loop
     compile_regions(state, cfg, log.text)
     model.train()
-    is_sharded = any(map(dist.is_split, model.parameters()))
     net = model if is_sharded else dist.parallel(model, device, cfg.bf16_gradients)
     batches = _open_batches(sets, cfg, run, state, step, last_step)
     run.start(state, last_step, Parts(PARTS))
