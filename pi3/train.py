@@ -321,15 +321,19 @@ def _batch_preparer(cfg, device: torch.device):
     return lambda batch: prepare(batch, cfg, segformer)
 
 
-def _build_run_state(model: Pi3, sets: RunData, cfg, run: Run, published: bool) -> TrainState:
-    """Shard the model; then `build_state`, with the teacher and what is stored with the weights."""
+def _build_run_state(
+    model: Pi3, sets: RunData, cfg, run: Run, published: bool
+) -> tuple[TrainState, bool]:
+    """`shard`, then `build_state` with the teacher and what is stored with the weights. Returns the
+    results of both.
+    """
     teacher = preserve.make_teacher(model, cfg, run.saved, run.log.text)
-    shard(model, cfg)
+    is_sharded = shard(model, cfg)
     state = build_state(model, cfg, run.log)
     state.config = stored_config(cfg)
     state.inference = settings.of_run(cfg, run.saved, sets.held_out, published)
     state.teacher = teacher
-    return state
+    return state, is_sharded
 
 
 def _warn_of_options(state: TrainState, cfg) -> None:

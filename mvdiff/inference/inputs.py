@@ -20,13 +20,14 @@ SIZE_RANGE = (0.4, 0.75)  # and at least and at most
 
 def has_alpha(image: Image.Image) -> bool:
     """Whether a part is transparent: many programs write an alpha of 255 everywhere."""
-    return image.convert("RGBA").getchannel("A").getextrema()[0] < 255
+    return bool(np.min(np.asarray(image.convert("RGBA").getchannel("A"))) < 255)
 
 
 def clear_veil(image: Image.Image) -> Image.Image:
     """As RGBA, without the faint alpha, up to 5 %, that cut-out tools leave around an object."""
     image = image.convert("RGBA")
-    image.putalpha(image.getchannel("A").point(lambda value: value if value > 12 else 0))
+    table = [value if value > 12 else 0 for value in range(256)]
+    image.putalpha(image.getchannel("A").point(table))
     return image
 
 
@@ -99,9 +100,9 @@ def read_input(
     rgb = rgba[:3] * alpha + background * (1 - alpha)
     if published:
         rgb = np.floor(rgb * 255) / 255
-    pixels = np.uint8(rgb * 255 + 0.5).transpose(1, 2, 0)
+    pixels = (rgb * 255 + 0.5).astype(np.uint8).transpose(1, 2, 0)
     small = torch.from_numpy(clip.square(Image.fromarray(pixels), clip_size)) / 255
-    return {"condition": np.float32(rgb * 2 - 1), "clip": clip.normalise(small).numpy()}
+    return {"condition": (rgb * 2 - 1).astype(np.float32), "clip": clip.normalise(small).numpy()}
 
 
 def list_pictures(path: Path) -> dict[str, Path]:

@@ -137,7 +137,7 @@ mesh.main()
 def test_a_gpu_gives_the_mesh_of_a_cpu(views, short, tmp_path):
     (tmp_path / "short.py").write_text(f"import sys; sys.path.insert(0, {str(ROOT)!r}){ON_GPU}")
     output = run(tmp_path / "short.py", views, "--out", tmp_path / "gpu.ply", gpu="h100")
-    assert output.count("on cuda:0") == 2 and "5/5" in output
+    assert output.count("on cuda:0") == 2 and "%|" not in output  # no bar in a pipe
     found, expected = trimesh.load_mesh(tmp_path / "gpu.ply"), reconstruct(views)
     distances, _ = expected.kdtree.query(found.vertices)
     assert found.is_volume and distances.mean() < 1e-3
