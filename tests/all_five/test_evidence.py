@@ -19,7 +19,7 @@ from common.files.png import write_png16
 from common.sets.folders import camera_of, list_pairs, read_frame
 from moge.readers import read_instance
 from moge.tools import data as moge_data
-from mvdiff.formats import masks
+from mvdiff.inference import masks
 from mvdiff.inference.inputs import read_input
 from mvdiff.readers import Renderings
 from mvdiff.tools import data as mvdiff_data
