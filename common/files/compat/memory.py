@@ -1,5 +1,5 @@
 import sys
 
-from ..runtime import memory
+from .. import memory
 
 sys.modules[__name__] = memory
