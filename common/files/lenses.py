@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from .calibration import Section
+from .calibration import Section, sections_in
 
 # The end of a key that says what kind of camera or lens it is, and its value
 _DECLARED = re.compile(
@@ -14,12 +14,14 @@ _DECLARED = re.compile(
 )
 _WORDS = re.compile(
     "fish.?eye|equidist|equisolid|kannala|omnidir|double.?sphere|unified|scaramuzza|f.?theta"
-    "|stereographic|equirect|(?<!a)spherical|cylindrical|panoram|division",
+    "|stereographic|equirect|(?<!a)spherical|cylindrical|division",
     re.I,
 )
 # These count only as the whole value: a product may be called DS-2CD
 _SHORT = re.compile(
-    r"(pinhole[-_ ]?)?(ds|e?ucm|kb\d|fov|equi|omni|mei|ocam|atan)([-_ ](none|radtan))?", re.I
+    r"(pinhole[-_ ]?)?(ds|e?ucm|kb\d|fov|equi|omni|mei|ocam|atan)([-_ ](none|radtan))?"
+    r"|\w*panoram\w*",
+    re.I,
 )
 # As instant-ngp and OpenCV's calibration program write it
 _FLAG = re.compile(r"(\w*fisheye(?:_?model)?)[\"']?\s*[:=]\s*(\w+)", re.I)
@@ -60,12 +62,13 @@ def _lenses_in(text: str, sections: Sequence[Section], is_rig: bool) -> Iterator
     text = re.sub(r"(^|\s)(#|//).*", "", text)
     for model in dict.fromkeys(_models_in(text)):
         # A section's name ends with such values. Flat text does not say whose they are
-        names = [section.name for section in sections if model in section.name]
+        named = sections if any(model in it.name for it in sections) else _named_by(model, text)
+        names = [section.name for section in named if model in section.name]
         if not names:
             yield "", model
         for name in names:
             place = name.partition(model)[0]
-            is_about_camera = name == sections[0].name or _OF_CAMERA.search(place)
+            is_about_camera = name == named[0].name or _OF_CAMERA.search(place)
             yield "" if is_about_camera and not is_rig else place, model
 
     flags = [(key, value) for key, value in _FLAG.findall(text) if not _FORMER.search(key)]
@@ -78,6 +81,12 @@ def _lenses_in(text: str, sections: Sequence[Section], is_rig: bool) -> Iterator
             yield f"{name} ".lstrip(), "unified, with xi"
         elif "beta" in fields and 0 < alpha[0] < 1:  # alone, alpha may be a skew or OpenCV's zoom
             yield f"{name} ".lstrip(), "unified, with alpha"
+
+
+def _named_by(model: str, text: str) -> list[Section]:
+    """The sections, as if the keys with this value ended in "model": `lens` names no section."""
+    end_of_key = rf"(?<=\w)(?=[\"']?\s*:\s*[\"']?{re.escape(model)})"
+    return sections_in(re.sub(end_of_key, "_model", text))
 
 
 def _models_in(text: str) -> Iterator[str]:

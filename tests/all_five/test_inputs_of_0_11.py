@@ -34,6 +34,9 @@ PINHOLES = [
     CAMERA | {"xi": [0.1, 0, 0, 0, 0, 0]},  # a pose
     {"left": CAMERA | {"model": "pinhole"}, "tracking": WIDE | {"model": "kb4"}},
     {"left": CAMERA | {"fisheye": False}, "tracking": WIDE | {"fisheye": True}},
+    {"left": CAMERA | {"lens": "pinhole"}, "tracking": WIDE | {"lens": "fisheye"}},
+    CAMERA | {"environment": {"file": "sky.hdr", "projection": "EQUIRECTANGULAR"}},
+    CAMERA | {"model": "Panoramic Dome 5"},  # a product
 ]
 
 
@@ -51,6 +54,18 @@ def test_a_fisheye_may_be_named_beside_the_intrinsics(part, tmp_path):
     for read in (read_camera, calibration.read_camera):
         with pytest.raises(ValueError, match=r"camera\.json: the camera model 'kb4' is not"):
             read(tmp_path / "camera.json")
+
+
+@pytest.mark.parametrize("key", ["lens", "projection", "distortion", "model"])
+@pytest.mark.parametrize("model", ["fisheye", "Panoramic", "PANORAMA_360"])
+def test_the_lens_of_the_camera_itself_is_refused(key, model, tmp_path):
+    camera = CAMERA | {"type": "rgb", key: model}
+    beside = {"intrinsics": CAMERA, "camera": {key: model}}
+    for content in (camera, beside, {"left": camera, "right": camera}):
+        (tmp_path / "camera.json").write_text(json.dumps(content))
+        for read in (read_camera, calibration.read_camera):
+            with pytest.raises(ValueError, match=f"the camera model '{model}' is not"):
+                read(tmp_path / "camera.json")
 
 
 def test_the_sizes_of_zed_cameras_need_no_stereo():
