@@ -20,7 +20,7 @@ _WORDS = re.compile(
 # These count only as the whole value: a product may be called DS-2CD
 _SHORT = re.compile(
     r"(pinhole[-_ ]?)?(ds|e?ucm|kb\d|fov|equi|omni|mei|ocam|atan)([-_ ](none|radtan))?"
-    r"|\w*panoram\w*",
+    r"|\w*panoram\w*([- ](camera|lens))?",
     re.I,
 )
 # As instant-ngp and OpenCV's calibration program write it
@@ -31,6 +31,7 @@ _OF_CAMERA = re.compile(
     "cam|lens|dist|projection|sensor|intrinsic|calib|left|right|^model|^type", re.I
 )
 _FORMER = re.compile("orig|raw|source|from", re.I)
+_SCENERY = re.compile("env|background|sky|light|texture", re.I)
 
 
 def check_lens(
@@ -39,7 +40,7 @@ def check_lens(
     """ValueError if the `used` camera has such a lens; by default, if each camera has, or the file
     has one and no camera that can be read. text, sections, cameras: of the whole file.
     """
-    lenses = list(_lenses_in(text, sections, is_rig=len(cameras) > 1))
+    lenses = list(_lenses_in(text, sections, cameras))
     found = [_lens_of(camera, lenses) for camera in ([used] if used else cameras)]
     if not cameras:
         found = [lens for _, lens in lenses]
@@ -57,18 +58,24 @@ def _lens_of(camera: Section, lenses: list[tuple[str, str]]) -> str:
     return next(related, "")
 
 
-def _lenses_in(text: str, sections: Sequence[Section], is_rig: bool) -> Iterator[tuple[str, str]]:
+def _lenses_in(
+    text: str, sections: Sequence[Section], cameras: Sequence[Section]
+) -> Iterator[tuple[str, str]]:
     """(place, model). A place is the start of a section's name; "" is the whole file."""
     text = re.sub(r"(^|\s)(#|//).*", "", text)
+    is_rig = len(cameras) > 1
     for model in dict.fromkeys(_models_in(text)):
-        # A section's name ends with such values. Flat text does not say whose they are
-        named = sections if any(model in it.name for it in sections) else _named_by(model, text)
-        names = [section.name for section in named if model in section.name]
+        # A section's name ends with the values of `model` and `type`, but not of `lens`
+        names = [section.name for section in sections if model in section.name]
         if not names:
-            yield "", model
+            for place in _places_of(model, text):
+                if any(_lens_of(camera, [(place, model)]) for camera in cameras):
+                    yield place, model
+                elif not _SCENERY.search(place):
+                    yield "", model
         for name in names:
             place = name.partition(model)[0]
-            is_about_camera = name == named[0].name or _OF_CAMERA.search(place)
+            is_about_camera = name == sections[0].name or _OF_CAMERA.search(place)
             yield "" if is_about_camera and not is_rig else place, model
 
     flags = [(key, value) for key, value in _FLAG.findall(text) if not _FORMER.search(key)]
@@ -83,10 +90,13 @@ def _lenses_in(text: str, sections: Sequence[Section], is_rig: bool) -> Iterator
             yield f"{name} ".lstrip(), "unified, with alpha"
 
 
-def _named_by(model: str, text: str) -> list[Section]:
-    """The sections, as if the keys with this value ended in "model": `lens` names no section."""
+def _places_of(model: str, text: str) -> list[str]:
+    """Where any key has this value. Flat text does not say, which gives the whole file."""
     end_of_key = rf"(?<=\w)(?=[\"']?\s*:\s*[\"']?{re.escape(model)})"
-    return sections_in(re.sub(end_of_key, "_model", text))
+    renamed = re.sub(end_of_key, "_model", text)  # puts the value into its section's name
+    names = [section.name for section in sections_in(renamed)]
+    places = [name.partition(model)[0] for name in names if model in name]
+    return places or [""]
 
 
 def _models_in(text: str) -> Iterator[str]:

@@ -68,6 +68,23 @@ def test_the_lens_of_the_camera_itself_is_refused(key, model, tmp_path):
                 read(tmp_path / "camera.json")
 
 
+@pytest.mark.parametrize(
+    "content",
+    [
+        {"name": "rig", "lens": "fisheye", "left": CAMERA, "right": CAMERA},
+        {"camera": {"lens": "fisheye"}, "left": CAMERA, "right": CAMERA},
+        {"intrinsics": CAMERA, "meta": {"projection": "fisheye"}},
+        CAMERA | {"optics": {"lens": "fisheye"}},
+        CAMERA | {"camera_type": "panoramic camera"},
+    ],
+)
+def test_a_lens_of_no_particular_camera_is_that_of_all(content, tmp_path):
+    (tmp_path / "camera.json").write_text(json.dumps(content))
+    for read in (read_camera, calibration.read_camera):
+        with pytest.raises(ValueError, match=r"the camera model '.*' is not supported"):
+            read(tmp_path / "camera.json")
+
+
 def test_the_sizes_of_zed_cameras_need_no_stereo():
     text = "from common.files.calibration import ZED; print(ZED['FHD1200'], ZED['SVGA'])"
     assert "(1920, 1200) (960, 600)" in run("-c", text)
