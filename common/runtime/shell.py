@@ -1,0 +1,21 @@
+"""Commands that messages suggest, ready to paste into this system's shell."""
+
+from pathlib import PurePath
+
+from . import system
+
+
+def command(*words: object) -> str:
+    """The words as one line, each quoted where the shell needs it.
+
+    Pass local paths as `Path`: one that starts with a dash gets `./`, so that it is not taken for
+    an option. Placeholders are plain capitals, such as OUT.
+    """
+    return system.command_line(map(_text, words))
+
+
+def _text(word: object) -> str:
+    text = str(word)
+    if isinstance(word, PurePath) and text.startswith("-"):
+        return f"./{text}"
+    return text
