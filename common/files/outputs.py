@@ -33,7 +33,6 @@ import re
 import shutil
 import tempfile
 import zipfile
-import zlib
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -45,6 +44,7 @@ from tqdm import tqdm
 
 from ..runtime import system
 from .disk import DiskFull, is_full, safe_join, write_whole
+from .fingerprints import checksum, is_unchanged
 
 RECORDS = ".written"
 _STAGE = re.compile(r"[/\\]?\.written[/\\]\w+\.new")
@@ -149,7 +149,7 @@ class Outputs:
         if not record["done"]:
             return "begun"
         files = record["files"].items()
-        return "done" if all(_is_unchanged(self.folder / name, it) for name, it in files) else ""
+        return "done" if all(is_unchanged(self.folder / name, it) for name, it in files) else ""
 
     def with_earlier(self, item: Item, fault: str) -> str:
         """The error message of an item, which also says so if it has earlier results."""
@@ -341,7 +341,7 @@ class Outputs:
                 files = self._fingerprints(item.unrecorded(), read=False)
             if files:
                 self._adopted[item.name] = files
-        return {name for name, it in files.items() if _is_unchanged(self.folder / name, it)}
+        return {name for name, it in files.items() if is_unchanged(self.folder / name, it)}
 
     def _is_input(self, name: str, is_own: bool) -> bool:
         path = self.folder / name
@@ -368,7 +368,7 @@ class Outputs:
                 if noted and noted[:2] == files[name][:2]:
                     files[name] = noted
                 if read and files[name][2] is None:
-                    files[name][2] = _checksum(path)
+                    files[name][2] = checksum(path)
         return files
 
     def _delete(self, names: Iterable[str]) -> None:
@@ -476,29 +476,6 @@ def _move_files(source: Path, target: Path) -> None:
                     raise
                 (to / name).unlink(missing_ok=True)  # `to` is a link to another disk
                 shutil.copyfile(Path(folder, name), to / name)
-
-
-def _is_unchanged(path: Path, fingerprint: list | None) -> bool:
-    """Whether a file has this size, time and checksum. None: it was being written."""
-    if not path.is_file():
-        return False
-    if fingerprint is None:
-        return True
-    size, time, checksum = fingerprint
-    status = path.stat()
-    if status.st_size != size:
-        return False
-    if status.st_mtime_ns == time or checksum is None:
-        return True
-    return _checksum(path) == checksum  # a copy has another time
-
-
-def _checksum(path: Path) -> int:
-    checksum = 0
-    with open(path, "rb") as file:
-        while block := file.read(2**20):
-            checksum = zlib.crc32(block, checksum)
-    return checksum
 
 
 def _is_same_source(before: list[str], now: list[str] | None) -> bool:

@@ -1,0 +1,77 @@
+"""Recognising files by their content, while reading as little as possible. No torch.
+
+A fingerprint, [size, modification time, checksum], says whether a file has changed. A file with
+its recorded size and time is not read. An image ID says whether two files are the same image.
+"""
+
+import hashlib
+import os
+import zlib
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+MAX_FILES = 20_000  # a check at the start of a run is skipped above this number, with a log line
+ID_BYTES = 16_384  # of the middle of a file
+
+Fingerprints = Mapping[str, list]  # by the file's path within a folder, with /
+
+
+def checksum(path: str | Path) -> int:
+    value = 0
+    with open(path, "rb") as file:
+        while block := file.read(2**20):
+            value = zlib.crc32(block, value)
+    return value
+
+
+def fingerprint(path: str | Path, earlier: list | None = None) -> list:
+    """[size, time, checksum]. The checksum is `earlier`'s if size and time are the same."""
+    status = os.stat(path)
+    stamp = [status.st_size, status.st_mtime_ns]
+    if earlier and earlier[:2] == stamp and earlier[2] is not None:
+        return earlier
+    return [*stamp, checksum(path)]
+
+
+def fingerprints(
+    folder: Path, names: Iterable[str], earlier: Fingerprints | None = None
+) -> dict[str, list]:
+    """The fingerprints of files in a folder. earlier: recorded ones, which save reading."""
+    earlier = earlier or {}
+    return {name: fingerprint(folder / name, earlier.get(name)) for name in names}
+
+
+def content_digest(files: Fingerprints) -> str:
+    """Equal for the same contents in the same order, whatever the files' names and times."""
+    contents = [(size, value) for size, _, value in files.values()]
+    return hashlib.sha256(repr(contents).encode()).hexdigest()[:16]
+
+
+def is_unchanged(path: Path, recorded: list | None) -> bool:
+    """Whether a file matches its fingerprint. None: it was being written."""
+    if not path.is_file():
+        return False
+    if recorded is None:
+        return True
+    size, time, value = recorded
+    status = path.stat()
+    if status.st_size != size:
+        return False
+    if status.st_mtime_ns == time or value is None:
+        return True
+    return checksum(path) == value  # a copy has another time
+
+
+def changed_files(folder: Path, names: Iterable[str], recorded: Fingerprints) -> list[str]:
+    """The files that were added, removed or changed. names: those in the folder now."""
+    added = set(names).difference(recorded)
+    changed = {name for name, it in recorded.items() if not is_unchanged(folder / name, it)}
+    return sorted(added | changed)
+
+
+def image_id(path: str | Path) -> tuple[int, int]:
+    """(size, checksum of the middle ID_BYTES): equal for every copy of an image file."""
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        file.seek(max(size - ID_BYTES, 0) // 2)
+        return size, zlib.crc32(file.read(ID_BYTES))
