@@ -1,10 +1,13 @@
 """Data of the kind that a model's weights were trained on, beside new data: to score on both
 (`val.keep`), and to mix some into the training (`data.replay`), so that nothing is forgotten.
 
-Generated scenes are kept in the user's cache folder, for all runs.
+Generated scenes are kept in the user's cache folder, for all runs. A workspace records which ones
+it uses, so that an edit of `synth` does not change the data of its run.
 """
 
 import hashlib
+import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -15,6 +18,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from .. import data, dist
+from ..files.disk import write_whole
 from ..files.lines import home
 from ..log import Logger
 from ..runtime.system import lock_file
@@ -90,10 +94,34 @@ def _find(
     source: str, in_workspace: Path, log: Logger, purpose: str, system: str, options: str
 ) -> Path | None:
     """`folder_of`, in the cache. A workspace of version 0.11 or earlier keeps its own scenes."""
-    folder = in_workspace
-    if source == "generated" and not (in_workspace / "done").exists():
-        folder = home() / "scenes" / f"{system}_{_digest(options)}"
-    return folder_of(source, folder, log, purpose, system, options)
+    if source != "generated" or (in_workspace / "done").exists() or not util.find_spec(SYNTH):
+        return folder_of(source, in_workspace, log, purpose, system, options)
+    record = log.folder / "source" / f"{in_workspace.name}_scenes.json"
+    folder = home() / "scenes" / f"{system}_{_digest(options)}"
+    name = dist.gather(_used_before(record, log, purpose, options) if dist.is_main() else None)[0]
+    if name and name != folder.name:
+        used = folder.with_name(name)
+        if all(dist.gather((used / "done").exists())):
+            log.text("synth/ has changed; this workspace keeps its scenes, a new one gets new ones")
+            folder = used
+        else:
+            log.text(f"WARNING: {used} no longer exists; synth/ has changed, so scenes may differ")
+    found = folder_of(source, folder, log, purpose, system, options)
+    if dist.is_main() and (name != folder.name or not record.exists()):
+        with log.writing():
+            write_whole(record, [json.dumps({options: folder.name}).encode()])
+    return found
+
+
+def _used_before(record: Path, log: Logger, purpose: str, options: str) -> str | None:
+    """The name of the cache folder that the workspace has used. Version 0.12 only logged it."""
+    with suppress(OSError, ValueError):
+        return json.loads(record.read_text(encoding="utf-8")).get(options)
+    with suppress(OSError):
+        text = (log.folder / "log.txt").read_text(encoding="utf-8", errors="replace")
+        names = re.findall(rf"generated scenes {purpose}: .*\b(\w+_[0-9a-f]{{16}})$", text, re.M)
+        return names[-1] if names else None
+    return None
 
 
 def _digest(options: str) -> str:

@@ -72,7 +72,7 @@ def test_a_second_workspace_generates_nothing(tmp_path, cache, rendered, capsys)
     assert "--data.replay 0 --val.keep off" in capsys.readouterr().out
     assert find(tmp_path / "b") == first and len(rendered) == 3
     assert capsys.readouterr().out == f"generated scenes to score: {first}\n"
-    assert not (tmp_path / "a").exists()
+    assert [path.name for path in files(tmp_path / "a")] == ["generated_scenes.json"]
     runs.script("-m", "synth", "moge", tmp_path / "direct", *OPTIONS.split())
     assert files(first) == files(tmp_path / "direct")
 
@@ -90,8 +90,30 @@ def test_another_version_of_synth_gives_other_scenes(tmp_path):
     assert f"found 3 in {same}\n" in runs.run("find.py", "run", cwd=copy)
     writer = copy / "synth" / "moge.py"
     writer.write_text(writer.read_text().replace('("val", 21,', '("val", 22,'))
-    other = Path(runs.run("find.py", "run", cwd=copy).rpartition("found 3 in ")[2].strip())
+    other = Path(runs.run("find.py", "new", cwd=copy).rpartition("found 3 in ")[2].strip())
     assert files(other).keys() == files(same).keys() and files(other) != files(same)
+
+
+@pytest.mark.parametrize("version", ["0.12", "current"])
+def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monkeypatch, capsys):
+    workspace = tmp_path / "run"
+    first = find(workspace)
+    if version == "0.12":
+        shutil.rmtree(workspace / "source")
+        lines = [f"to score: /old/moge_{16 * '0'}", f"to score: /moved/{first.name}"]
+        lines += [f"to mix in: /moved/moge_{16 * '1'}"]
+        text = "".join(f"2026-01-01 12:00:00 generated scenes {line}\n" for line in lines)
+        (workspace / "log.txt").write_text(text)
+    monkeypatch.setattr("common.training.replay._digest", lambda options: f"{len(options):016}")
+    assert find(workspace) == find(workspace) == first
+    assert "synth/ has changed; this workspace keeps its scenes" in capsys.readouterr().out
+    edited = find(tmp_path / "new")
+    assert edited != first
+
+    shutil.rmtree(first)
+    assert find(workspace) == edited
+    assert f"WARNING: {first} no longer exists" in capsys.readouterr().out
+    assert find(workspace, f"{OPTIONS} --seed 1") not in (first, edited)
 
 
 def test_a_workspace_of_an_earlier_version_keeps_its_scenes(tmp_path, cache, rendered):
