@@ -12,7 +12,7 @@ from ._sequences import FILES
 
 def confirmed(K: np.ndarray, has_unit: bool = False, has_size: bool = False) -> dict[str, list]:
     """The entry of meta.json for what is unusual and yet right, if anything is. K: normalised.
-    has_unit: the user has confirmed an unusual unit. has_size: the camera names its image size.
+    has_unit: the user has confirmed an unusual unit. has_size: the user passed --camera_size.
     """
     is_tile = has_size and np.abs(K[:2, 2] - 0.5).max() > 0.04
     found = {"unit": has_unit, "intrinsics": is_tile or K.max() > LONGEST_FOCAL}

@@ -155,12 +155,13 @@ def convert_folder(
     scales = set()
     proof = proof or Proof("frames")
 
-    def read(name: str, image: Path, depth: Path) -> tuple[bytes, np.ndarray, np.ndarray, bool]:
-        """The JPEG, depth in metres, normalised intrinsics, and whether these name their size."""
+    def read(name: str, image: Path, depth: Path) -> tuple[bytes, np.ndarray, np.ndarray]:
+        """The JPEG, depth in metres, and normalised intrinsics."""
         lens = camera_of(folder, name, intrinsics, half_pixel, image, camera)
         lens = lens._replace(size=camera_size or lens.size)
         photo, stored, K = read_frame(image, depth, lens)
-        check_centre(folder, K, photo.shape, lens.size is not None)
+        if not camera_size:
+            check_centre(folder, K, photo.shape, lens.size is not None)
         pixels, stored, K = without_skew(photo, stored, K)
         own_scale = scale if has_scale else _default_scale(stored)
         scales.add(own_scale)
@@ -169,7 +170,7 @@ def convert_folder(
         if distance:
             metres = to_z(metres, K)
         is_as_stored = pixels is photo and not lens.distortion.any()
-        return jpeg_of(image if is_as_stored else None, pixels), metres, K, lens.size is not None
+        return jpeg_of(image if is_as_stored else None, pixels), metres, K
 
     names, nearest, farthest = [], math.inf, 0.0
     has_begun = False
@@ -177,7 +178,7 @@ def convert_folder(
         for name, image, depth in progress_bar(frames, folder.name, unit="frame"):
             with proof.counting():
                 try:
-                    jpeg, metres, K, has_size = read(name, image, depth)
+                    jpeg, metres, K = read(name, image, depth)
                 except (OSError, ValueError) as error:
                     faults.append(str(error))
                     continue
@@ -187,7 +188,7 @@ def convert_folder(
                 low, high = np.nanmin(metres, initial=np.inf), np.nanmax(metres, initial=0)
                 is_unusual = low < agreement.METRES[0] or high > agreement.METRES[1]
                 meta = {"source": source, "metric": is_metric(folder)}
-                meta |= confirmed(K, bool(depth_scale) and is_unusual, has_size)
+                meta |= confirmed(K, bool(depth_scale) and is_unusual, bool(camera_size))
                 write_instance(out / target.name / name, jpeg, metres, K, **meta)
                 with noting(faults):
                     prove(proof, image, out / target.name / name, metres, K, not names)
@@ -226,15 +227,13 @@ def _in_metres(stored: np.ndarray, scale: float, border: int, max_depth: float) 
 
 
 def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: bool) -> None:
-    """ValueError where K seems to be for images of another size. has_size: the camera names its
-    own, which confirms any principal point.
+    """ValueError where K seems to be for images of another size. has_size: the camera's file
+    states a size, so that it is only a warning.
     """
-    if has_size:
-        return
     height, width = shape[:2]
     x, y = normalised(K, shape)[:2, 2]
     tile = f"if they are tiles or crops, --camera_size {width} {height} confirms the intrinsics"
-    factor = other_size(normalised(K, shape))
+    factor = None if has_size else other_size(normalised(K, shape))
     other = (round((factor or 1) * width), round((factor or 1) * height))
     if factor and 0.6 < factor < 1.4:  # a crop on two sides moves the principal point as far
         guess = f"the images are cropped, or the intrinsics are for {other[0]} x {other[1]}"
@@ -247,7 +246,10 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
     if not (0.2 < x < 0.8 and 0.2 < y < 0.8):
         place = f"({K[0, 2]:.0f}, {K[1, 2]:.0f}) in images of {width} x {height}"
         resized = "if they were resized, give their original size with --camera_size"
-        raise ValueError(f"{folder}: the principal point is at {place}: {resized}; {tile}")
+        fault = f"{folder}: the principal point is at {place}: {resized}; {tile}"
+        if not has_size:
+            raise ValueError(fault)
+        tell_once(f"WARNING: {fault}")
 
 
 def units_of(

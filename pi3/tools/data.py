@@ -58,6 +58,10 @@ from . import captures, colmap
 from .colmap import SIDE, Capture
 
 SIZE = (168, 126)  # of the views that are read and drawn
+_OFF_CENTRE = (
+    "the principal point is far off centre: if that is right, train with data.whole_frame=true, as"
+    " own.yaml does"
+)
 _FINDS = """\
   poses       inverted, left-handed, relative, of other frames, with other axes or quaternion
               order, or in another unit than the depth"""
@@ -120,9 +124,9 @@ def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> 
     """Read every so-manieth frame of every sequence as training would. A line for each fault."""
     samples = Mixture([reader], [1.0], augment=False, whole_frame=True)
 
-    def read(item: int) -> tuple[list[str], float, float]:
+    def read(item: int) -> tuple[list[str], float, float, list[str]]:
         rng = np.random.default_rng(0)
-        problems = []
+        problems, off_centre = [], []
         nearest, farthest = np.inf, 0.0
         frames = reader.numbers(item)
         if len(frames) < 2:
@@ -132,12 +136,18 @@ def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> 
                 depth = samples.view(reader, item, number, SIZE, False, rng)["depth"]
                 nearest = min(nearest, depth[depth > 0].min(initial=np.inf))
                 farthest = max(farthest, depth.max())
-        return problems, nearest, farthest
+                if number == frames[0] and _is_off_centre(reader.read(item, number)):
+                    off_centre.append(reader.sequences[item])
+        return problems, nearest, farthest, off_centre
 
     found, unusable = survey.read_all(len(reader), read, scope, "sequence")
-    problems = [*unusable.values(), *(line for lines, _, _ in found for line in lines)]
-    nearest = min((near for _, near, _ in found), default=np.inf)
-    farthest = max((far for _, _, far in found), default=0.0)
+    problems = [*unusable.values(), *(line for lines, *_ in found for line in lines)]
+    nearest = min((near for _, near, *_ in found), default=np.inf)
+    farthest = max((far for _, _, far, _ in found), default=0.0)
+    off_centre = [name for *_, names in found for name in names]
+    if off_centre:
+        more = f" and {len(off_centre) - 1} more" if len(off_centre) > 1 else ""
+        print(f"WARNING: {off_centre[0]}{more}: {_OFF_CENTRE}")
     if farthest:
         whole = f"whole numbers read as {unit(reader.depth_scale)}"
         print(f"{reader.root}: depth from {nearest:.3g} to {farthest:.3g} m, {whole}")
@@ -354,14 +364,15 @@ def _describe(covered: list[tuple[float, float, float]], has_unit: bool, fit: fl
 
 def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float, float, float]:
     """Write a frame's files, the image's longer side at most `side`. Depth is a PNG of millimetres
-    if that keeps it to 0.1 %, else floats in metres. Returns its share of the pixels, the least and
-    the largest.
+    if that keeps it within `_tolerance`, else floats in metres. Returns its share of the pixels,
+    the least and the largest.
     """
     image, depth, intrinsics, pose, *_ = _fitted(name, frame, side)
     write_image(target / "color" / f"{name}.jpg", image)
     (target / "depth").mkdir(exist_ok=True)
     millimetres = (depth.clip(max=65.5) * 1000).round().astype(np.uint16)
-    if depth.max() < 65.5 and np.allclose(in_metres(millimetres), depth, PRECISION, 0):
+    error = np.abs(in_metres(millimetres) - depth)
+    if depth.max() < 65.5 and (error <= np.maximum(PRECISION * depth, _tolerance(depth))).all():
         write_png16(target / "depth" / f"{name}.png", millimetres)
     else:
         np.save(target / "depth" / f"{name}.npy", depth)
@@ -370,6 +381,12 @@ def write_frame(target: Path, name: str, frame: Frame, side: int) -> tuple[float
         np.savetxt(target / part / f"{name}.txt", matrix)
     known = depth[depth > 0]
     return known.size / depth.size, known.min(initial=np.inf), known.max(initial=0)
+
+
+def _tolerance(depth: np.ndarray) -> float:
+    """The absolute error allowed in a stored depth map: 0.1 % of its median."""
+    known = depth[depth > 0]
+    return PRECISION * float(np.median(known)) if known.size else 0.0
 
 
 def _fitted(name: str, frame: Frame, side: int) -> Frame:
@@ -400,17 +417,23 @@ def _prove(
 
     def read() -> None:
         found = read_files(target, image, depth, name)
-        compare("depth", in_metres(found.depth), given.depth)
+        compare("depth", in_metres(found.depth), given.depth, _tolerance(given.depth))
         compare("intrinsics", found.intrinsics, given.intrinsics)
         compare("pose", found.pose[:3], given.pose[:3], precision=1e-12)  # also far from the origin
-        try:
-            plan_crop(found.depth.shape[::-1], found.intrinsics, SIZE)
-        except ValueError:  # a tile
-            remedy = "if that is right, train with data.whole_frame=true, as own.yaml does"
-            tell_once(f"WARNING: {capture}: the principal point is far off centre: {remedy}")
+        if _is_off_centre(found):
+            tell_once(f"WARNING: {capture}: {_OFF_CENTRE}")
 
     proof.read_back(f"{capture}, frame {name}", read, [target / it for it in files], is_first)
     proof.count(given.depth > 0)
+
+
+def _is_off_centre(frame: Frame) -> bool:
+    """Whether training rejects a frame unless `data.whole_frame` is set."""
+    try:
+        plan_crop(frame.depth.shape[::-1], frame.intrinsics, SIZE)
+    except ValueError:
+        return True
+    return False
 
 
 def _check_all(readers: Iterable[Reader], args: argparse.Namespace) -> list[str]:

@@ -146,9 +146,20 @@ def test_pi3_keeps_depth_of_any_size(unit, suffix, tmp_path):
     assert (tmp_path / f"out/s/depth/000000.{suffix}").exists()
 
 
+def test_pi3_writes_a_png_if_only_a_few_pixels_are_near(tmp_path):
+    depth = DEPTH.copy()
+    depth[:8, :8] = 0.3004
+    assert (
+        pi3_tool.convert(sequence(tmp_path / "s", depth), tmp_path / "out", 800, 1, None, {}) == []
+    )
+    assert {path.suffix for path in (tmp_path / "out/s/depth").iterdir()} == {".png"}
+    reader = RGBDFolder(tmp_path / "out")
+    np.testing.assert_allclose(reader.depth(reader.read(0, 0).depth), depth, 0, 0.000501)
+
+
 @pytest.mark.parametrize("near", ["000", "001"])
 def test_moge_reads_both_kinds_of_depth_that_pi3_writes(near, tmp_path):
-    """A frame with something nearer than half a metre gets floats, the others millimetres."""
+    """A frame that is mostly nearer than half a metre gets floats, the others millimetres."""
     source = sequence(tmp_path / "s", DEPTH)
     np.save(source / "depth" / f"{near}.npy", DEPTH / 8)
     assert pi3_tool.convert(source, tmp_path / "pi3", 800, 1, None, {}) == []

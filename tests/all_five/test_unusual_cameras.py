@@ -4,6 +4,7 @@ in the way that the message names.
 
 import json
 import re
+import shutil
 
 import invariances
 import numpy as np
@@ -176,12 +177,25 @@ def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)
 
 
+def test_the_size_in_a_camera_file_confirms_no_principal_point(tmp_path, capsys):
+    """The images were halved, and the file has their new size with the old intrinsics."""
+    source = invariances.write_sequence(tmp_path / "s", SMALL, 2)
+    shutil.rmtree(source / "intrinsics")
+    camera = {"fx": 220, "fy": 220, "cx": 127.5, "cy": 95.5, "width": 128, "height": 96}
+    (source / "camera.json").write_text(json.dumps(camera))
+    moge_tool.convert(source, tmp_path / "out")
+    assert re.search("WARNING: .*principal point is at .*--camera_size", capsys.readouterr().out)
+    assert "confirmed" not in read_instance(tmp_path / "out/s/000")
+    assert call(moge_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 1
+
+
 def test_pi3_names_the_option_that_trains_on_tiles(tmp_path, capsys):
     change = SMALL._replace(focal=(220.0, 220.0), centre=(0.06, 0.13))
     source = invariances.write_sequence(tmp_path / "s", change, 2)
     assert pi3_tool.convert(source, tmp_path / "out", 800, 1, None, {}) == []
     assert "far off centre: if that is right, train with data.whole_f" in capsys.readouterr().out
     assert call(pi3_tool.main, "check", tmp_path / "out", "--out", tmp_path / "check.png") == 0
+    assert "far off centre: if that is right, train with data.whole_f" in capsys.readouterr().out
 
 
 def test_a_narrow_view_is_read(tmp_path, capsys):
