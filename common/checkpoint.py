@@ -7,6 +7,7 @@ background.
 latest.pt                the last step, and which files belong to each one
 best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained
+trained_on.json          which images were in the training data, see sets/overlap.py
 
 The weights are written after the other parts, and latest.pt after them, so that neither ever stands
 for half a save. PyTorch's files have checksums, which are compared before a file is used.
@@ -58,6 +59,7 @@ from .zoo.find import find_checkpoint
 
 # How file systems refuse to flush a file or a folder, such as older CIFS and some of FUSE
 NO_FSYNC = (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES)
+TRAINED_ON = "trained_on.json"
 _DENIED = "permission denied: ask its owner for read access"
 _LAST_WAIT = 20  # seconds in which a run's last writes are retried: torchrun kills it after 30
 
@@ -91,6 +93,7 @@ class Checkpoints:
         self._unwritten: dict[str, _Write] = {}  # the newest write of each kind, until it succeeds
         self.committed = None  # the step that this object has saved or loaded last
         self.run = Record()  # what is saved about the run; set by `Run`
+        self.after_next_save: list[Callable[[], None]] = []  # called once, in the background
 
     # ------------------------------------------------------------------------------ of a run
 
@@ -164,7 +167,8 @@ class Checkpoints:
         self.committed = step
         steps = sorted(self.folder.glob(8 * "[0-9]" + "*.pt"))
         best = sorted(self.folder.glob("best*.pt"))
-        others = [self.folder / "start.pt", self.folder.with_name("progress.json")]
+        others = [self.folder / name for name in ("start.pt", TRAINED_ON)]
+        others.append(self.folder.with_name("progress.json"))
         latest = self.folder / "latest.pt"
         later = [path for path in steps if step is None or int(path.name[:8]) > step]
         if step is None:
@@ -199,6 +203,8 @@ class Checkpoints:
         if dist.is_main() and step != self.committed:
             what = f"checkpoint {step}"
             self.write(what, self.commit, step, copy, interim, kind="checkpoint")
+            while self.after_next_save:
+                self.jobs.append(self.writer.submit(self.after_next_save.pop()))
 
     def wait(self) -> None:
         """Wait until all writes have ended."""

@@ -57,7 +57,8 @@ class Validation:
     For a run that starts from weights also: reference, which samples of the kind that the weights
     were trained on are scored (`val.keep`), as `reference_set` takes it; and baseline, the name of
     a method without training and a function that scores it. columns: what a sample's pictures show,
-    scaled to `height`; the first `given` of them are the same every time.
+    scaled to `height`; the first `given` of them are the same every time. labels(): a digest of
+    the held-out files as they are now, "" if it is unknown.
     """
 
     cfg: Any
@@ -74,6 +75,7 @@ class Validation:
     error_limit: str = ""  # see `sample_sheet`
     note: str = ""  # below the final table: how the validation differs from eval.py's defaults
     refinement: Refinement | None = None
+    labels: Callable[[], str] = str
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -88,6 +90,7 @@ class Validation:
         self.progress.run = self.checkpoints.run.name
         self._can_draw = True
         self._is_confirmed = True  # the stored scores are known to be of today's samples
+        self._is_relabelled = False  # they are known to be of other files
 
     @property
     def ended(self) -> bool:
@@ -129,6 +132,7 @@ class Validation:
             progress.initial = dict(initial) if initial.get("refine") else {}
         match_best(self.checkpoints, progress, step)
         if not self._has_same_options:  # now, as progress.json is about to name today's
+            self._compare_labels()
             self._confirm_scores(step)
         missed = self.is_due(step) or step == last_step
         if begins or (step and missed and step not in progress.scores):
@@ -218,10 +222,19 @@ class Validation:
             self.log.skip_plot(reasons[0])
         return result
 
+    def _compare_labels(self) -> None:
+        """Before a validation: note whether the held-out files have changed since the last one."""
+        progress = self.progress
+        labels = dist.gather(self.labels() if dist.is_main() else "")[0]
+        if labels and progress.labels not in ("", labels):
+            self._is_confirmed = False
+            self._is_relabelled = True
+        progress.labels = labels or progress.labels
+
     def _confirm_scores(self, step: int) -> None:
         """Once after a resume, before new scores meet the stored ones: score the best weights
-        again. If they score otherwise, the samples or their labels have changed. Then the stored
-        scores are set aside, and the first and the best weights get new ones.
+        again. If they score otherwise, or the held-out files have changed, the stored scores are
+        set aside, and the first and the best weights get new ones.
         """
         if self._is_confirmed:
             return
@@ -231,7 +244,8 @@ class Validation:
         known = [old for old in (progress.best, *progress.scores) if old in files.paths]
         results = {old: self._score(files.paths[old]) for old in known[:1]}
         is_same = any(self._is_same(*found) for found in results.items())
-        has_changed = bool(progress.scores) and not is_same
+        has_changed = bool(progress.scores) and (self._is_relabelled or not is_same)
+        self._is_relabelled = False
         if has_changed:
             earlier = backups.next_folder(self.log.folder)
             if dist.is_main():
@@ -276,6 +290,7 @@ class Validation:
         if isinstance(step, float):  # as released versions took a blend
             return self.run_blend(step)
         with self.log.timed("validation"):
+            self._compare_labels()
             self._confirm_scores(step)
             results = self._score()
             is_best = self.progress.add(step, results)
@@ -329,6 +344,7 @@ class Validation:
         progress = self.progress
         if self.state.guard.stopping or progress.last_scored < 0:
             return
+        self._compare_labels()
         self._confirm_scores(step)
         if progress.last_scored not in progress.scores:  # the samples have changed
             self.run(step)
@@ -502,17 +518,6 @@ def chosen(count: int, drawn: int) -> list[int]:
     return np.random.default_rng(0).permutation(count)[:drawn].tolist()
 
 
-def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:
-    """Warn of samples that are also trained on."""
-    held_out = set(held_out)
-    both = held_out.intersection(training)
-    if both:
-        log.text(
-            f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as"
-            f" {min(both)}: their scores say nothing about others. {HELD_OUT}"
-        )
-
-
 def broadcast_buffers(model: nn.Module) -> None:
     """Give all ranks the first one's buffers, which are saved: batch statistics differ by rank."""
     if dist.world_size() > 1:
@@ -534,3 +539,14 @@ def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *name
 
 from .log import warn_if_short  # noqa: F401
 from .resume import backups as aside  # noqa: F401
+
+
+def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:
+    """Warn of samples that are also trained on."""
+    held_out = set(held_out)
+    both = held_out.intersection(training)
+    if both:
+        log.text(
+            f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as"
+            f" {min(both)}: their scores say nothing about others. {HELD_OUT}"
+        )

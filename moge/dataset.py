@@ -27,6 +27,7 @@ from common.sets import verdict, visits
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.extra_keys import with_all_keys
 from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.sample_files import SampleFiles
 from common.sets.survey import kept_rows
 from common.sets.user_set import UserSet, is_class
 
@@ -337,7 +338,9 @@ def _sets_of(cfg, dataset: MoGeDataset) -> list[Opened]:
 
 def _opened(option: str, source: Source) -> Opened:
     paths = lambda: (f"{source.root}/{name.decode()}" for name in source.names)
-    return Opened(option, source, lambda: source.names, paths)
+    images = lambda: ((path, f"{path}/image.jpg") for path in paths())
+    files = None if user_set_of(source) else SampleFiles(len(source.names), images)
+    return Opened(option, source, lambda: source.names, paths, files=files)
 
 
 def _sizes_of(sample: dict) -> dict[str, int]:

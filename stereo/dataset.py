@@ -22,6 +22,7 @@ from common.log import set_of
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.sample_files import SampleFiles
 from common.training import replay
 
 from . import augment
@@ -365,7 +366,11 @@ def _scored_sets(sources: list[StereoSet]) -> list[Opened]:
 
 def _opened(option: str, source: StereoSet) -> Opened:
     pairs = source.pairs
-    return Opened(option, pairs, partial(PairNames, pairs), partial(left_images, pairs))
+    paths = partial(left_images, pairs)
+    images = lambda: ((path, path) for path in paths())
+    labels = lambda: (path for pair in pairs for path in (pair.left, pair.right, pair.disparity))
+    files = None if user_set_of(pairs) else SampleFiles(len(pairs), images, labels)
+    return Opened(option, pairs, partial(PairNames, pairs), paths, files=files)
 
 
 def _sizes_of(sample: dict) -> dict[str, int]:

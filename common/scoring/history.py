@@ -15,6 +15,7 @@ import hashlib
 import json
 import math
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -78,6 +79,7 @@ class Progress:
     best: float | None = None
     run: str = ""  # `Record.name`
     scored_on: str = ""  # a digest of the names of the validation samples
+    labels: str = ""  # a digest of their files
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
     waited: int = 0  # validations since the last one that brought better weights
     last_scored: int = -1  # the last step that has counted for that
@@ -90,7 +92,7 @@ class Progress:
         value = {"best": self.best, "verdict": verdict, "scores": self.scores, "first": self.first}
         value |= {"count": self.count, "baseline": self.baseline, "val": self.options}
         value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
-        value |= {"waited": self.waited, "ended": self.ended}
+        value |= {"waited": self.waited, "ended": self.ended, "labels": self.labels}
         if self.initial:
             value |= {"initial": self.initial, "compared": self.compared}
         return json.dumps(value, indent=1)
@@ -119,6 +121,7 @@ class Progress:
         self.first = stored.get("first", {})
         self.count |= stored.get("count", {})
         self.scored_on = stored.get("scored_on", "")
+        self.labels = stored.get("labels", "")
         self.gone = stored.get("gone", [])
         self.initial = stored.get("initial", {})
         self.compared = stored.get("compared", {})
@@ -175,11 +178,11 @@ class Progress:
 
     def repeats(self, step: float, results: dict[str, Result]) -> bool:
         """Whether the weights of a step get the scores that they had, up to a GPU's rounding."""
-        measure = self.measures[0].name
-        for name in SETS:
-            then = self.score(step, name)
-            now = results[name].means.get(measure, math.nan) if name in results else math.nan
-            if not np.isclose(then, now, rtol=1e-3, atol=0, equal_nan=True):
+        for name, measure in product(SETS, self.measures):
+            then = self.score(step, name, measure)
+            now = results[name].means.get(measure.name, math.nan) if name in results else math.nan
+            is_new = math.isnan(then) and measure != self.measures[0]  # since an earlier version
+            if not is_new and not np.isclose(then, now, rtol=1e-3, atol=0, equal_nan=True):
                 return False
         return True
 

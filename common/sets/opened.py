@@ -4,6 +4,7 @@
     sets.train_on(dataset, ...)            the training data, and that of `data.replay_from`
     sets.hold_out(held_out, ...)           the validation data, and that of `val.keep`
     sets.describe(log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), log)
     run.compare(model, sets.names())
     batches = data.Batches(sets.reader(log), ...)
@@ -13,18 +14,19 @@ replay by `reader`, those to score by the validation.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from .. import config, dist
 from ..log import Logger
+from ..run import Run
 from ..state import begins_trained
 from ..training.rank_check import Names
 from ..training.replay import Open, with_named_replay
-from ..validation import warn_if_shared
-from . import user_code, visits
+from . import overlap, user_code, visits
 from .extra_keys import Read, keys_of, with_all_keys
+from .sample_files import Image, LabelDigest, SampleFiles
 from .user_checks import OverlapCheck, RepeatCheck
 from .user_set import UserSet
 
@@ -47,6 +49,7 @@ class Opened(NamedTuple):
     names: Callable[[], Names]  # of its samples, the same on any machine
     paths: Callable[[], Iterable[str]]  # equal for a sample that is in two sets
     role: Role = "train"
+    files: SampleFiles | None = None  # None for a user's class
 
     @property
     def user_set(self) -> UserSet | None:
@@ -72,6 +75,8 @@ class RunData:
         self.reference: Any = None
         self._repeats: list[RepeatCheck] = []  # of the classes that are trained on
         self._overlap: OverlapCheck | None = None
+        self._held_out: list[overlap.HeldOut] = []
+        self._say: Callable[[str], None] = print
 
     def train_on(
         self,
@@ -141,6 +146,11 @@ class RunData:
     def validated(self) -> list[Opened]:
         return [it for it in self.opened if it.role == "val"]
 
+    @property
+    def scored(self) -> list[Opened]:
+        """The validation and reference sets."""
+        return [it for it in self.opened if it.role in ("val", "keep")]
+
     def extra_keys(self) -> set[str]:
         """The keys that the user's classes add to the training samples."""
         return keys_of(it.user_set for it in self.trained)
@@ -152,7 +162,7 @@ class RunData:
         return {it.option: it.names() for it in self.opened}
 
     def describe(self, log: Logger) -> None:
-        """Log the extra keys of each class, and warn of validation samples that are trained on."""
+        """Log the extra keys of each class, and warn of held-out samples that are trained on."""
         for source in _classes_of(self.opened):
             extra = [key for key in source.further if key not in source.understood]
             if extra:
@@ -160,9 +170,40 @@ class RunData:
             log.early_lines += source.warnings  # only for log.txt: they have been printed
         for it in self.validated:
             log.text(self._describe_scored(it))
-        if self.validated:
-            trained = (path for it in self.trained for path in it.paths())
-            warn_if_shared(log, trained, (path for it in self.validated for path in it.paths()))
+        self._say = log.text
+        for role, kind in (("val", "validation"), ("keep", "reference")):
+            if sets := [it for it in self.opened if it.role == role]:
+                self._held_out.append(overlap.HeldOut(kind, sets, log.text))
+        for held_out in self._held_out if dist.is_main() else ():
+            paths = (path for it in self.trained for path in it.paths())
+            held_out.check_training(paths, self._training_images)
+
+    @cached_property
+    def _training_images(self) -> list[tuple[str, Image]]:
+        return overlap.images_of(self.trained, self._say)
+
+    def track_training(self, run: Run) -> None:
+        """Warn of held-out samples that were trained on before this launch, and add today's
+        training images to the run's list. Call it after `describe`.
+        """
+        if not dist.is_main():
+            return
+        folder = run.checkpoints.folder
+        if run.is_new:
+            start = run.resumed_folder or (run.command.checkpoint if run.saved else self.cfg.init)
+            when = f"in {start}"
+        else:
+            start = folder
+            when = "before this resume"
+        earlier = overlap.read_trained(start, self._say)
+        for held_out in self._held_out:
+            held_out.check_earlier(earlier, when)
+        write = partial(overlap.write_trained, folder, earlier, self._training_images, self._say)
+        run.checkpoints.after_next_save.append(write)
+
+    def label_digest(self) -> LabelDigest:
+        """The `labels` of a `Validation`. Generated scenes never change, and are not included."""
+        return LabelDigest([it.files for it in self.scored if it.files], self._say)
 
     def _describe_scored(self, opened: Opened) -> str:
         root = config.find(self.cfg, opened.option)
@@ -192,8 +233,8 @@ class RunData:
                 log.text(f"{source} {reason}: each worker builds its own copy")
         if dist.is_main():  # in time, its samples cover the training data
             trained = [(it.user_set, it.names()) for it in self.trained if it.user_set]
-            validated = [(it.user_set, it.names()) for it in self.validated if it.user_set]
-            self._overlap = OverlapCheck(trained, validated, log)
+            scored = [(it.user_set, it.names()) for it in self.scored if it.user_set]
+            self._overlap = OverlapCheck(trained, scored, log)
 
     def reader(self, log: Logger) -> Read:
         """read(key, attempt) of the training samples: mixed with replay, all with the same keys."""
@@ -242,3 +283,8 @@ def _describe_mode(source: UserSet, log: Logger) -> None:
             log.text(f"WARNING: {source}: '{key}' is ignored as in 0.10; a new run would apply it")
         else:
             log.text(f"{source}: '{key}' is applied to the ground truth")
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..validation import warn_if_shared  # noqa: F401

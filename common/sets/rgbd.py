@@ -40,6 +40,7 @@ class Reader:
     sky_depth = np.inf  # what stands for the sky, where it is stored as depth
     z_far: float | None = None  # metres; depth from there on is not used
     sought = ""  # what a data set must have, in words
+    image_folder = "images"  # within a sequence
     fewest = 0  # sequences with fewer usable frames do not count
     _counts: dict[int, int] | None = None  # of the usable frames, by row of the index
 
@@ -104,6 +105,11 @@ class Reader:
     def numbers(self, item: int) -> list[int]:
         """The frames of a sequence that can be used, in order."""
         return self.usable(item)
+
+    def frame_files(self, item: int) -> list[list[str]]:
+        """For each frame of a sequence, the path of its image, then those of any known labels."""
+        folder = self.sequences[item] / self.image_folder
+        return [[f"{folder}/{name}"] for name in storage.list_files(folder)]
 
     def name(self, item: int) -> str:
         """What a sequence is called in messages and pictures."""

@@ -27,6 +27,7 @@ class ScanNet(Reader):
     """
 
     sought = "ScanNet scene sceneXXXX_XX"
+    image_folder = "color"
 
     def __init__(self, root: str | Path, split: str = "train"):
         is_train = lambda scene: int(SCENE.fullmatch(scene.name)[1]) <= 660

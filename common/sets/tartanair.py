@@ -21,6 +21,7 @@ class TartanAir(Reader):
     """
 
     sought = "TartanAir sequence ENV/ENV/Easy/P000"
+    image_folder = "image_left"
     sky_depth = 10000.0
 
     def __init__(self, root: str | Path):

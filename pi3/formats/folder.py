@@ -147,6 +147,11 @@ class RGBDFolder(sampling.Reader):
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))
 
+    def frame_files(self, item: int) -> list[list[str]]:
+        folder = str(self.sequences[item])
+        frames = [(image, depth, f"pose/{name}.txt") for image, depth, name in self.usable(item)]
+        return [[f"{folder}/{name}" for name in names if name] for names in frames]
+
     def has_depth(self, item: int) -> bool:
         return all(depth for _, depth, _ in self.usable(item)[:1])  # all have it, or none
 

@@ -72,6 +72,9 @@ class ListedFrames(sampling.Reader):
     def every_frame(self, item: int) -> list[int]:
         return list(range(len(self.files_in(self.sequences[item]))))
 
+    def frame_files(self, item: int) -> list[list[str]]:
+        return [[f"{self.root}/{name}" for name in names] for _, names in self.usable(item)]
+
     def files(self, item: int, number: int) -> list[Path]:
         return [self.root / name for name in dict(self.usable(item))[number]]
 

@@ -1,0 +1,174 @@
+"""Warns of held-out samples that are trained on, or were earlier. It never stops a run.
+
+Two samples overlap if they have the same path, or an image with the same content. Only images of
+equal size are read. A run lists the IDs of all images in its training sets so far, and in those of
+the run that it started from, in
+
+    WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
+
+The list is written after a launch's first checkpoint. It is not part of any file of weights.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import Protocol
+
+from .. import dist
+from ..checkpoint import TRAINED_ON
+from ..files.disk import write_whole
+from ..files.fingerprints import MAX_FILES
+from ..files.packed import packed_at
+from ..state import HELD_OUT
+from .sample_files import Image, ImageId, SampleFiles, id_of, size_of
+
+_Say = Callable[[str], None]
+_Images = list[tuple[str, Image]]  # each with its sample
+
+
+class DataSet(Protocol):
+    """What this check needs of an `Opened`."""
+
+    @property
+    def option(self) -> str: ...
+    @property
+    def paths(self) -> Callable[[], Iterable[str]]: ...
+    @property
+    def files(self) -> SampleFiles | None: ...
+
+
+def images_of(sets: Iterable[DataSet], say: _Say) -> _Images:
+    """The images of those sets that are quick to compare. A line names each of the others."""
+    images = []
+    for it in sets:
+        skipped = f"{it.option}: not checking for overlap by content"
+        if it.files and it.files.image_count > MAX_FILES:
+            say(f"{skipped}: more than {MAX_FILES:,} images")
+        elif it.files:
+            with _warning(f"list the images of {it.option}", say):
+                found = list(it.files.images())
+                if any(_is_remote(image) for _, image in found[:1]):
+                    say(f"{skipped}: its images are remote")
+                else:
+                    images += found
+    return images
+
+
+class HeldOut:
+    """Samples that should never have been trained on. kind: what messages call them. All ranks
+    create it; only the first one reads files.
+    """
+
+    def __init__(self, kind: str, sets: Sequence[DataSet], say: _Say) -> None:
+        self._kind = kind
+        self._sets = sets
+        self._say = say
+        self._paths = {path for it in sets for path in it.paths()}
+        self._reported: set[str] = set()
+
+    def check_training(self, paths: Iterable[str], images: _Images) -> None:
+        """Warn of those that are among the training samples, which have these paths and images."""
+        found = dict.fromkeys(self._paths.intersection(paths), "")
+        with _warning(f"compare the {self._kind} images with the training images", self._say):
+            alike = [(sample, image) for sample, image in images if size_of(image) in self._by_size]
+            trained = {id_of(image): sample for sample, image in alike}
+            for sample, known in self._among(trained.keys()):
+                found.setdefault(sample, f" (same image as {trained[known]})")
+        self._warn(found, "trained on", HELD_OUT)
+
+    def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
+        """Warn of those with one of these images, which were trained on at that time."""
+        found = {}
+        with _warning(f"compare the {self._kind} images with earlier training data", self._say):
+            found = {sample: "" for sample, _ in self._among(ids)}
+        self._warn(found, f"trained on {when}", "Hold out other samples", is_past=True)
+
+    @cached_property
+    def _by_size(self) -> dict[int | None, _Images]:
+        by_size: dict[int | None, _Images] = {}
+        for sample, image in images_of(self._sets, self._say):
+            by_size.setdefault(size_of(image), []).append((sample, image))
+        by_size.pop(None, None)
+        return by_size
+
+    def _among(self, ids: Iterable[ImageId | None]) -> Iterator[tuple[str, ImageId]]:
+        """(sample, ID) of the images that have one of these IDs."""
+        wanted = set(filter(None, ids))
+        for size in sorted({size for size, _ in wanted}):
+            for sample, image in self._by_size.get(size, ()):
+                known = id_of(image)
+                if known in wanted:
+                    yield sample, known
+
+    def _warn(self, found: dict[str, str], what: str, remedy: str, is_past: bool = False) -> None:
+        """found: {sample: a remark on it}. No sample is reported twice."""
+        new = found.keys() - self._reported
+        if not new:
+            return
+        self._reported |= new
+        verb = "were" if is_past else "are"
+        count = f"{len(new)} of {len(self._paths)} {self._kind} samples {verb} {what}"
+        example = f"such as {min(new)}{found[min(new)]}"
+        self._say(f"WARNING: {count}, {example}, so the scores are too optimistic. {remedy}")
+
+
+def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:
+    """The images in the training data of the run that these weights belong to. None are known for
+    weights outside a run's folder, or for a run of version 0.12 or earlier.
+    """
+    ids = set()
+    with _warning(f"read the list of the images that {weights} was trained on", say):
+        if path := _find_list(weights):
+            stored = json.loads(path.read_bytes())
+            ids = {(size, checksum) for size, checksum in stored["images"]}
+    return ids
+
+
+def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Say) -> None:
+    """Write the list of a run, into its folder of checkpoints."""
+    with _warning(f"write {folder / TRAINED_ON}, the list of the training images", say):
+        ids = earlier.union(filter(None, (id_of(image) for _, image in images)))
+        if ids:
+            write_whole(folder / TRAINED_ON, [json.dumps({"images": sorted(ids)}).encode()])
+
+
+def warn_if_trained(weights: str | Path | None, sets: Sequence[DataSet], say: _Say = print) -> None:
+    """For eval.py: warn of samples that were trained on by the run that these weights belong to.
+    All ranks call it.
+    """
+    ids = read_trained(weights, say) if dist.is_main() else set()
+    if not dist.gather(bool(ids))[0]:
+        return
+    held_out = HeldOut("evaluation", sets, say)
+    if dist.is_main():
+        held_out.check_earlier(ids, f"in {weights}")
+
+
+def _find_list(weights: str | Path | None) -> Path | None:
+    """The list for a run's folder, RUN:STEP, or a file or pipeline in that folder."""
+    if not weights:
+        return None
+    folder, _, step = str(weights).rpartition(":")
+    path = Path(folder if step.isdigit() and Path(folder).is_dir() else weights)
+    if path.is_file():
+        places = [path.parent]
+    else:
+        run = path.parent if path.name == "pipeline" else path
+        places = [run / "checkpoint", run]
+    return next(filter(Path.is_file, (place / TRAINED_ON for place in places)), None)
+
+
+def _is_remote(image: Image) -> bool:
+    packed = None if isinstance(image, tuple) else packed_at(image)[0]
+    return bool(packed and packed.is_remote)
+
+
+@contextmanager
+def _warning(task: str, say: _Say) -> Iterator[None]:
+    """Any error in the block becomes a warning: a user's own reader may raise any kind."""
+    try:
+        yield
+    except Exception as error:
+        say(f"WARNING: could not {task}: {type(error).__name__}: {error}")

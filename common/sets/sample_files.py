@@ -1,0 +1,83 @@
+"""The files of a data set's samples, by which they are recognised under any name."""
+
+import os
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from ..files.fingerprints import ID_BYTES, MAX_FILES, content_digest, fingerprints, image_id
+from ..files.packed import packed_at
+
+MAX_LABEL_BYTES = 10**9  # of the files that `LabelDigest` reads
+
+ImageId = tuple[int, int]  # see `image_id`
+Image = str | Path | ImageId  # a file; for a derived copy, the stored ID of its original
+
+
+class SampleFiles(NamedTuple):
+    """The files of one data set. They may be millions, so they are listed only on request."""
+
+    image_count: int
+    images: Callable[[], Iterable[tuple[str, Image]]]  # (its sample, as in `Opened.paths`; image)
+    labels: Callable[[], Iterable[str | Path]] = tuple  # the files that scores depend on
+
+
+def size_of(image: Image) -> int | None:
+    """The size of an image, without reading it; None if its file is missing."""
+    if isinstance(image, tuple):
+        return image[0]
+    packed, name = packed_at(image)
+    if packed:
+        found = packed.find(name)
+        return found[2] if found else None
+    try:
+        return os.stat(image).st_size
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def id_of(image: Image) -> ImageId | None:
+    """`image_id`, also within a packed set; None if the file is missing."""
+    if isinstance(image, tuple):
+        return image
+    packed, name = packed_at(image)
+    if packed is None:
+        return image_id(image) if os.path.isfile(image) else None
+    found = packed.find(name)
+    if found is None:
+        return None
+    shard, first, size = found
+    start = first + max(size - ID_BYTES, 0) // 2
+    return size, zlib.crc32(packed.load(shard, start, start + min(size, ID_BYTES)))
+
+
+class LabelDigest:
+    """Returns a digest of the held-out images and labels as they are now, or "" if that is unknown.
+    After the first call it reads only files whose size or time has changed.
+    """
+
+    def __init__(self, sets: Sequence[SampleFiles], say: Callable[[str], None]) -> None:
+        self._sets = sets
+        self._say = say
+        self._known: dict[str, list] = {}
+        self._has_told = False
+
+    def __call__(self) -> str:
+        if sum(files.image_count for files in self._sets) > MAX_FILES:
+            return self._skip(f"there are more than {MAX_FILES:,} images")
+        try:
+            paths = [str(path) for files in self._sets for path in files.labels()]
+            paths = [path for path in paths if not packed_at(path)[0]]
+            if sum(map(os.path.getsize, paths)) > MAX_LABEL_BYTES:
+                return self._skip(f"they exceed {MAX_LABEL_BYTES / 1e9:g} GB")
+            self._known = fingerprints(Path(), paths, self._known)
+        except (OSError, ValueError) as error:
+            return self._skip(str(error))
+        return content_digest(self._known) if self._known else ""
+
+    def _skip(self, reason: str) -> str:
+        if not self._has_told:
+            self._has_told = True
+            self._say(f"not checking the validation files for changes: {reason}")
+        return ""
