@@ -216,6 +216,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     held_out = open_held_out(cfg, check_data, published=run.first_format < 7)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
@@ -294,6 +295,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         own=sets.held_out,
         score=lambda scored, drawn: validate(method, scored, cfg, device, drawn),
         reference=sets.reference_source(),
+        labels=sets.label_digest(),
         baseline=("constant plane", lambda scored: validate(constant_plane, scored, cfg, device)),
         columns=["image", "ground truth", "depth", "error"],
         error_limit=ERROR_LIMIT,

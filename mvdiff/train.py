@@ -287,6 +287,7 @@ def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDat
             run.log.text(f"for validation: {held_out.check()}")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), run.log)
     return sets, others
 
@@ -390,6 +391,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         own=held_out,
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
         reference=sets.reference_source(),
+        labels=sets.label_digest(),
         baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
         columns=["input, samples; ground truth below"],
         given=0,

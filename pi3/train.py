@@ -277,6 +277,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     describe_short_sequences(dataset, cfg, run.log)
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
@@ -374,6 +375,7 @@ def _build_validation(
         own=sets.held_out,
         score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources, published),
         reference=sets.reference_source(),
+        labels=sets.label_digest(),
         columns=["views", "ground truth", "depth"],
         note=settings.table_note(state.inference, cfg),
         refinement=refinement_of(state, sets.held_out, cfg),

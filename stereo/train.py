@@ -216,6 +216,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
         log.text("WARNING: data.image_sizes are [width, height], and some are in portrait format")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), log)
     return sets
 
@@ -270,6 +271,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         own=sets.held_out,
         score=lambda scored, drawn: validate(run, scored, cfg, drawn, state.log.text),
         reference=sets.reference_source(),
+        labels=sets.label_digest(),
         baseline=("SGBM (OpenCV)", lambda scored: validate(sgbm, scored, cfg)),
         columns=["left", "ground truth", "disparity", "error"],
         error_limit=ERROR_LIMIT,
