@@ -13,14 +13,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
 
 from .files.disk import decode_text, read_file, write_whole
-from .options import hints, presets
+from .options import hints, names, presets
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,6 +82,8 @@ def wrap(value):
 
 # ------------------------------------------------------------------------------ files
 
+_MAX_EXPANSION = 1_000_000  # characters; ten lines of nested aliases can stand for billions
+
 
 def refuse_twice(keys: list[str]) -> None:
     for place, key in enumerate(keys):
@@ -114,12 +116,15 @@ JSON_COMMENT = re.compile(JSON_STRING + r"|(?:#|//)[^\n]*|/\*[\s\S]*?\*/")
 JSON_COMMA = re.compile(JSON_STRING + r"|,(?=\s*[\]}])")
 
 
-def read(path) -> Config:
-    """Read a YAML file, or a .json file with comments. ValueError names it and the fault."""
+def read(path, option_of: names.OptionOf | None = None) -> Config:
+    """Read a YAML file, or a .json file with comments. ValueError names it and the fault.
+    option_of: see `read_yaml`.
+    """
     text = ""
     try:
         text = decode_text(read_file(Path(path).expanduser()), path)
-        tree = read_json(text) if Path(path).suffix.lower() == ".json" else read_yaml(text)
+        is_json = Path(path).suffix.lower() == ".json"
+        tree = read_json(text) if is_json else read_yaml(text, option_of)
         if not isinstance(tree, dict | None):
             raise ValueError(f"it contains a {type(tree).__name__}, not keys")
         return Config(tree or {})
@@ -147,12 +152,32 @@ def read_json(text: str):
         return read_yaml(text.replace("\t", " "))
 
 
-def read_yaml(text: str):
-    """The content of a YAML text. What it names and uses again is one object; `wrap` copies it."""
+def read_yaml(text: str, option_of: names.OptionOf | None = None):
+    """The content of a YAML text. What it names and uses again is one object; `wrap` copies it.
+    option_of: maps its dotted keys to a trainer's options, whose paths and names then stay text.
+    """
     # Web pages have no-break spaces where YAML needs plain ones
     spaces = r"^[ \u00a0]+|(?<=[:-])[ \u00a0]+"
     text = re.sub(spaces, lambda found: " " * len(found[0]), text, flags=re.MULTILINE)
-    return yaml.load(text, Loader)
+    root = yaml.compose(text, Loader)
+    if root is None:
+        return None
+    if _expanded_size(root, {}) > len(text) + _MAX_EXPANSION:
+        raise ValueError(f"its aliases add more than {_MAX_EXPANSION:,} characters: use fewer")
+    if option_of:
+        names.keep_as_written(root, option_of)
+    return Loader("").construct_document(root)
+
+
+def _expanded_size(node: yaml.Node, sizes: dict[yaml.Node, int]) -> int:
+    """Roughly the characters of a node with all aliases written out. sizes: those known so far."""
+    if isinstance(node, yaml.ScalarNode):
+        return len(node.value) + 1
+    if node not in sizes:
+        sizes[node] = 0  # ends a recursion, which the loader refuses
+        parts = chain(*node.value) if isinstance(node, yaml.MappingNode) else node.value
+        sizes[node] = 1 + sum(_expanded_size(part, sizes) for part in parts)
+    return sizes[node]
 
 
 def save(config: dict, path) -> None:
@@ -272,16 +297,17 @@ def parse(
     aliases |= {key: key for key in shared.keys} if shared else {}
     switches = Config({"freeze_encoder": False} if shared else {})
     words = split_arguments(argv, defaults | switches, aliases | {"config_path": "config"})
+    typed = [(key, _typed(key, text, defaults, shared)) for key, text in words if key != "config"]
 
     files = {}
     for path in [Path(text).expanduser() for key, text in words if key == "config"]:
         in_project = defaults_file.parents[2] / path
         if in_project.exists() and not path.exists():
             path = in_project
-        files[path] = read(path)
+        files[path] = read(path, partial(_option_of, aliases) if shared else None)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: it changes none of the defaults")
-    section, resumed = _choose_section(defaults, files, words, aliases, shared)
+    section, resumed = _choose_section(defaults, files, typed, aliases, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
@@ -305,12 +331,10 @@ def parse(
                     _take(config, aliases.get(key, key), value, path, aliases, shared)
                 except ValueError as error:
                     raise ValueError(f"config file {path}: {error}") from None
-    for key, text in words:
+    for key, value in typed:
         if key in aliases and aliases[key] is None:
             ignored.append(key)
-        elif key != "config":
-            is_path = shared and key in (*_SHORT, *_SHORT.values())
-            value = value_of(text, "" if is_path else find(defaults, key))
+        else:
             _take(config, key, value, None, aliases, shared)
     if section and "init_section" in config:
         config.init_section = section
@@ -332,6 +356,25 @@ def parse(
     return config
 
 
+def _option_of(aliases: dict, key: str) -> str:
+    """The option that a dotted key of a config file sets."""
+    section, _, rest = key.partition(".")
+    name = rest if section in presets.NAMES else key
+    return aliases.get(name) or name
+
+
+def _typed(key: str, text: str, defaults: Config, shared: Shared | None):
+    """The value of an option on the command line."""
+    default = find(defaults, key)
+    if not shared:
+        return value_of(text, default)
+    is_root = key in (*_SHORT, *_SHORT.values())
+    if text == "true" and names.takes_name(key):  # typed without a value
+        needs = "a folder or FILE.py:NAME" if is_root else "a path or a name"
+        raise ValueError(f"--{key} needs {needs}")
+    return value_of(text, "" if is_root else default, key)
+
+
 def _print_help(argv, doc: str, defaults_file: Path, shared: Shared | None) -> None:
     """A script without the shared options has no short form."""
     print(doc.strip())
@@ -347,7 +390,7 @@ def _print_help(argv, doc: str, defaults_file: Path, shared: Shared | None) -> N
 def _choose_section(
     defaults: Config,
     files: dict[Path, Config],
-    words: list[tuple[str, str]],
+    typed: list[tuple[str, Any]],
     aliases: dict,
     shared: Shared | None,
 ) -> tuple[str | None, presets.Resumed | None]:
@@ -362,7 +405,7 @@ def _choose_section(
         for name, value in flatten(tree).items():
             if aliases.get(name) and value is not None:
                 options[aliases[name]] = value
-    options |= {key: wrap(value_of(text, "")) for key, text in words}
+    options |= {key: wrap(value) for key, value in typed}
     resumed = presets.resumed_run(options, read)
     return presets.section_of(options, resumed, shared.ancestor_of if shared else None), resumed
 
@@ -405,6 +448,8 @@ def _take(
 ) -> None:
     """Assign an option of a file or the command line, and record it in `config.given`."""
     key = name
+    if shared and type(value) is int and names.takes_name(key):  # in a JSON file
+        value = str(value)
     if shared and name in _SHORT and (file is None or isinstance(value, str)):
         key = _SHORT[name]
         if isinstance(value, bool):
@@ -425,9 +470,9 @@ def _take(
 
 
 def _unknown(key: str, defaults: Config, aliases: dict, answer: str = "") -> _UnknownKey:
-    names = {name: option for name, option in aliases.items() if option}
-    names |= {name: name for name in flatten(defaults)}
-    hint = f"{answer}." if answer else hints.suggestion(key, names)
+    known = {name: option for name, option in aliases.items() if option}
+    known |= {name: name for name in flatten(defaults)}
+    hint = f"{answer}." if answer else hints.suggestion(key, known)
     hint = hint or "this trainer has no such option."
     return _UnknownKey(f"unknown key '{key}': {hint} `--help all` lists every key")
 
@@ -479,12 +524,16 @@ def find(tree, key: str):
     return tree
 
 
-def value_of(text: str, default):
-    """What a word of the command line means, given the option's default."""
-    if isinstance(default, list) and text not in ("", "~", "null") and not text.startswith("["):
+def value_of(text: str, default, key: str = ""):
+    """What a word of the command line means, given the option's default and a trainer's key."""
+    is_list = isinstance(default, list) or (names.takes_list(key) and text.startswith("["))
+    is_quoted = not isinstance(default, str) and re.fullmatch(r"'.*'|\".*\"", text)
+    if names.takes_name(key) and not (is_list or is_quoted):
+        return names.value_of(key, text)
+    if is_list and text not in ("", "~", "null") and not text.startswith("["):
         text = f"[{text}]"
     try:
-        value = read_yaml(text)
+        value = read_yaml(text, lambda below: f"{key}.{below}" if key else "")
     except (yaml.YAMLError, ValueError):
         if re.fullmatch(r"\[[^{}]*\*[^{}]*\]", text) and not isinstance(default, str):
             # Patterns, whose leading * is an alias to YAML
@@ -492,6 +541,8 @@ def value_of(text: str, default):
         return text
     if isinstance(default, str) and not isinstance(value, bool | None):
         return text  # a name such as 2024_01 or 1e5 stays as typed
+    if "#" in text and isinstance(value, str | None) and not is_quoted:
+        return text  # a command line has no comments
     return value
 
 

@@ -8,6 +8,7 @@ import os
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
+from ..options.names import takes_name
 from ..weights import matches
 from .record import FORMAT, LENGTH, Command, Record
 
@@ -150,11 +151,18 @@ def _differences(then: Record, now: Record) -> list[Change]:
         after = now.options.get(key, "unset")
         if (key, before, after) == ("steps", "unset", None):  # lbm and pi3 up to 0.10
             continue
+        if takes_name(key) and _as_names(before) == after:
+            continue
         if before == after or (key in _TOTAL and has_same_total):
             continue
         if not (matches(key, PATHS) and _is_same_path(before, after)):
             differences.append(Change(key, before, after))
     return _with_one_length(differences, then, now)
+
+
+def _as_names(value: Any) -> Any:
+    """Up to 0.12, a name such as 2024 was stored as a number."""
+    return [str(item) for item in value] if isinstance(value, list) else str(value)
 
 
 def _is_new_option(change: Change, then: Record, command: Command) -> bool:

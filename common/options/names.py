@@ -1,0 +1,71 @@
+"""The trainers' options that take a path or a name. YAML would read `2024_01` as a number and cut
+`run #2` short, so their values stay as they were written.
+"""
+
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+
+import yaml
+
+OptionOf = Callable[[str], str]  # the option that a dotted key of a YAML text sets
+
+_NULL = ("", "~", "null", "Null", "NULL")
+_OFF = ("off", "false", "no")
+# These also take a list of names
+_LISTS = ("init_allow", "lora_layers", "trainable_modules", "data.*.masks")
+_LISTS += ("*datasets.*.exclude", "*datasets.*.index")
+# These can be turned off
+_OPTIONAL = ("init", "checkpoint", "backbone_weights", "encoder_weights", "resnet18")
+_OPTIONAL += ("vit_checkpoint", "cnn_checkpoint")
+_OPTIONAL += ("vggt_path", "sky.ckpt", "parts.*", "remote_cache", "data.cache", "data.*_list")
+_OPTIONAL += ("val", "val.root", "val.keep", "val.pictures", "data.*.root", "data.*.test_root")
+_OPTIONAL += ("data*.exclude", "data.*.scenes", "data.*.test_scenes", *_LISTS)
+_OTHERS = ("workspace", "name", "data", "data.root", "data.replay_from", "data.*.camera")
+_OTHERS += ("data.*.depth", *(f"*datasets.*.{key}" for key in ("path", "name", "split", "depth")))
+_OTHERS += tuple(f"{key}.*" for key in _LISTS)
+
+
+def takes_name(key: str) -> bool:
+    return _is_among(key, (*_OPTIONAL, *_OTHERS))
+
+
+def takes_list(key: str) -> bool:
+    return _is_among(key, _LISTS)
+
+
+def value_of(key: str, text: str) -> str | bool | None:
+    """The text itself, unless it says null, or turns off an option that can be off."""
+    if text in _NULL:
+        return None
+    if text.lower() in _OFF and _is_among(key, _OPTIONAL):
+        return False
+    return text
+
+
+def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
+    """Tag the paths and names in a composed YAML text as strings."""
+    seen: set[yaml.Node] = set()
+
+    def visit(node: yaml.Node, key: str) -> yaml.Node:
+        if isinstance(node, yaml.ScalarNode):
+            option = option_of(key)
+            if takes_name(option) and value_of(option, node.value):
+                return yaml.ScalarNode("tag:yaml.org,2002:str", node.value)  # aliases keep theirs
+        elif node not in seen:
+            seen.add(node)
+            if isinstance(node, yaml.SequenceNode):
+                node.value = [visit(item, _below(key, i)) for i, item in enumerate(node.value)]
+            else:
+                node.value = [(name, visit(it, _below(key, name))) for name, it in node.value]
+        return node
+
+    visit(root, "")
+
+
+def _below(key: str, part: int | yaml.Node) -> str:
+    name = part.value if isinstance(part, yaml.ScalarNode) else part
+    return key if name == "<<" else f"{key}.{name}".removeprefix(".")
+
+
+def _is_among(key: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(key, pattern) for pattern in patterns)
