@@ -13,7 +13,7 @@ from torch import nn
 from . import config
 from .config import Config, Given
 from .files import storage
-from .sets.user_set import is_class
+from .files.storage import is_class
 from .weights import matches
 
 Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect

@@ -5,11 +5,9 @@ python lbm/eval.py --checkpoint workspace/lbm_own --data my_data.py:HeldOut
 torchrun --nproc_per_node 4 lbm/eval.py --checkpoint lbm.pt --data KINETICS --benchmark kinetics
 """
 
-import argparse
 import math
 import sys
 import time
-import warnings
 from collections.abc import Callable
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -25,25 +23,22 @@ import torch
 from common import config, dist
 from common.files import storage
 from common.files.results import check_results
-from common.options import settings
 from common.runtime import watch
 from common.runtime.bars import progress_bar
-from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
 from common.sets import verdict
-from common.zoo.messages import NAMES, REFINE_DEFAULT, tell_weights
+from common.zoo.messages import NAMES
 
 from . import baselines
-from .command_line import SHARED
 from .draw import held_out_row
 from .formats import agreement, held_out
+from .inference.network import add_model_options, choose_settings, open_model
 from .inference.settings import MEMORY_SIZE
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
-from .nets.deform_attn import describe_kernel
 from .readers import elements, find_files, make_sample
-from .weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
+from .weights import file_of
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
@@ -199,62 +194,6 @@ def _about_left_out(result: dict) -> list[str]:
     return lines
 
 
-def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
-    """The options of a network, the same in eval.py and infer.py. amp: the default precision."""
-    add = parser.add_argument
-    add("--config", help="config file of the training, for weights that do not include it")
-    words = "a point counts as visible above this probability; default: the model's own"
-    add("--vis_threshold", type=config.number(float, 0, 1), help=words)
-    words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
-    words += " the model's own, 100 for base; inf: no preference"
-    add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
-    words = f"refine the tracks by Lucas-Kanade (OpenCV); {REFINE_DEFAULT}"
-    add("--refine", action=argparse.BooleanOptionalAction, help=words)
-    add("--device", help=DEVICES)
-    words = f"mixed precision on a GPU; default: {amp}"
-    add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
-
-
-def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = print) -> None:
-    """Name the attention kernel; several, where the machines differ. All ranks call it."""
-    warnings.filterwarnings("ignore", "attention kernel")  # the network would say it again
-    lines = dist.gather(describe_kernel(msda, device))
-    if dist.is_main():
-        for line in dict.fromkeys(lines):
-            say(line)
-
-
-def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
-    """Set --memory_size and --refine where they are not given: as the weights say, or else to this
-    memory and off. Returns the line that says so.
-    """
-    defaults = {"memory_size": memory_size, "refine": False}
-    stored = stored_settings(args.checkpoint)
-    return settings.fill_in(args, defaults, stored)
-
-
-def open_model(
-    args: argparse.Namespace,
-    device: torch.device,
-    memory_size: int,
-    dtype: torch.dtype | None = None,
-) -> LBM:
-    """The network that these options mean. dtype: it will only run under autocast to this one."""
-    shape = {}
-    if args.config:
-        cfg = config.parse(["--config", args.config], "", DEFAULTS, shared=SHARED)
-        shape = cfg.model | {"msda": "auto"}
-    model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
-    if dtype:
-        model = round_weights(model, dtype).to(device)
-    tell_weights(file_of(args.checkpoint))
-    if device.type == "cuda":
-        tell_kernel("auto", device)
-    if args.vis_threshold is not None:
-        model.transformer.visibility_threshold = args.vis_threshold
-    return model.for_inference(memory_size)
-
-
 def main() -> None:
     parser = config.parser(__doc__)
     add = parser.add_argument
@@ -333,7 +272,18 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.options import settings  # noqa: F401
+from common.runtime.gpu import DEVICES  # noqa: F401
+from common.runtime.patches import forward_patches
+from common.zoo.messages import REFINE_DEFAULT, tell_weights  # noqa: F401
+from .command_line import SHARED  # noqa: F401
+from .inference import network as _network
+from .inference.network import tell_kernel  # noqa: F401
+from .nets.deform_attn import describe_kernel  # noqa: F401
 from .readers import list_videos, tapvid_share  # noqa: F401
+from .weights import DEFAULTS, load_model, round_weights, stored_settings  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

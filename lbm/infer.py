@@ -39,8 +39,8 @@ from common.zoo.find import find_weights
 from common.zoo.messages import INFER_NAMES, advise
 
 from . import baselines
-from .eval import add_model_options, choose_settings, open_model
 from .export import OnnxLBM
+from .inference.network import add_model_options, choose_settings, open_model
 from .inference.results import Results
 from .inference.video import Backwards, Video
 from .model import LBM, MEMORY, Tracks, at_frame, check_points, point_grid

@@ -39,8 +39,9 @@ from .baselines import lucas_kanade
 from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor
 from .dataset import open_data, training_data
 from .draw import draw_batch
-from .eval import check, table, tell_kernel, validate
+from .eval import check, table, validate
 from .formats.held_out import open_held_out, with_held_out
+from .inference.network import tell_kernel
 from .loss import total_loss, with_balanced_visibility
 from .model import LBM
 from .training import old_runs, visibility

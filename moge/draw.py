@@ -13,8 +13,7 @@ from common.draw import colorize, sample_sheet
 from common.files.ply import masked
 from common.images import write_image, write_ply
 
-from .formats.extra_inputs import further_inputs
-from .formats.instances import OWN_KEYS
+from .formats.extra_inputs import OWN_KEYS, further_inputs
 from .nets.geometry import depth_to_points, points_to_normal
 
 OPENGL = np.float32([1, -1, -1])  # from x right, y down, z forward to x right, y up, z backward

@@ -39,7 +39,6 @@ from common.images import write_image
 from common.log import Logger
 from common.runtime import watch
 from common.runtime.bars import progress_bar
-from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.sets.opened import Opened, RunData
@@ -47,7 +46,7 @@ from common.sets.user_set import is_class
 from common.state import TrainState
 from common.training import replay
 from common.validation import chosen
-from common.zoo.messages import NAMES, tell_weights
+from common.zoo.messages import NAMES
 from common.zoo.pretrained import included
 
 from .augment import draw_view, evaluation_sample
@@ -56,11 +55,12 @@ from .draw import held_out_row
 from .formats.agreement import check_set
 from .formats.extra_inputs import further_inputs, input_keys_of
 from .formats.instances import Instances, open_instances, refuse_class
+from .inference.network import add_model_options, model_options, open_model
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .nets.geometry import depth_to_points
 from .readers import read_index, read_instance, unit_of
-from .weights import file_of, load_model, round_weights, tell_tokens
+from .weights import file_of, tell_tokens
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PUBLISHED = Path(__file__).parent / "configs" / "eval.json"
@@ -542,41 +542,6 @@ def _unrecorded_dump(folder: Path, name: str) -> list[str]:
     return [name] if is_dump else []
 
 
-def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
-    """The options of a model, the same in eval.py and infer.py. amp: the default precision."""
-    add = parser.add_argument
-    add("--version", choices=["v1", "v2"], help="fail if the weights are of another version")
-    level = config.number(float, 0, 9)
-    words = "the network's resolution, from 0 (fastest) to 9 (finest); default: 9"
-    add("--resolution_level", type=level, default=9, help=words)
-    words = "image patches, instead of --resolution_level; default: the most that was trained"
-    add("--num_tokens", type=config.number(int, 4), help=words)
-    add("--device", help=DEVICES)
-    words = f"precision of the network on a GPU; default: {amp}"
-    add("--amp", choices=["off", "on", "bf16", "fp16"], default=amp, help=words)
-    for flag, value in (("--fp16", "fp16"), ("--fp32", "off")):
-        add(flag, dest="amp", action="store_const", const=value, help=f"the same as --amp {value}")
-
-
-def open_model(
-    args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
-) -> MoGe:
-    """The network that these options mean. dtype: it will only run in this one."""
-    args.checkpoint = args.checkpoint or included(Path(__file__).parent)
-    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
-    if dtype:
-        model = round_weights(model, dtype).to(device)
-    tell_weights(file_of(args.checkpoint))
-    return model
-
-
-def model_options(args: argparse.Namespace, device: torch.device) -> dict:
-    """The arguments of `MoGe.infer` that these options mean."""
-    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
-    size = {"resolution_level": args.resolution_level, "num_tokens": args.num_tokens}
-    return size | {"use_fp16": False, "dtype": dtype}
-
-
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__)
     add = parser.add_argument
@@ -702,6 +667,17 @@ def main() -> None:
             print(path)
         if compared:
             print(comparison(compared))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.runtime.gpu import DEVICES  # noqa: F401
+from common.runtime.patches import forward_patches
+from common.zoo.messages import tell_weights  # noqa: F401
+from .inference import network as _network
+from .weights import load_model, round_weights  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

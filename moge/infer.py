@@ -55,9 +55,9 @@ from common.zoo.messages import INFER_NAMES, advise
 from common.zoo.pretrained import included
 
 from .draw import depth_edges
-from .eval import add_model_options, model_options, open_model
 from .export import OnnxMoGe
 from .inference.mesh import require_trimesh
+from .inference.network import add_model_options, model_options, open_model
 from .inference.pseudo_labels import consistent, write_labels
 from .inference.results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
 from .inference.results import write_geometry, write_panorama

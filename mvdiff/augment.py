@@ -1,32 +1,10 @@
 """Objects on a background, normals in the input camera's axes; for a batch, on its device."""
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from .nets import clip
-
-BACKGROUNDS = {"white": 1.0, "gray": 0.5, "black": 0.0}
-
-
-def background_color(name: str | float, rng: np.random.Generator | None = None) -> np.ndarray:
-    """Colour (3,) in [0, 1] of a name or a number; with `rng` also "random" and "three_choices"."""
-    if name == "random" and rng:
-        return rng.random(3).astype(np.float32)
-    if name == "three_choices" and rng:
-        name = list(BACKGROUNDS)[rng.integers(3)]
-    value = BACKGROUNDS.get(name, name)
-    try:
-        value = float(value)
-    except (TypeError, ValueError):
-        value = -1.0
-    if not 0 <= value <= 1:
-        raise ValueError(
-            f"background {name!r} is not white, gray, black or a number from 0 to 1; in training it"
-            " may be random or three_choices"
-        )
-    return np.full(3, value, np.float32)
 
 
 def compose(
@@ -61,3 +39,12 @@ def compose(
         "condition": condition * 2 - 1,
         "clip": clip.normalise(small),
     }
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.runtime.patches import forward_patches
+from .formats import pictures as _pictures
+from .formats.pictures import BACKGROUNDS, background_color  # noqa: F401
+
+forward_patches(__name__, _pictures)

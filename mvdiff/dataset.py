@@ -28,10 +28,11 @@ from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 from common.training import replay
 
-from .augment import background_color, compose
+from .augment import compose
 from .draw import to_uint8
 from .formats import agreement
 from .formats.cache import Cache, open_cache
+from .formats.pictures import background_color
 from .formats.user_objects import BATCH_KEYS, UserObjects, Views
 from .inference.inputs import list_pictures, read_input
 from .inference.settings import PRED_TYPES

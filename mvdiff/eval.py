@@ -32,15 +32,12 @@ from common.files import storage
 from common.files.outputs import Outputs, add_overwrite
 from common.files.results import check_results
 from common.images import write_image
-from common.options.settings import fill_in
 from common.runtime import watch
 from common.runtime.bars import progress_bar
-from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
 from common.sets.user_set import is_class
 from common.state import TrainState
-from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .augment import compose
@@ -48,12 +45,13 @@ from .dataset import MultiViewDataset
 from .draw import draw_object
 from .inference import settings
 from .inference.inputs import frame_object
+from .inference.network import add_network_options, choose_settings, open_networks
 from .inference.settings import PRED_TYPES
 from .inference.perceptual import Distance, load_lpips
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
 from .readers import list_objects
-from .weights import Networks, folder_of, load_model, round_weights
+from .weights import folder_of
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 # Scores of normals, by their names in `normal_error`
@@ -306,53 +304,6 @@ def _about_framing(dataset: MultiViewDataset, stored: dict, count: int) -> str:
     return f"{fault}: infer.py would reframe them, so its results differ from those scored here"
 
 
-def add_network_options(add: Callable, names: str = NAMES) -> None:
-    """The options of eval.py and infer.py that say how the networks are run."""
-    count = config.number(int, 1)
-    words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
-    add("--checkpoint", "--weights", default="base", help=words)
-    add("--unet", help="take the UNet from another folder or checkpoint")
-    add("--variant", help="has no effect: files named .fp16 are found without it")
-    add("--resolution", type=count, help="side of the images; default: as trained")
-    add("--steps", type=count, help="sampling steps; default: that of the weights, or 50")
-    words = "noise of the sampler, 0 for none; default: that of the weights, or 1"
-    add("--eta", type=float, default=1.0, help=words)
-    add("--seed", type=int, default=42, help="random seed; default: 42")
-    add("--batch", type=count, default=4, help="objects that are sampled together")
-    add("--device", help=DEVICES)
-    words = "mixed precision; default: on, if there is a GPU"
-    add("--amp", choices=["off", "on", "bf16", "fp16"], help=words)
-
-
-def open_networks(
-    args, device: torch.device, rounded: bool = False
-) -> tuple[Networks, int, torch.dtype | None]:
-    """The networks that these options name, the side of their images, and their precision.
-    rounded: the UNet will only run in this precision, and is stored in it.
-    """
-    if args.variant:
-        print("--variant has no effect: files named .fp16 are found without it")
-    networks = load_model(args.checkpoint, args.unet, "cpu")
-    tell_weights(folder_of(args.unet or args.checkpoint))
-    dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
-    if rounded and dtype:
-        round_weights(networks.unet, dtype)
-    networks.unet.to(device)
-    networks.frozen.cast(dtype).to(device)
-    size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
-    return networks, size, dtype
-
-
-def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
-    """Fill in the options that were not given. Prints them, and warns of untrained ones."""
-    lines = [fill_in(args, defaults, stored)]
-    for guidance in np.atleast_1d(args.guidance):
-        asked = vars(args) | {"guidance": guidance}
-        lines += [f"WARNING: {line}" for line in settings.untrained(stored, asked)]
-    if dist.is_main():
-        print(*dict.fromkeys(lines), sep="\n", flush=True)
-
-
 def parse_arguments() -> argparse.Namespace:
     parser = config.parser(__doc__)
     add = parser.add_argument
@@ -482,7 +433,14 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
-from common.options.settings import choose, describe  # noqa: F401
+from common.options.settings import choose, describe, fill_in  # noqa: F401
+from common.runtime.gpu import DEVICES  # noqa: F401
+from common.runtime.patches import forward_patches
+from common.zoo.messages import NAMES, tell_weights  # noqa: F401
+from .inference import network as _network
+from .weights import Networks, load_model, round_weights  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

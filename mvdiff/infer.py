@@ -26,19 +26,20 @@ import torch
 from torch import Tensor
 from tqdm import tqdm
 
-from common import config, data, dist
+from common import config, dist
 from common.files.faults import in_one_line, noting
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
 from common.inference import about_unfinished, digest_of, interruptible, progress
+from common.sets.batches import stack, to_device
 from common.zoo import hub
 from common.zoo.messages import INFER_NAMES, advise
 
-from .augment import background_color
-from .eval import add_network_options, choose_settings, open_networks
+from .formats.pictures import background_color
 from .inference import settings
 from .inference.inputs import list_pictures, read_input
 from .inference.mesh._files import require_packages
+from .inference.network import add_network_options, choose_settings, open_networks
 from .inference.results import add_mesh, grid, item_of, write_views
 from .inference.settings import PRED_TYPES
 from .model import UNet, sampler
@@ -195,7 +196,7 @@ def _read(
             if len(failed) > before:
                 failed[-1] = outputs.with_earlier(item_of(outputs.folder, name, False), failed[-1])
         if samples:
-            yield data.stack(samples)
+            yield stack(samples)
 
 
 def _predict(
@@ -209,7 +210,7 @@ def _predict(
     generate = sampler(*networks, args.steps, args.guidance, args.eta, dtype)
     for batch in batches:
         seeds = batch["seed"].tolist()
-        batch = data.to_device(batch, device)
+        batch = to_device(batch, device)
         yield from zip(batch["name"], seeds, batch["condition"], generate(batch), strict=True)
 
 

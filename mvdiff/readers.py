@@ -12,7 +12,6 @@ file <name>.npy for each object, and pack.json.
 """
 
 import hashlib
-import io
 import os
 import re
 from collections.abc import Iterable, Sequence
@@ -21,19 +20,17 @@ from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import Image
 
 from common.files import storage
 from common.files.index import listed
 from common.files.storage import read_json
-from common.images import read_image
 from common.sets.user_set import UserSet, is_class
 
+from .formats.pictures import ENDINGS, FILES, open_picture
 from .nets import clip
 from .nets.camera import DOMAINS
 
-FILES = {"color": "rgb", "normal": "normals"}
-ENDINGS = ("png", "webp", "jpg", "jpeg", "PNG", "WEBP", "JPG", "JPEG")
 RECORD = "pack.json"  # of what `prepare` wrote
 
 
@@ -287,16 +284,6 @@ def enlarged(size: int, resolution: int) -> str:
 # ------------------------------------------------------------------------------ pictures
 
 
-def open_picture(path: str | Path) -> Image.Image:
-    """Decode a picture. OSError or ValueError names the file."""
-    content = io.BytesIO(storage.read_bytes(path))
-    with storage.blame(path, "unreadable image"), Image.open(content) as image:
-        image.load()
-        if image.mode == "F" or image.mode.startswith("I"):  # 16 bits, which Pillow would cut
-            return Image.fromarray(read_image(path))
-        return ImageOps.exif_transpose(image)  # a telephone may have been held upright
-
-
 def is_lossy(path: Path) -> bool:
     """Whether an image file is a JPEG, or a WebP that is not lossless."""
     if path.suffix.lower() == ".webp":
@@ -320,6 +307,11 @@ def fit_square(image: Image.Image, size: int, at: tuple[float, float] | None = N
 
 from common.files.images import IMAGES  # noqa: F401
 from common.files.photographs import list_photographs  # noqa: F401
+from common.images import read_image  # noqa: F401
+from common.runtime.patches import forward_patches
+from .formats import pictures as _pictures
 from .inference.inputs import OBJECT_SIZE, SIZE_RANGE, clear_veil, frame_object  # noqa: F401
 from .inference.inputs import has_alpha, list_pictures, read_input  # noqa: F401
 from .inference.masks import read_cut_out  # noqa: F401
+
+forward_patches(__name__, _pictures)

@@ -37,7 +37,8 @@ from common.training import replay
 from .augment import Size, crop_image, crop_map, draw_zoom, photometric, plan_crop, plan_crop_at
 from .augment import shown_share
 from .formats import sampling
-from .formats.user_class import BATCH_KEYS, LabelledFrame, LostPose, check_same_keys
+from .formats.samples import BATCH_KEYS, VALIDATION_SIZE
+from .formats.user_class import LabelledFrame, LostPose, check_same_keys
 from .model import PATCH
 from .nets.geometry import inference_size, unproject
 from .nets.segformer import SegFormer
@@ -46,7 +47,6 @@ from .training.pi3x_conditions import given
 from .weights import missing_weights
 
 REFERENCE = 32  # samples of the reference set
-VALIDATION_SIZE = 518, 336  # where the sizes of the training vary
 STEP_STRIDE = 1 << 20  # positions between the first samples of two steps: more than any has
 _TRIES = 10  # samples in a row with a view without depth, after which that is an error
 _PROBES = 16  # sequences whose image size `match_aspect` reads

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from common.draw import colorize, contact_sheet, with_captions, with_title
 
-from .formats.user_class import BATCH_KEYS
+from .formats.samples import BATCH_KEYS
 from .nets.geometry import transform
 
 FONT = cv2.FONT_HERSHEY_SIMPLEX

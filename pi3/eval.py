@@ -63,10 +63,11 @@ from .formats.public import CO3D
 from .formats.user_class import LostPose
 from .inference import settings
 from .inference.camera_model import against_truth
+from .inference.network import predict, predict_scene
 from .inference.refine import MOST_VIEWS, refine
 from .model import Pi3, Pi3X, as_arrays
 from .nets.geometry import inference_size, scale_intrinsics, transform, window
-from .nets.given import Given, known_views, resize_depth
+from .nets.given import known_views, resize_depth
 from .readers import KINDS, Reader, depth_flags, open_reader
 from .training.pi3x_loss import total_loss
 from .weights import file_of, load_model, round_weights
@@ -89,28 +90,6 @@ PRINTED = {
     "permutation": ("permutation",),
     "VGGT-Omega": ("AUC@3", "AUC@30", "delta", "AbsRel"),  # by tools/benchmark.py
 }
-
-
-@torch.no_grad()
-def predict(
-    model: Pi3, images: Tensor, dtype: torch.dtype | None = None, given: Given | None = None
-) -> dict[str, Tensor]:
-    """The output for images (B, N, 3, H, W) in [0, 1], in `dtype` where possible. given: conditions
-    for Pi3X, for a single scene; lengths then have their unit.
-    """
-    known = [given.conditions(images.device)] if given else []  # in float32
-    # Autocast's cache would hold a second copy of the weights
-    with torch.autocast(images.device.type, dtype, enabled=dtype is not None, cache_enabled=False):
-        out = model(images, *known)
-    return given.rescale(out) if given else out
-
-
-def predict_scene(
-    model: Pi3, images: np.ndarray, dtype: torch.dtype | None, given: Given | None = None
-) -> dict[str, np.ndarray]:
-    """`predict` for images (N, H, W, 3) uint8 of one scene, as arrays without its axis."""
-    batch = torch.from_numpy(images).to(model.device).movedim(-1, 1)[None]
-    return as_arrays(predict(model, batch.float() / 255, dtype, given))
 
 
 def truth_of(batch: dict[str, Tensor], published: bool = True) -> dict[str, np.ndarray]:
@@ -791,8 +770,13 @@ def parse_arguments() -> Namespace:
 # ------------------------------------------------------------------------------ released names
 
 from common.files import storage  # noqa: F401
+from common.runtime.patches import forward_patches
 from .augment import nearest  # noqa: F401
+from .inference import network as _network
 from .inference.refine import is_wanted  # noqa: F401
+from .nets.given import Given  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

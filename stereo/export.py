@@ -23,7 +23,7 @@ from common.export import OnnxFile, check_out, export
 from common.options import settings
 from common.zoo.messages import NAMES, tell_weights
 
-from .eval import load_with_range
+from .inference.network import load_with_range
 from .model import FoundationStereo, padding
 from .nets.depth_anything import vit_input_size
 from .weights import file_of

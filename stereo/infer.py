@@ -44,22 +44,16 @@ from common.zoo.find import find_weights
 from common.zoo.messages import INFER_NAMES, advise, tell_weights
 
 from . import baselines
-from .eval import (
-    add_network_options,
-    add_switch,
-    choose_scale,
-    choose_settings,
-    load_with_range,
-    predictor,
-)
 from .export import OnnxStereo
 from .formats.agreement import find_points
 from .formats.calibration import read_camera
 from .formats.layouts import Pair
+from .formats.views import read_views, spread
+from .inference.network import add_network_options, add_switch, choose_scale, choose_settings
+from .inference.network import load_with_range, predictor
 from .inference.pseudo_labels import write_labels
 from .inference.results import Scene, check_outputs, write_pair
 from .model import FoundationStereo
-from .readers import read_views, spread
 from .weights import NETWORKS, QUALITY, file_of, round_weights, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view

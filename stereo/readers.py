@@ -24,7 +24,6 @@ from common.files import storage
 from common.files.index import InScenes, listed
 from common.files.packed import address_of
 from common.files.tables import read_names
-from common.images import read_image
 from common.sets import verdict
 from common.sets.proof import note_left_out
 from common.sets.user_set import UserSet, is_class
@@ -35,6 +34,7 @@ from .formats.codes import CODEC, disparity_of, read_disparity, read_values
 from .formats.extra_keys import is_right
 from .formats.layouts import FORMATS, IMAGES, LAYOUTS, Pair, find_pairs
 from .formats.user_pairs import UserPair, UserPairs
+from .formats.views import move_left, read_views, size_of, spread
 
 # ------------------------------------------------------------------------------ lists
 
@@ -316,11 +316,6 @@ def focal_length(pair: Pair) -> float:
         return json.loads(storage.read_text(path))["camera_settings"][0]["intrinsic_settings"]["fx"]
 
 
-def spread(pairs: Sequence[Pair], count: int) -> Sequence[Pair]:
-    """Up to `count` pairs, evenly from the whole list."""
-    return pairs[:: max(1, -(-len(pairs) // count))]
-
-
 # ------------------------------------------------------------------------------ reading
 
 
@@ -332,11 +327,6 @@ class _Files:
 
     def path(self) -> str:
         return address_of(self.pair.left)
-
-    def views(self) -> tuple[np.ndarray, np.ndarray]:
-        left = read_image(self.pair.left, beside=self.pair.right)
-        right = read_image(self.pair.right, beside=self.pair.left)
-        return left, right
 
     def values(self) -> np.ndarray:
         return read_values(Path(self.pair.disparity))
@@ -357,27 +347,6 @@ class _Files:
 
 def _content_of(pair: Pair | UserPair) -> _Files | UserPair:
     return pair if isinstance(pair, UserPair) else _Files(pair)
-
-
-def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
-    """Both images, (H, W, 3) uint8 RGB, the right one moved by the pair's x_offset."""
-    left, right = _content_of(pair).views()
-    if left.shape != right.shape:
-        sizes = f"{size_of(right)}, but the left image is {size_of(left)}"
-        raise ValueError(f"{pair.right}: {sizes}: the views of a rectified pair have one size")
-    return left, move_left(right, pair.x_offset)
-
-
-def move_left(image: np.ndarray, pixels: int) -> np.ndarray:
-    """An image (H, W, 3) or map (H, W) moved to the left; its last column fills the rest."""
-    if not pixels:
-        return image
-    columns = np.arange(pixels, image.shape[1] + pixels).clip(max=image.shape[1] - 1)
-    return np.ascontiguousarray(image[:, columns])
-
-
-def size_of(image: np.ndarray) -> str:
-    return f"{image.shape[1]}x{image.shape[0]}"
 
 
 def read_files(pair: Pair) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -564,3 +533,12 @@ def read_mask(path: str, size: tuple[int, int]) -> np.ndarray:
 def read_seen(pair: Pair) -> np.ndarray:
     """(H, W) bool: the pixels that the right camera sees too, by the set's own mask."""
     return _content_of(pair).seen()
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.images import read_image  # noqa: F401
+from common.runtime.patches import forward_patches
+from .formats import views as _views
+
+forward_patches(__name__, _views)

@@ -7,6 +7,7 @@ import io
 import json
 import os
 import posixpath
+import re
 import tarfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +30,12 @@ SHARD_BYTES = 10**9
 # What Windows and network drives leave among people's files; and Macs, beside names with ._
 LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
 LEFTOVERS |= {"__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "System Volume Information"}
+CLASS_PATH = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*|\w+\(.*\)))?")
+
+
+def is_class(path: str | Path | None) -> bool:
+    """Whether a path of a data set means FILE.py:NAME, perhaps with NAME forgotten."""
+    return CLASS_PATH.fullmatch(str(path)) is not None and not Path(str(path)).is_dir()
 
 
 def open_root(root: str | Path) -> Path:

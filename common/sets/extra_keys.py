@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ..data import Loose, blank_warning, with_blanks
+from .batches import Loose, blank_warning, with_blanks
 from .item import Form
 from .user_set import UserSet
 

@@ -4,7 +4,6 @@ NAME is a map-style data set, or a class or function that gives one without argu
 command line, a config file or a caller names one: stored weights and runs never do.
 """
 
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import isclass, isfunction, signature
@@ -16,20 +15,15 @@ from torch.utils.data import IterableDataset
 
 from .. import dist
 from ..files.disk import tell_once
+from ..files.storage import CLASS_PATH, is_class as is_class
 from . import user_code, visits
 from .item import Form, Item, Mistake
 from .vocabulary import misnamed_keys
 
 T = TypeVar("T")
-_CLASS = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*|\w+\(.*\)))?")
 _PROBED = 4  # items that are read when a set is opened
 _MAP_STYLE = "a map-style data set, with __len__ and __getitem__"
 _as_in_0_10: set[Path] = set()  # the files of a resumed run's classes, see `set_run_mode`
-
-
-def is_class(path: str | Path | None) -> bool:
-    """Whether a path of a data set means FILE.py:NAME, perhaps with NAME forgotten."""
-    return _CLASS.fullmatch(str(path)) is not None and not Path(str(path)).is_dir()
 
 
 def set_run_mode(mode: str, options: Iterable[object]) -> None:
@@ -38,7 +32,7 @@ def set_run_mode(mode: str, options: Iterable[object]) -> None:
     """
     _as_in_0_10.clear()
     for value in options if mode == "0.10" else ():
-        if found := _CLASS.fullmatch(str(value)):
+        if found := CLASS_PATH.fullmatch(str(value)):
             _as_in_0_10.add(Path(found["file"]).expanduser().resolve())
 
 
@@ -71,7 +65,7 @@ class UserSet:
 
     def __init__(self, path: str | Path) -> None:
         self.path = str(path)
-        found = _CLASS.fullmatch(self.path)
+        found = CLASS_PATH.fullmatch(self.path)
         if found is None or not found["name"]:
             example = f"{found['file'] if found else 'my_data.py'}:MyDataset"
             raise ValueError(f"{path}: add the name of the data set in that file, as in {example}")

@@ -10,6 +10,13 @@ from torch import nn
 
 from common.files.disk import tell_once
 
+# Of the samples of training and evaluation, and of what the losses are given
+OWN_KEYS = frozenset(
+    "image depth intrinsics normal points valid focal depth_mask depth_mask_fin depth_mask_inf"
+    " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
+    " position bad".split()
+)
+
 
 def input_keys_of(network: object) -> tuple[str, ...]:
     """Empty for a baseline, or for a caller's own network."""

@@ -32,13 +32,8 @@ from common.sets.item import Form, Item
 from common.sets.user_set import UserSet, is_class
 
 from ..readers import read_index, read_instance, read_meta, read_normal
+from .extra_inputs import OWN_KEYS
 
-# Of the samples of training and evaluation, and of what the losses are given
-OWN_KEYS = frozenset(
-    "image depth intrinsics normal points valid focal depth_mask depth_mask_fin depth_mask_inf"
-    " is_metric shows_depth has_sharp_boundary negative_depth_passes label_type name path set"
-    " position bad".split()
-)
 _OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _USUAL_INDEXES = (".index.txt", ".train.txt", ".val.txt")  # which our configs name
 _ORIGINAL = (read_index, read_instance, read_meta, read_normal)

@@ -20,10 +20,10 @@ from torch import nn
 
 from common.files import storage
 
-from ..augment import BACKGROUNDS, background_color
 from ..model import Frozen
 from ..nets.camera import DOMAINS
 from ..readers import list_objects
+from .pictures import BACKGROUNDS, background_color
 
 REMEDY = "run `python mvdiff/tools/data.py cache` with the config and options of the training"
 

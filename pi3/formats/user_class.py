@@ -28,13 +28,8 @@ from common.sets.user_set import UserSet
 
 from . import sampling
 from .folder import check_form, to_opencv
+from .samples import BATCH_KEYS
 
-# The keys that samples and batches have of their own
-BATCH_KEYS = frozenset(
-    {"images", "depth", "intrinsics", "poses", "has_normals", "has_depth", "in_metres"}
-    | {"sequence", "frames", "path", "set", "position", "bad", "local_points", "mask"}
-    | {"uses", "given_depth", "units", "pose_noise", "conditions", "with_depth", "with_pose"}
-)
 _FLAGS = ("has_depth", "has_normals", "in_metres")
 _OFTEN_MISNAMED = ("valid_mask", "is_metric", "sky", "intrinsics")
 _FAR = 500  # metres: a larger median depth suggests another unit

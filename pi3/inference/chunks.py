@@ -7,11 +7,11 @@ from scipy.special import expit
 from common.export import OnnxFile
 from common.inference import progress
 
-from ..eval import predict_scene
 from ..metrics import align_poses, umeyama
 from ..model import PATCH, Pi3, Pi3X
 from ..nets.edges import depth_edge, depth_normal_edge
 from ..nets.given import Given
+from .network import predict_scene
 
 KEPT_BYTES = 20  # of a pixel until the results are written: image, point, confidence and mask
 

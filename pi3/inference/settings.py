@@ -4,7 +4,7 @@
 
 import hashlib
 from argparse import Namespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from common import dist
 from common.config import Config
@@ -13,17 +13,20 @@ from common.resume.saved import Saved
 from common.weights import read_tensors
 from common.zoo.find import find_weights
 
-from ..dataset import VALIDATION_SIZE, Mixture
-from ..readers import Reader
+from ..formats.samples import VALIDATION_SIZE
 from ..weights import file_of
 from .refine import MOST_VIEWS
+
+if TYPE_CHECKING:  # infer.py imports no training code
+    from ..dataset import Mixture
+    from ..readers import Reader
 
 DEFAULTS = {"refine": False, "edge": "depth_normal"}  # of weights that store none
 _NAMES = 1000  # of sequences, by which a held-out set is recognised
 
 
 def of_run(
-    cfg: Config, saved: Saved | None, held_out: dict[str, Mixture], published: bool = True
+    cfg: Config, saved: Saved | None, held_out: dict[str, "Mixture"], published: bool = True
 ) -> dict[str, Any]:
     """The settings that a run stores: those of the weights that it starts or resumes from, and
     under "table" what eval.py needs to score the samples of its validation again. published: see
@@ -81,7 +84,9 @@ def table_note(stored: dict[str, Any], cfg: Config) -> str:
     return note
 
 
-def find_table(stored: dict[str, Any], reader: Reader, asked: bool | None) -> dict[str, Any] | None:
+def find_table(
+    stored: dict[str, Any], reader: "Reader", asked: bool | None
+) -> dict[str, Any] | None:
     """How a run has scored these sequences; None if it has not. asked: --table, which takes the
     run's first set for other sequences, or --no-table.
     """
@@ -97,7 +102,7 @@ def find_table(stored: dict[str, Any], reader: Reader, asked: bool | None) -> di
     return tables[0] if asked else None
 
 
-def _digest(reader: Reader) -> str:
+def _digest(reader: "Reader") -> str:
     """Of the number of sequences and their names, wherever they lie."""
     names = [reader.name(item) for item in range(min(len(reader), _NAMES))]
     return hashlib.sha256(repr((len(reader), names)).encode()).hexdigest()[:16]

@@ -78,7 +78,7 @@ def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None
         is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_input = parameter.default is None or parameter.default is parameter.empty
         if is_input and not is_variadic and name not in (*passed, "given"):
-            remedy = "pass it in `predict_scene` of eval.py, or choose with --refine or --no-refine"
+            remedy = "pass it in pi3/inference/network.py, or choose with --refine or --no-refine"
             raise ValueError(f"infer.py calls the network without its input `{name}`: {remedy}")
 
 

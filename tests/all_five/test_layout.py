@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import re
@@ -295,14 +296,61 @@ def test_scripts_start_without_what_takes_seconds_to_import():
     assert not imported & {"torch._dynamo", "torch.distributed.tensor", "triton", "sympy"}
 
 
+LOADED = """
+import sys
+from {name}.weights import load_model
+print(*sys.modules)
+import {name}.infer
+print(*sys.modules)
+"""
+# The data set code that infer.py needs: file formats of its inputs and results, and batches
+FOR_INFER = {
+    "lbm": "",
+    "stereo": "sets.batches sets.proof sets.verdict formats.agreement formats.calibration"
+    " formats.codes formats.hdf5 formats.layouts formats.views",
+    "moge": "readers formats.extra_inputs",
+    "pi3": "sets.folders sets.proof formats.samples",
+    "mvdiff": "sets.batches formats.pictures",
+}
+
+
 @pytest.mark.parametrize("name", FOLDERS)
-def test_load_model_imports_no_training_or_data_set_code(name):
-    code = f"import sys; from {name}.weights import load_model; print(*sys.modules)"
-    loaded = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
-    own = {module.split(".")[1] for module in loaded if module.startswith(("common.", f"{name}."))}
+def test_load_model_and_infer_import_no_training_or_data_set_code(name):
+    command = [sys.executable, "-c", LOADED.format(name=name)]
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    own = ("common.", f"{name}.")
+    by_weights, by_infer = (
+        {module.partition(".")[2] for module in line.split() if module.startswith(own)}
+        for line in lines
+    )
+    assert "weights" in by_weights and "infer" in by_infer
     training = {"train", "training", "run", "state", "checkpoint", "log", "validation", "scoring"}
-    assert "weights" in own
-    assert not own & {*training, "data", "sets", "dataset", "readers", "formats", "augment"}
+    training |= {"eval", "loss", "data", "sets", "dataset", "readers", "formats", "augment"}
+    for loaded in (by_weights, by_infer - {"sets", "formats", *FOR_INFER[name].split()}):
+        assert not {module for module in loaded if module.split(".")[0] in training}
+
+
+@pytest.mark.parametrize(
+    ("module", "function", "used"),
+    [
+        ("lbm.eval", "open_model", "load_model"),
+        ("moge.eval", "open_model", "load_model"),
+        ("mvdiff.eval", "open_networks", "load_model"),
+        ("stereo.eval", "predictor", "match"),
+        ("pi3.eval", "predict_scene", "predict"),
+        ("stereo.readers", "read_views", "read_image"),
+        ("mvdiff.readers", "open_picture", "read_image"),
+        ("mvdiff.augment", "background_color", "BACKGROUNDS"),
+        ("common.data", "stack", "with_blanks"),
+    ],
+)
+def test_patches_reach_functions_that_have_moved(module, function, used):
+    old = importlib.import_module(module)
+    seen = getattr(old, function).__globals__
+    original = seen[used]
+    with mock.patch.object(old, used) as replacement:
+        assert seen[used] is replacement
+    assert seen[used] is original
 
 
 def test_a_configuration_is_read_without_torch():

@@ -1,0 +1,99 @@
+"""Collating samples into a batch, and moving a batch to a device."""
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch.utils.data import get_worker_info
+
+from ..files.disk import tell_once
+
+_NUMBERS = (np.ndarray, np.generic, int, float)  # what `stack` makes a tensor of
+
+
+class Loose(np.ndarray):
+    """A user's array whose shape may differ between samples. If it does, the batch has a list."""
+
+
+def to_device(batch: dict, device: torch.device) -> dict:
+    """The tensors of a batch on the device; the copy goes on beside the host's work."""
+    return with_tensors(batch, lambda tensor: tensor.to(device, non_blocking=True))
+
+
+def with_tensors(batch: dict, change: Callable[[torch.Tensor], torch.Tensor]) -> dict:
+    """A batch with its tensors changed, also those in lists."""
+    changed = dict(batch)
+    for name, value in batch.items():
+        if isinstance(value, torch.Tensor):
+            changed[name] = change(value)
+        elif isinstance(value, list) and value and all(map(torch.is_tensor, value)):
+            changed[name] = [change(part) for part in value]
+    return changed
+
+
+def stack(samples: list[dict]) -> dict:
+    """Collate: arrays and numbers become tensors, uint8 too; tensors and all else become lists;
+    "bad" is joined. A key that only some samples have is filled in, see `with_blanks`.
+    """
+    blanks = _blanks_of(samples)
+    samples = [with_blanks(sample, blanks) for sample in samples]
+    out = {}
+    for key in dict.fromkeys(key for sample in samples for key in sample):
+        if key == "bad":
+            out[key] = [reason for sample in samples for reason in sample.get(key, [])]
+            continue
+        values = [sample.get(key, "unnamed") for sample in samples]  # "path" and "set" are optional
+        is_array = all(isinstance(value, _NUMBERS) for value in values)
+        out[key] = _stack_arrays(key, values) if is_array else values
+    return out
+
+
+def with_blanks(sample: dict, blanks: dict) -> dict:
+    """A sample with these values for the keys that it lacks, and `has_KEY` for each of the keys."""
+    flags = {f"has_{key}": np.bool_(key in sample) for key in blanks}
+    added = {key: value for key, value in (flags | blanks).items() if key not in sample}
+    return {**sample, **added}
+
+
+def blank_warning(key: str, source: object, is_array: bool) -> str:
+    """The line about a key that `with_blanks` fills in."""
+    filled = f"it is {'0' if is_array else 'None'} in the others"
+    remedy = f"which a loss can leave out by the batch's 'has_{key}'"
+    return f"WARNING: '{key}' of {source} is not in all training samples: {filled}, {remedy}"
+
+
+def _blanks_of(samples: list[dict]) -> dict:
+    """Zeros or None for the keys that only some samples have. A run fills in those that it saw when
+    it opened its data, so these are rare keys, or those of a subclass.
+    """
+    blanks = {}
+    for key in dict.fromkeys(key for sample in samples for key in sample):
+        given = [sample[key] for sample in samples if key in sample]
+        if len(given) < len(samples) and key not in ("bad", "path", "set"):
+            is_array = all(isinstance(value, (*_NUMBERS, torch.Tensor)) for value in given)
+            zeros_like = torch.zeros_like if torch.is_tensor(given[0]) else np.zeros_like
+            blanks[key] = zeros_like(given[0]) if is_array else None
+            tell_once(blank_warning(key, "the data", is_array))
+    return blanks
+
+
+def _stack_arrays(key: str, values: list) -> torch.Tensor | np.ndarray | list[torch.Tensor]:
+    shapes = {tuple(np.shape(value)) for value in values}
+    if len(shapes) == 1:
+        return for_the_trainer(np.asarray(np.stack(values)))
+    if any(isinstance(value, Loose) for value in values):
+        return [torch.as_tensor(value) for value in values]
+    raise ValueError(f"cannot batch '{key}' of shapes {sorted(shapes)}")
+
+
+def for_the_trainer(array: np.ndarray) -> torch.Tensor | np.ndarray:
+    """An array as a tensor. A worker puts it into shared memory right here: if its queue did, and
+    /dev/shm were full, the batch would be dropped. Without room the array goes through the pipe.
+    """
+    tensor = torch.from_numpy(array)
+    if get_worker_info() is None:
+        return tensor
+    try:
+        return tensor.share_memory_()
+    except RuntimeError:
+        return array

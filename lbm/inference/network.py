@@ -1,0 +1,73 @@
+"""The options that eval.py and infer.py share, and the network that they select."""
+
+import argparse
+import warnings
+from collections.abc import Callable
+
+import torch
+
+from common import config, dist
+from common.options import settings
+from common.runtime.gpu import DEVICES
+from common.zoo.messages import REFINE_DEFAULT, tell_weights
+
+from ..command_line import SHARED
+from ..model import LBM
+from ..nets.deform_attn import describe_kernel
+from ..weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
+
+
+def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
+    """The options of a network, the same in eval.py and infer.py. amp: the default precision."""
+    add = parser.add_argument
+    add("--config", help="config file of the training, for weights that do not include it")
+    words = "a point counts as visible above this probability; default: the model's own"
+    add("--vis_threshold", type=config.number(float, 0, 1), help=words)
+    words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
+    words += " the model's own, 100 for base; inf: no preference"
+    add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
+    words = f"refine the tracks by Lucas-Kanade (OpenCV); {REFINE_DEFAULT}"
+    add("--refine", action=argparse.BooleanOptionalAction, help=words)
+    add("--device", help=DEVICES)
+    words = f"mixed precision on a GPU; default: {amp}"
+    add("--amp", default=amp, choices=["off", "on", "bf16", "fp16"], help=words)
+
+
+def tell_kernel(msda: str, device: torch.device, say: Callable[[str], None] = print) -> None:
+    """Name the attention kernel; several, where the machines differ. All ranks call it."""
+    warnings.filterwarnings("ignore", "attention kernel")  # the network would say it again
+    lines = dist.gather(describe_kernel(msda, device))
+    if dist.is_main():
+        for line in dict.fromkeys(lines):
+            say(line)
+
+
+def choose_settings(args: argparse.Namespace, memory_size: int) -> str:
+    """Set --memory_size and --refine where they are not given: as the weights say, or else to this
+    memory and off. Returns the line that says so.
+    """
+    defaults = {"memory_size": memory_size, "refine": False}
+    stored = stored_settings(args.checkpoint)
+    return settings.fill_in(args, defaults, stored)
+
+
+def open_model(
+    args: argparse.Namespace,
+    device: torch.device,
+    memory_size: int,
+    dtype: torch.dtype | None = None,
+) -> LBM:
+    """The network that these options mean. dtype: it will only run under autocast to this one."""
+    shape = {}
+    if args.config:
+        cfg = config.parse(["--config", args.config], "", DEFAULTS, shared=SHARED)
+        shape = cfg.model | {"msda": "auto"}
+    model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
+    tell_weights(file_of(args.checkpoint))
+    if device.type == "cuda":
+        tell_kernel("auto", device)
+    if args.vis_threshold is not None:
+        model.transformer.visibility_threshold = args.vis_threshold
+    return model.for_inference(memory_size)

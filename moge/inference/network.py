@@ -1,0 +1,49 @@
+"""The options that eval.py and infer.py share, and the network that they select."""
+
+import argparse
+from pathlib import Path
+
+import torch
+
+from common import config, dist
+from common.runtime.gpu import DEVICES
+from common.zoo.messages import tell_weights
+from common.zoo.pretrained import included
+
+from ..model import MoGe
+from ..weights import file_of, load_model, round_weights
+
+
+def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
+    """The options of a model, the same in eval.py and infer.py. amp: the default precision."""
+    add = parser.add_argument
+    add("--version", choices=["v1", "v2"], help="fail if the weights are of another version")
+    level = config.number(float, 0, 9)
+    words = "the network's resolution, from 0 (fastest) to 9 (finest); default: 9"
+    add("--resolution_level", type=level, default=9, help=words)
+    words = "image patches, instead of --resolution_level; default: the most that was trained"
+    add("--num_tokens", type=config.number(int, 4), help=words)
+    add("--device", help=DEVICES)
+    words = f"precision of the network on a GPU; default: {amp}"
+    add("--amp", choices=["off", "on", "bf16", "fp16"], default=amp, help=words)
+    for flag, value in (("--fp16", "fp16"), ("--fp32", "off")):
+        add(flag, dest="amp", action="store_const", const=value, help=f"the same as --amp {value}")
+
+
+def open_model(
+    args: argparse.Namespace, device: torch.device, dtype: torch.dtype | None = None
+) -> MoGe:
+    """The network that these options mean. dtype: it will only run in this one."""
+    args.checkpoint = args.checkpoint or included(Path(__file__).parents[1])
+    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
+    if dtype:
+        model = round_weights(model, dtype).to(device)
+    tell_weights(file_of(args.checkpoint))
+    return model
+
+
+def model_options(args: argparse.Namespace, device: torch.device) -> dict:
+    """The arguments of `MoGe.infer` that these options mean."""
+    dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
+    size = {"resolution_level": args.resolution_level, "num_tokens": args.num_tokens}
+    return size | {"use_fp16": False, "dtype": dtype}

@@ -1,0 +1,62 @@
+"""The options that eval.py and infer.py share, and the networks that they select."""
+
+import argparse
+from collections.abc import Callable
+
+import numpy as np
+import torch
+
+from common import config, dist
+from common.options.settings import fill_in
+from common.runtime.gpu import DEVICES
+from common.zoo.messages import NAMES, tell_weights
+
+from ..weights import Networks, folder_of, load_model, round_weights
+from . import settings
+
+
+def add_network_options(add: Callable, names: str = NAMES) -> None:
+    """The options of eval.py and infer.py that say how the networks are run."""
+    count = config.number(int, 1)
+    words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
+    add("--checkpoint", "--weights", default="base", help=words)
+    add("--unet", help="take the UNet from another folder or checkpoint")
+    add("--variant", help="has no effect: files named .fp16 are found without it")
+    add("--resolution", type=count, help="side of the images; default: as trained")
+    add("--steps", type=count, help="sampling steps; default: that of the weights, or 50")
+    words = "noise of the sampler, 0 for none; default: that of the weights, or 1"
+    add("--eta", type=float, default=1.0, help=words)
+    add("--seed", type=int, default=42, help="random seed; default: 42")
+    add("--batch", type=count, default=4, help="objects that are sampled together")
+    add("--device", help=DEVICES)
+    words = "mixed precision; default: on, if there is a GPU"
+    add("--amp", choices=["off", "on", "bf16", "fp16"], help=words)
+
+
+def open_networks(
+    args: argparse.Namespace, device: torch.device, rounded: bool = False
+) -> tuple[Networks, int, torch.dtype | None]:
+    """The networks that these options name, the side of their images, and their precision.
+    rounded: the UNet will only run in this precision, and is stored in it.
+    """
+    if args.variant:
+        print("--variant has no effect: files named .fp16 are found without it")
+    networks = load_model(args.checkpoint, args.unet, "cpu")
+    tell_weights(folder_of(args.unet or args.checkpoint))
+    dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
+    if rounded and dtype:
+        round_weights(networks.unet, dtype)
+    networks.unet.to(device)
+    networks.frozen.cast(dtype).to(device)
+    size = args.resolution or networks.unet.sample_size * networks.frozen.vae.stride
+    return networks, size, dtype
+
+
+def choose_settings(args: argparse.Namespace, defaults: dict, stored: dict) -> None:
+    """Fill in the options that were not given. Prints them, and warns of untrained ones."""
+    lines = [fill_in(args, defaults, stored)]
+    for guidance in np.atleast_1d(args.guidance):
+        asked = vars(args) | {"guidance": guidance}
+        lines += [f"WARNING: {line}" for line in settings.untrained(stored, asked)]
+    if dist.is_main():
+        print(*dict.fromkeys(lines), sep="\n", flush=True)

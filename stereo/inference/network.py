@@ -1,0 +1,167 @@
+"""The options that eval.py and infer.py share, and how they load and run the network."""
+
+import argparse
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+import torch
+from tqdm import tqdm
+
+from common import config, dist
+from common.options import settings
+from common.runtime.gpu import DEVICES
+from common.runtime.memory import free_memory
+from common.sets.batches import stack, to_device
+from common.zoo.messages import REFINE_DEFAULT
+
+from .. import baselines
+from ..formats.agreement import find_points
+from ..model import FoundationStereo, match
+from ..nets.inputs import further_inputs
+from ..weights import SETTINGS, load_model
+
+if TYPE_CHECKING:  # infer.py imports no scoring code
+    from common.scoring.benchmarks import Benchmark
+
+Method = Callable[[np.ndarray, np.ndarray, np.ndarray | None], np.ndarray]
+
+
+def add_switch(add: Callable, name: str, default: int, words: str) -> None:
+    """An option of the official scripts that takes 0 or 1. Without a value it means 1."""
+    words = f"{words}; default: {'on' if default else 'off'}"
+    add(name, type=int, nargs="?", const=1, default=default, metavar="0|1", help=words)
+
+
+def add_network_options(add: Callable) -> None:
+    """The options of eval.py and infer.py that say how the network is run."""
+    words = "also find negative disparities, down to -X_OFFSET pixels; default: 0"
+    add("--x_offset", type=config.number(int, 0), default=0, help=words)
+    words = "iterations of the network; default: as the weights were validated, else 32"
+    add("--iters", "--valid_iters", type=config.number(int, 1), default=32, help=words)
+    words = "resize the images by this factor first; default: 1, or less if memory is short or"
+    words += " disparities exceed the range of the network"
+    add("--scale", type=config.number(float, 0.01), help=words)
+    add_switch(add, "--hiera", 0, "run from coarse to fine, for images over 1000 pixels")
+    add("--max_disp", type=int, help="largest disparity to search; default: that of the weights")
+    words = f"take the disparities of OpenCV's SGBM where it is certain; {REFINE_DEFAULT}"
+    add("--refine", action=argparse.BooleanOptionalAction, help=words)
+    add("--device", help=DEVICES)
+    words = "mixed precision on a GPU; default: on"
+    add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help=words)
+    add("--low_memory", type=int, default=0, help=argparse.SUPPRESS)
+
+
+def choose_settings(args: argparse.Namespace, stored: dict) -> str:
+    """Set `iters` and `refine` as the weights say, unless given. Returns a line about them."""
+    return settings.fill_in(args, SETTINGS, stored)
+
+
+def load_with_range(
+    name: str,
+    device: torch.device | str,
+    max_disp: int | None,
+    benchmark: "Benchmark | None" = None,
+) -> FoundationStereo:
+    """`load_model` with the range of --max_disp. Warns if the weights were trained for less; where
+    that range is the benchmark's, its result gets a note instead.
+    """
+    model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
+    trained = getattr(model, "trained_max_disp", model.max_disp)
+    if model.max_disp <= trained:
+        return model
+    fault = f"--max_disp {max_disp} exceeds the {trained} px that these weights were trained for"
+    fault += ", which can make all disparities worse"
+    if benchmark and max_disp == benchmark.protocol.options.max_disp:
+        benchmark.notes.append(f"The protocol's {fault}.")
+    elif dist.is_main():
+        print(f"WARNING: {fault}: leave it out; a smaller --scale reaches larger disparities")
+    return model
+
+
+def choose_scale(
+    model: FoundationStereo,
+    size: tuple[int, int],
+    farthest: float,
+    asked: float | None = None,
+    coarse_to_fine: bool = False,
+) -> tuple[float, str]:
+    """(scale for images (height, width) with matches `farthest` pixels apart, why that)."""
+    scale = fitting_scale(model, size, asked)
+    why = ""
+    if scale < (asked or 1):
+        why = f"{size[1]}x{size[0]} pixels do not fit into memory"
+    reach = model.max_disp * (2 if coarse_to_fine else 1)
+    if farthest * scale > reach:
+        needed = 0.7 * reach / farthest  # a few points lie farther apart still
+        why = f"matches lie up to {farthest:.0f} px apart"
+        if asked:
+            limit = f"disparities are looked for up to {reach / scale:.0f} px"
+            return scale, f"WARNING: {why}, and {limit}: --scale {needed:.2g} finds them"
+        scale = needed
+    return scale, why and f"{why}: run at {scale:.2g} of the size (--scale sets it)"
+
+
+def memory_of(model: FoundationStereo, size: tuple[float, float]) -> float:
+    """Bytes that a prediction takes for a pair of images (height, width), in float32: 1.05 to 1.5
+    times what seven runs on a CPU took, with 224x320 to 960x1280 pixels and max_disp 64 to 416.
+    """
+    height, width = size
+    channels = cast(int, model.get_submodule("classifier.0.conv").in_channels)
+    each_pixel = 250 + 0.35 * channels * model.max_disp + 0.3 * width
+    return 3.2e8 + height * width * each_pixel
+
+
+def fitting_scale(
+    model: FoundationStereo, size: tuple[int, int], scale: float | None = None
+) -> float:
+    """The largest scale up to 1 that fits into memory, or `scale`. ValueError if that does not."""
+    free = free_memory(model.device)
+    fitting = scale or 1.0
+    height, width = size
+    while memory_of(model, (height * fitting, width * fitting)) > free and max(size) * fitting > 64:
+        fitting *= 0.95
+    if scale and fitting < scale:
+        pixels = f"{width}x{height} pixels at a scale of {scale:g}"
+        there = f"more memory than the {free / 2**30:.1f} GB that are free"
+        raise ValueError(f"{pixels} need {there}: --scale {fitting:.2f} fits")
+    return fitting
+
+
+def predictor(
+    model: FoundationStereo,
+    iters: int | None = 32,
+    dtype: torch.dtype | None = None,
+    coarse_to_fine: bool = False,
+    scale: float | None = 1.0,
+    refined: bool | None = False,
+) -> Method:
+    """A function (left, right: (H, W, 3) uint8) -> disparities (H, W) float32, by `match`, and with
+    `refined` by `baselines.refine`. scale: None: the one that suits each pair. iters, refined:
+    None: as the weights say. The function also takes a pair's `further` keys, and gives the network
+    those that it has an argument for.
+    """
+    found: dict = {"iters": iters, "refine": refined}
+    if iters is None or refined is None:
+        found = settings.choose(SETTINGS, model.inference_settings, found)
+    steps, refined = found["iters"], found["refine"]
+
+    def run(
+        left: np.ndarray,
+        right: np.ndarray,
+        truth: np.ndarray | None = None,
+        further: dict | None = None,
+    ) -> np.ndarray:
+        suiting = scale
+        if suiting is None:
+            _, farthest = find_points(left, right).reach()
+            suiting, why = choose_scale(model, left.shape[:2], farthest, None, coarse_to_fine)
+            if why:
+                tqdm.write(why)
+        more = {}
+        if further and (inputs := further_inputs(model, further)):
+            more["inputs"] = to_device(stack([inputs]), model.device)
+        disparity = match(model, left, right, steps, coarse_to_fine, suiting, dtype, **more).clip(0)
+        return baselines.refine(left, right, disparity) if refined else disparity
+
+    return run
