@@ -1,15 +1,17 @@
-"""Finds the random generators that a user's data set keeps for itself.
+"""Finds and reseeds the random generators that a user's data set keeps for itself.
 
 Forked workers would inherit such a generator in the same state, and all draw the same numbers.
 """
 
 import gc
+import hashlib
 import random
 import sys
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import islice
 from types import ModuleType
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,16 +22,30 @@ _MEMBERS = 1000  # of one container: a longer one holds data
 
 def generator_states(module: ModuleType, datasets: Iterable[object]) -> dict[int, str]:
     """{id: state} of the generators that these data sets and their module refer to."""
-    states = {}
+    return {id(generator): state for generator, state in _generators(module, datasets)}
+
+
+def reseed_generators(module: ModuleType, datasets: Iterable[object], worker_seed: int) -> None:
+    """Seed each of them from its own state and a worker's seed, so seeded ones stay repeatable."""
+    for generator, state in list(_generators(module, datasets)):
+        seed = int.from_bytes(hashlib.sha256(f"{worker_seed} {state}".encode()).digest()[:7], "big")
+        if isinstance(generator, torch.Generator):
+            generator.manual_seed(seed)
+        elif isinstance(generator, random.Random):
+            random.Random.seed(generator, seed)
+        else:
+            generator.state = type(generator)(seed).state
+
+
+def _generators(module: ModuleType, datasets: Iterable[object]) -> Iterator[tuple[Any, str]]:
     for value in _reachable(module, datasets):
         kind = type(value)  # `isinstance` would run the code of lazy proxies
         if issubclass(kind, np.random.BitGenerator):
-            states[id(value)] = str(value.state)  # type: ignore
+            yield value, str(value.state)  # type: ignore
         elif issubclass(kind, torch.Generator):
-            states[id(value)] = str(value.get_state().tolist())  # type: ignore
+            yield value, str(value.get_state().tolist())  # type: ignore
         elif issubclass(kind, random.Random):
-            states[id(value)] = str(random.Random.getstate(value))  # type: ignore
-    return states
+            yield value, str(random.Random.getstate(value))  # type: ignore
 
 
 def _reachable(module: ModuleType, datasets: Iterable[object]) -> Iterator[object]:

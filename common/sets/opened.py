@@ -228,9 +228,7 @@ class RunData:
         for source in _classes_of(self.trained):
             self._repeats.append(repeats[source.path])
             if self.cfg.workers and user_code.is_built_by_each_worker(source.file):
-                draws = user_code.draws_from_own_generator(source.file)
-                reason = "has a generator of its own" if draws else "keeps files or threads open"
-                log.text(f"{source} {reason}: each worker builds its own copy")
+                log.text(f"{source} keeps files or threads open: each worker builds its own copy")
         if dist.is_main():  # in time, its samples cover the training data
             trained = [(it.user_set, it.names()) for it in self.trained if it.user_set]
             scored = [(it.user_set, it.names()) for it in self.scored if it.user_set]

@@ -3,7 +3,7 @@
 Forked workers inherit the data set and share its memory, as under a plain DataLoader. But open
 files, such as those of HDF5 and LMDB, and threads must not cross a fork. A data set that holds any
 is released before the fork, and each process builds it again when it first needs it. If its items
-draw from a random generator that it keeps, only the workers build it again.
+draw from a random generator that it keeps, each worker reseeds that generator.
 """
 
 import gc
@@ -27,7 +27,7 @@ from tqdm import TMonitor
 
 from ..runtime import system
 from ..runtime.errors import ROOT
-from .generators import generator_states
+from .generators import generator_states, reseed_generators
 from .user_imports import import_folders, import_package, name_clash, project_root
 
 
@@ -47,10 +47,10 @@ class _File:
     generators: dict[int, str] = field(default_factory=dict)  # their states after the last build
     has_drawn: bool = False  # from one of those, see `draws_from_own_generator`
     was_released: bool = False
+    reads_until_reseed: int = 0  # in a worker, see `_start_child`
 
 
 _files: dict[Path, _File] = {}
-_inherited: list[object] = []  # a worker must not free these: they may delete the parent's files
 _lock = threading.RLock()  # where threads load the data, they take turns
 _inside = threading.local()  # `depth` of this thread's calls of `running`
 
@@ -129,6 +129,11 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
             file.builders[name] = builder
             file.opens_when_built |= bool(file.handles - before)
             file.generators = _generators_of(file)
+        if file.reads_until_reseed == 1 and file.module:
+            worker = get_worker_info()
+            seed = worker.seed if worker else os.getpid()
+            reseed_generators(file.module, _datasets_of(file), seed)
+        file.reads_until_reseed = max(0, file.reads_until_reseed - 1)
         return file.built[name]
 
 
@@ -255,8 +260,12 @@ def _holds_handles(file: _File) -> bool:
     return bool(file.handles and file.handles & _handles())
 
 
+def _datasets_of(file: _File) -> list[Any]:
+    return [file.built[name] for name in file.builders if name in file.built]
+
+
 def _generators_of(file: _File) -> dict[int, str]:
-    datasets = [file.built[name] for name in file.builders if name in file.built]
+    datasets = _datasets_of(file)
     return generator_states(file.module, datasets) if file.module and datasets else {}
 
 
@@ -270,13 +279,11 @@ def draws_from_own_generator(path: Path) -> bool:
 
 def is_built_by_each_worker(path: Path) -> bool:
     """Whether the workers cannot share the data sets of an opened file."""
-    return system.CAN_FORK and (_files[path].opens_when_built or draws_from_own_generator(path))
+    return system.CAN_FORK and _files[path].opens_when_built
 
 
 def forks_are_costly() -> bool:
     """Whether starting workers would make this process or them build a data set again."""
-    if any(map(draws_from_own_generator, _files)):
-        return True
     return any(file.was_released or _holds_handles(file) for file in _files.values())
 
 
@@ -286,7 +293,7 @@ def prepare_workers() -> None:
     """
     with _lock:
         for file in _files.values():
-            if _release_file(file) and not (file.opens_when_built or file.has_drawn):
+            if _release_file(file) and not file.opens_when_built:
                 for name, builder in file.builders.items():
                     with suppress(ValueError):  # the workers try again, and report it
                         build(file.path, name, builder)
@@ -319,8 +326,8 @@ def _release() -> None:
 
 
 def _start_child() -> None:
-    """After a fork, drop the inherited generators. The parent keeps their module, which it needs
-    to unpickle objects of the user's classes in a batch.
+    """After a fork, have the inherited generators reseeded at the first read. For a released data
+    set that is the second: its first read opens its files, and may draw a seeded split.
     """
     global _lock
     _lock = threading.RLock()  # the thread that may hold it does not exist here
@@ -328,9 +335,7 @@ def _start_child() -> None:
         return
     for file in _files.values():
         if file.has_drawn:
-            _inherited.append((file.built, file.module))
-            file.built = {}
-            _drop_module(file)
+            file.reads_until_reseed = 2 if file.was_released else 1
 
 
 if hasattr(os, "register_at_fork"):

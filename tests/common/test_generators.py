@@ -1,4 +1,4 @@
-"""Workers share a user's data set, unless its items draw from a generator that it keeps."""
+"""Workers share a user's data set, and reseed the generators that its items draw from."""
 
 import os
 
@@ -67,10 +67,7 @@ def opened(folder, draw: str) -> UserSet:
     ],
 )
 def test_workers_draw_different_numbers(draw, tmp_path):
-    source = opened(tmp_path, draw)
-    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
-    found = [batch["x"].item() for batch in data.loader(read, [[i] for i in range(4)], 2)]
-    assert len(set(found)) == 4
+    assert len(set(draws_of_workers(opened(tmp_path, draw), 4))) == 4
 
 
 @pytest.mark.parametrize(
@@ -81,6 +78,37 @@ def test_other_data_sets_stay_shared(draw, tmp_path):
     built = user_code.built_of(source.file)["Set"]
     user_code.prepare_workers()
     assert user_code.built_of(source.file)["Set"] is built
+
+
+def draws_of_workers(source: UserSet, count: int) -> list[float]:
+    read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
+    return [batch["x"].item() for batch in data.loader(read, [[i] for i in range(count)], 2)]
+
+
+@pytest.mark.parametrize("opens", ["", " + 0 * self.lazily(lambda: open(__file__)).fileno()"])
+def test_workers_keep_an_unseeded_split(opens, tmp_path):
+    text = FILE.replace("DRAW", f"self.order[index] + at_top.random() / 2{opens}")
+    (tmp_path / "mine.py").write_text(text.replace("default_rng(0)", "default_rng()"))
+    source = UserSet(f"{tmp_path}/mine.py:Set")
+    source.probe(source.item)
+    found = draws_of_workers(source, 8)
+    assert [int(x) for x in found] == [int(source.item(i).value("x")) for i in range(8)]
+    assert len({round(x % 1, 9) for x in found[2:]}) == 6
+
+
+def test_workers_keep_a_seeded_split_that_is_drawn_when_a_file_is_opened(tmp_path):
+    make = "lambda: (open(__file__), self.split.permutation(8))"
+    source = opened(tmp_path, f"self.lazily({make})[1][index]")
+    expected = [source.item(i).value("x") for i in range(8)]
+    assert draws_of_workers(source, 8) == expected
+
+
+def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_path):
+    runs = []
+    for folder in (tmp_path / "a", tmp_path / "b"):
+        folder.mkdir()
+        runs.append(draws_of_workers(opened(folder, "self.split.random()"), 4))
+    assert runs[0] == runs[1] and len(set(runs[0])) == 4
 
 
 def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
