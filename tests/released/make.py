@@ -158,7 +158,7 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-for version in "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528".split():
+for version in "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e".split():
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
     FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
@@ -172,7 +172,7 @@ FINISHED = {
     },
 }
 FINISHED["5285555"] = FINISHED["93241f1"] = FINISHED["08b5cf4"] = FINISHED["6f41629"]
-FINISHED["d59a467"] = FINISHED["a23c528"] = FINISHED["6f41629"]
+FINISHED["d59a467"] = FINISHED["a23c528"] = FINISHED["6f70d6e"] = FINISHED["6f41629"]
 # These have no plain.py, and only their module paths are stored, not their signatures or train.py
 EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
 # The data of plain.py below data/, and what replaces arguments of its TINY["model"]
