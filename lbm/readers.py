@@ -14,18 +14,21 @@ A Kubric sequence is a folder:
 
 A TAP-Vid file is a pickle: a dict by name, or a list, of videos {video (T, H, W, 3) uint8 or
 encoded images, points (N, T, 2) in [0, 1] as (x, y), occluded (N, T) bool}. Pickles go through an
-unpickler that knows arrays and plain types only.
+unpickler that knows arrays and plain types only. Those that `tools/data.py convert` writes are read
+one video at a time, see formats/video_file.py.
 """
 
 import fnmatch
 import io
 import json
 import pickle
+import sys
 import zlib
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any, BinaryIO
 
 import cv2
 import numpy as np
@@ -38,6 +41,8 @@ from common.files.frames import list_frames
 from common.files.index import listed
 from common.runtime import watch
 from common.runtime.errors import Failure
+
+from .formats import video_file
 
 
 def list_sequences(root: str | Path) -> Sequence[str]:
@@ -186,27 +191,98 @@ def find_files(root: str | Path, dataset: str) -> list[Path]:
     return [root / name for name in names]
 
 
+@contextmanager
+def open_videos(path: Path) -> Iterator[Mapping[Any, dict]]:
+    """The videos of a TAP-Vid file by name. Their frames may be encoded images.
+
+    From a file of `convert`, a video is read when it is looked up. Other pickles are read whole.
+    """
+    with ExitStack() as stack:
+        yield storage.read_patiently(path, _open_videos, path, stack)
+
+
+def _open_videos(path: Path, stack: ExitStack) -> Mapping[Any, dict]:
+    file = stack.enter_context(_open_binary(path))
+    if entries := video_file.index(path, file):
+        return _StoredVideos(path, file, entries)
+    file.seek(0)
+    content = load_pickle(path) if Path(path).is_file() else load_pickle(path, file)
+    stack.close()
+    if isinstance(content, list):
+        content = {f"{path.stem}_{i:04d}": element for i, element in enumerate(content)}
+    if not isinstance(content, dict):
+        raise ValueError(f"{path}: holds a {type(content).__name__}, not videos by name")
+    stack.callback(content.clear)  # free the memory before the next file is read
+    return content
+
+
+def _open_binary(path: Path) -> BinaryIO:
+    return open(path, "rb") if Path(path).is_file() else io.BytesIO(storage.read_bytes(path))
+
+
+class _StoredVideos(Mapping):
+    """The file stays open, so a `convert` that replaces it does not disturb a validation."""
+
+    def __init__(self, path: Path, file: BinaryIO, entries: dict[str, video_file.Entry]) -> None:
+        self.path = path
+        self.file = file
+        self.entries = entries
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.entries)
+
+    def __getitem__(self, name: str) -> dict:
+        return storage.read_patiently(self.path, self._read, self.entries[name])
+
+    def _read(self, entry: video_file.Entry) -> dict:
+        with storage.blame(self.path, "not a readable pickle"):
+            return _PngUnpickler(video_file.open_entry(self.file, entry)).load()
+
+
+def frame_ids(path: Path) -> dict[str, list[tuple[int, int]]]:
+    """For each video of a TAP-Vid file, the `image_id` that each frame would have in a training
+    clip. Only videos converted by version 0.13 or later have them. Reads no frames.
+    """
+    with _open_binary(path) as file:
+        entries = video_file.index(path, file) or {}
+    return {name: entry.image_ids for name, entry in entries.items() if entry.image_ids}
+
+
 def elements(files: list[Path], sort: bool) -> Iterator[tuple[str, dict]]:
     """Yield (name, video) file by file; sort: go through dictionaries by name."""
+    for name, video in _numbered(files, sort, range(sys.maxsize)):
+        if isinstance(video, dict) and isinstance(video.get("video"), _Pngs):
+            video["video"] = _decode_pngs(video["video"])
+        yield name, video
+
+
+def _numbered(files: list[Path], sort: bool, numbers: range) -> Iterator[tuple[str, dict]]:
+    """The `elements` with these numbers, their frames still encoded."""
+    number = 0
     for path in files:
-        content = storage.read_patiently(path, load_pickle, path)
-        if isinstance(content, list):
-            content = {f"{path.stem}_{i:04d}": element for i, element in enumerate(content)}
-        if not isinstance(content, dict):
-            raise ValueError(f"{path}: holds a {type(content).__name__}, not videos by name")
-        for name in sorted(content) if sort else content:
-            yield str(name), content[name]
-        content = None  # let go of it before the next file is read
+        if number >= numbers.stop:
+            return
+        with open_videos(path) as videos:
+            for name in sorted(videos) if sort else videos:
+                if number in numbers:
+                    yield str(name), videos[name]
+                number += 1
 
 
 def list_videos(root: str | Path, dataset: str) -> list[list[str]]:
-    """The names of the videos in each pickle of a set. Pickles have no index, so all of them are
-    read for this, once: see `common.files.index`. All ranks call this alike.
+    """The names of the videos in each pickle of a set. Ordinary pickles have no index, so they are
+    read whole for this, once: see `common.files.index`. All ranks call this alike.
     """
     paths = find_files(root, dataset)
 
+    def names_in(path: Path) -> list[str]:
+        with open_videos(path) as videos:
+            return [str(name) for name in (sorted(videos) if dataset == "davis" else videos)]
+
     def find():
-        names_in = lambda path: [name for name, _ in elements([path], sort=dataset == "davis")]
         return [json.dumps(names_in(path)) for path in paths], paths
 
     key = zlib.crc32(repr([path.name for path in paths]).encode())
@@ -287,8 +363,9 @@ def tapvid(
     known (T, N) bool and queries (N, 3) float32 as (t, y, x), as in the files; N may be 0.
     """
     _check_query_mode(query_mode)
-    videos = elements(find_files(root, dataset), sort=dataset == "davis")
-    yield from _samples(root, islice(videos, rank, limit, world), query_mode)
+    numbers = range(rank, sys.maxsize if limit is None else limit, world)
+    videos = _numbered(find_files(root, dataset), dataset == "davis", numbers)
+    yield from _samples(root, videos, query_mode)
 
 
 def tapvid_share(
@@ -308,8 +385,7 @@ def tapvid_share(
     def videos() -> Iterator[tuple[str, dict]]:
         for path, start, end in zip(paths, [0, *ends], ends, strict=False):
             if max(first, start) < min(stop, end):
-                inside = elements([path], sort=dataset == "davis")
-                yield from islice(inside, max(first - start, 0), stop - start)
+                yield from _numbered([path], dataset == "davis", range(first - start, stop - start))
 
     return first, _samples(root, videos(), query_mode)
 
@@ -325,6 +401,7 @@ def _samples(
     for name, element in videos:
         with storage.blame(root, f"video '{name}' has a wrong layout"):
             sample = make_sample(element, query_mode)
+        del element  # before the next one is read
         yield name, sample
 
 
@@ -355,6 +432,14 @@ def _frombuffer(data, kind, size, order):
     return np.frombuffer(content, kind.dtype).reshape(size, order=order)
 
 
+class _Pngs(list):
+    """The frames of a video in a file of `convert`, still encoded."""
+
+
+def _decode_pngs(pngs: list[bytes]) -> np.ndarray:
+    return np.stack([np.asarray(Image.open(io.BytesIO(png), formats=["PNG"])) for png in pngs])
+
+
 _PLAIN = (dict, list, tuple, set, frozenset, str, bytes, bytearray, int, float, bool, complex)
 _KNOWN = {f"builtins.{kind.__name__}": kind for kind in _PLAIN}
 _KNOWN |= {
@@ -366,6 +451,9 @@ _KNOWN |= {
     "numpy.core.multiarray._reconstruct": lambda *_: _Array(0),
     "numpy.core.multiarray.scalar": lambda kind, data: np.frombuffer(data, kind.dtype)[0],
     "numpy.core.numeric._frombuffer": _frombuffer,
+    "io.BytesIO": lambda png: png,  # these three store frames, see formats/video_file.py
+    "PIL.Image.open": lambda png: png,
+    "numpy.stack": _decode_pngs,
 }
 
 
@@ -377,6 +465,13 @@ class _Unpickler(pickle.Unpickler):
         if f"{today}.{name}" not in _KNOWN:
             raise ValueError(f"refused to load {module}.{name}: no numpy array or plain type")
         return _KNOWN[f"{today}.{name}"]
+
+
+class _PngUnpickler(_Unpickler):
+    """Leaves frames encoded, so that a video is never in memory at its full resolution."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return _Pngs if (module, name) == ("numpy", "stack") else super().find_class(module, name)
 
 
 def load_pickle(path, file=None):

@@ -75,3 +75,9 @@ def image_id(path: str | Path) -> tuple[int, int]:
         size = os.fstat(file.fileno()).st_size
         file.seek(max(size - ID_BYTES, 0) // 2)
         return size, zlib.crc32(file.read(ID_BYTES))
+
+
+def image_id_of(content: bytes) -> tuple[int, int]:
+    """The `image_id` of a file with this content."""
+    start = max(len(content) - ID_BYTES, 0) // 2
+    return len(content), zlib.crc32(content[start : start + ID_BYTES])

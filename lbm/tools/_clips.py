@@ -1,7 +1,6 @@
 """Which files of its output folder `data.py convert` replaces: the clips of each video."""
 
 import io
-import pickle
 import pickletools
 import re
 from collections.abc import Iterator, Sequence
@@ -15,7 +14,8 @@ from common.files import storage
 from common.files.outputs import InTheWay, Item, Outputs
 from common.images import read_image
 
-from ..readers import elements, load_pickle, read_npz
+from ..formats import video_file
+from ..readers import elements, read_npz
 from . import _prepared
 
 
@@ -119,19 +119,14 @@ def _read_names(path: Path) -> tuple[list[str], bool]:
     """The videos of a TAP-Vid file, and whether it is by `convert`: that writes one pickle for each
     name and video, and in earlier versions wrote a single one, with the extra entry `known`.
     """
-    with open(path, "rb") as file, storage.blame(path, "not a readable pickle"):
-        starts = pickle_starts(file)
-        names = []
-        for start, end in zip(starts[1:-1:2], starts[2::2], strict=False):
-            file.seek(start)
-            names.append(load_pickle(path, io.BytesIO(file.read(end - start) + pickle.STOP)))
-    if names:
-        return names, True
+    with open(path, "rb") as file:
+        if entries := video_file.index(path, file):
+            return list(entries), True
     videos = dict(elements([path], sort=False))
     return list(videos), all("known" in video for video in videos.values())
 
 
 def pickle_starts(file: io.BufferedReader) -> list[int]:
-    """Where each pickle in a file begins, and where the last one ends."""
+    """For programs of released versions: where each pickle in a file begins, and the last ends."""
     codes = pickletools.genops(file)
     return [at for code, _, at in codes if code.name in ("PROTO", "STOP") and at is not None]

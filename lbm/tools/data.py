@@ -11,10 +11,9 @@ ROOT is whatever `train.py --data` takes.
 """
 
 import io
-import pickle
 import sys
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib.util import spec_from_file_location
@@ -33,11 +32,11 @@ from tqdm import tqdm
 from common import config, dist
 from common.draw import contact_sheet
 from common.files import index, storage
-from common.files.disk import write_whole
+from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
-from common.images import read_image, write_image
+from common.images import write_image
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.proof import Proof, compare, note_left_out
@@ -47,11 +46,13 @@ from ..command_line import SHARED, clips_in, videos_beside
 from ..dataset import FolderClips, KubricDataset, clips_of, open_data
 from ..draw import draw_tracks
 from ..eval import check as check_videos
-from ..formats import agreement
-from ..readers import elements, list_sequences, load_frames, load_pickle, load_tracks
+from ..formats import agreement, video_file
+from ..formats.video_file import pickled
+from ..readers import elements, list_sequences, load_frames, load_tracks
 from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS
 from . import _clips, _prepared
+from ._frames import Frames, open_frames
 
 _CHECK_HELP = """\
 It compares the patch around a point in all frames. A correlation of 0.90 is typical of exact
@@ -182,11 +183,11 @@ def convert(
     clips, faults, failed, findings = [], [], {}, []
     proof = Proof("clips")
 
-    def videos() -> Iterator[tuple[str, dict]]:
+    def videos() -> Iterator[bytes]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
         for number, folder in enumerate(progress_bar(folders, "convert", unit="video")):
             try:
-                video, tracks, visible, known = whole = read_own(folder)
+                video, tracks, visible, _ = whole = _open_own(folder)
             except (OSError, ValueError) as error:  # the others go on
                 failed[folder] = converted.with_earlier(folder, str(error))
                 if len(failed) == len(folders):
@@ -221,10 +222,10 @@ def convert(
                 faults.append(f"{folder}: all visible points lie outside the images: {remedy}")
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
-                video, tracks, visible, known = (part[first:] for part in whole)
-                places = (tracks / video.shape[2:0:-1]).astype(np.float32)
-                truth = {"points": places.swapaxes(0, 1), "occluded": ~visible.T, "known": known.T}
-                yield f"{folder.name}{'_end' if first else ''}", {"video": video} | truth
+                clip_starts = {
+                    out / "kubric" / it: at for it, at in zip(names, starts, strict=True)
+                }
+                yield from _scored_video(folder.name, whole, first, clip_starts, frames)
 
     dropped = {folder.name + end for folder in folders for end in ("", "_end")}
     if has_held_out:
@@ -238,16 +239,32 @@ def convert(
         if names:
             yield from kept(path, dropped.union(others) - names)
 
-    parts = pickled(videos())
+    parts = videos()
     first = next(parts, b"")  # an error now leaves nothing behind
-    header = pickle.PROTO + b"\4" + pickle.EMPTY_DICT
-    content = chain([header], kept(path, dropped), [first], parts, of_failed(), [pickle.STOP])
-    write_whole(path, content)
+    video_file.write(path, chain(kept(path, dropped), [first], parts, of_failed()))
     if others and has_held_out:
         print(f"{path} has held-out videos only: those that are trained on are left out")
     if clips:
         proof.report()
     return clips, [*failed.values(), *faults, *verdict.after_converting(findings)]
+
+
+def _scored_video(
+    name: str, whole: tuple, first: int, clip_starts: dict[Path, int], frames: int
+) -> Iterator[bytes]:
+    """The TAP-Vid file's entry for a video from frame `first` on. whole: as `_open_own` returns it.
+    clip_starts: the folders of its clips of `frames` frames, whose files are not encoded again.
+    """
+    video, tracks, visible, known = whole
+    files = {}
+    for clip, start in clip_starts.items():
+        files |= {start + t: clip / "frames" / f"{t:03d}.png" for t in range(frames)}
+    numbers = progress_bar(range(first, len(video)), f"store {name}", unit="frame", leave=False)
+    pngs = (files[t].read_bytes() if t in files else video.png(t) for t in numbers)
+    places = (tracks[first:] / video.shape[2:0:-1]).astype(np.float32)
+    labels = {"points": places.swapaxes(0, 1), "occluded": ~visible[first:].T}
+    labels["known"] = known[first:].T
+    return video_file.encoded(f"{name}_end" if first else name, pngs, labels)
 
 
 def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:
@@ -272,12 +289,14 @@ def _why_none(shown: np.ndarray, frames: int) -> str:
 def _write_clips(
     video: Path, out: Path, whole: tuple, starts: list[int], frames: int, proof: Proof
 ) -> list[str]:
-    """Write clips of `whole`, as `read_own` returns it, and read some back. Returns their names."""
+    """Write clips of `whole`, as `_open_own` returns it, and read some back. Returns the names."""
     names = []
+    pngs = {}  # by frame number: overlapping clips share them
     for start in progress_bar(starts, video.name, unit="clip", leave=False):
         names.append(f"{video.name}_{start:04d}")
         clip = [part[start : start + frames] for part in whole]
-        write_sequence(out / names[-1], *clip)
+        pngs = {t: pngs.get(t) or whole[0].png(t) for t in range(start, start + frames)}
+        write_sequence(out / names[-1], list(pngs.values()), *clip[1:])
         read = partial(_compare_clip, out, names[-1], *clip)
         proof.read_back(video, read, (), is_first=len(names) == 1)
     return names
@@ -286,7 +305,7 @@ def _write_clips(
 def _compare_clip(
     root: Path,
     name: str,
-    video: np.ndarray,
+    video: Frames,
     tracks: np.ndarray,
     visible: np.ndarray,
     known: np.ndarray,
@@ -294,7 +313,7 @@ def _compare_clip(
     clip = FolderClips(root).open(name)
     compare("tracks", clip.coords.swapaxes(0, 1), tracks)
     compare("flags", np.stack([~clip.hidden.T, clip.known.T]), np.stack([visible, known]))
-    compare("last frame", clip.frames(len(video) - 1, 1), video[-1:])
+    compare("last frame", clip.frames(len(video) - 1, 1), np.stack(list(video[-1:])))
 
 
 def _count_labels(
@@ -311,37 +330,30 @@ def _count_labels(
 
 
 def kept(path: Path, dropped: set[str]) -> Iterator[bytes | memoryview]:
-    """The videos of an earlier TAP-Vid file but those `dropped`, one at a time in memory."""
+    """The videos of an earlier TAP-Vid file but those `dropped`, for `video_file.write`."""
     if not path.exists():
         return
     with open(path, "rb") as file:
-        starts = _clips.pickle_starts(file)
-        if len(starts) < 3:  # not by `pickled`, but as a whole
+        entries = video_file.index(path, file)
+        if entries is None:
             videos = elements([path], sort=False)
             yield from pickled(video for video in videos if video[0] not in dropped)
-        for name, video, end in zip(starts[1::2], starts[2::2], starts[3::2], strict=False):
-            file.seek(name)
-            if load_pickle(path, io.BytesIO(file.read(video - name) + pickle.STOP)) not in dropped:
-                file.seek(name)
-                yield file.read(end - name)
-
-
-def pickled(videos: Iterable[tuple[str, dict]]) -> Iterator[bytes | memoryview]:
-    """Items of a pickled dict, a TAP-Vid file, with one video at a time in memory."""
-    for video in videos:
-        for value in video:  # the name, and what it stands for
-            file = io.BytesIO()
-            pickler = pickle.Pickler(file, 4)
-            pickler.fast = True  # without numbers for its parts, which would not go on
-            pickler.dump(value)
-            yield file.getbuffer()[:-1]  # without STOP, it leaves the value on the stack
-        yield pickle.SETITEM  # takes both
+            return
+        for name, entry in entries.items():
+            if name not in dropped:
+                yield from video_file.copied(file, entry)
 
 
 def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Your own clip (lbm/README.md): video (T, H, W, 3) uint8, tracks (T, N, 2) float32, with pixel
     centres at halves wherever the file has them, visible and known (T, N) bool.
     """
+    video, tracks, visible, known = _open_own(folder)
+    return np.stack(list(video)), tracks, visible, known
+
+
+def _open_own(folder: Path) -> tuple[Frames, np.ndarray, np.ndarray, np.ndarray]:
+    """As `read_own`, but the frames stay on disk."""
     path = folder / "tracks.npz"
     content = read_npz(path)
     if not {"frames", "tracks", "visible"} <= content.keys():
@@ -357,10 +369,7 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
     if shapes != [visible.shape[:1], (*visible.shape, 2), visible.shape, visible.shape]:
         fault = ", ".join(f"{key} {value.shape}" for key, value in found.items())
         raise ValueError(f"{path}: {fault}; expected (T,), (T, N, 2), (T, N), (T, N)")
-    pictures = [read_image(folder / "frames" / str(name)) for name in names]
-    sizes = {picture.shape[:2] for picture in pictures}
-    if len(sizes) != 1:
-        raise ValueError(f"{folder / 'frames'}: the images differ in size: {sorted(sizes)}")
+    video = open_frames(folder / "frames", [str(name) for name in names])
     tracks = np.where(np.abs(tracks) <= np.finfo(np.float32).max, tracks, np.nan)
     marked = visible.sum()
     missing = (tracks == 0).all(-1) & visible  # as pose programs write what they have not found
@@ -372,7 +381,7 @@ def read_own(folder: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarr
         tqdm.write(f"{path}: {count} visible points are at (0, 0) or nowhere: taken as unknown")
     tracks = np.where(np.isfinite(tracks), tracks, 0).astype(np.float32)
     tracks += np.float32(0.5 - _pixel_center(path, content))
-    return np.stack(pictures), tracks, visible, known
+    return video, tracks, visible, known
 
 
 def _pixel_center(path: Path, content: dict[str, np.ndarray]) -> float:
@@ -407,14 +416,24 @@ def _is_earlier_label(path: Path, content: dict[str, np.ndarray]) -> bool:
 
 
 def write_sequence(
-    folder: Path, video: np.ndarray, tracks: np.ndarray, visible: np.ndarray, known: np.ndarray
+    folder: Path,
+    video: np.ndarray | Sequence[bytes],
+    tracks: np.ndarray,
+    visible: np.ndarray,
+    known: np.ndarray,
 ) -> None:
-    """Write a Kubric sequence in place of an earlier one, and of what `prepare` made of it."""
+    """Write a Kubric sequence in place of an earlier one, and of what `prepare` made of it.
+    video: (T, H, W, 3) uint8, or the contents of PNG files.
+    """
     old = [folder / "frames.npy", folder / "frames.jpg.npz", folder / f"{folder.name}.npz"]
     for path in [*old, *(folder / "frames").glob("[0-9][0-9][0-9]*.png")]:
         path.unlink(missing_ok=True)
     for t, frame in enumerate(video):
-        write_image(folder / "frames" / f"{t:03d}.png", frame)
+        path = folder / "frames" / f"{t:03d}.png"
+        if isinstance(frame, bytes):
+            write_bytes(path, frame)
+        else:
+            write_image(path, frame)
     truth = {"coords": tracks.swapaxes(0, 1), "visibility": ~visible.T, "known": known.T}
     np.save(folder / f"{folder.name}.npy", truth, allow_pickle=True)
 

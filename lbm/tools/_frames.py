@@ -1,0 +1,42 @@
+"""The frames of a source video, which `data.py convert` decodes only when it needs them."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import cv2
+import numpy as np
+
+from common.images import read_image
+from common.runtime.bars import progress_bar
+
+
+class Frames:
+    """Stands in for an array (T, H, W, 3) uint8 where that is only sliced and iterated over."""
+
+    def __init__(self, paths: list[Path], size: tuple[int, ...]) -> None:
+        self.paths = paths
+        self.shape = (len(paths), *size, 3)
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, part: slice) -> "Frames":
+        return Frames(self.paths[part], self.shape[1:3])
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        return map(read_image, self.paths)
+
+    def png(self, number: int) -> bytes:
+        """A frame as the file that `write_image` would write."""
+        bgr = cv2.cvtColor(read_image(self.paths[number]), cv2.COLOR_RGB2BGR)
+        return cv2.imencode(".png", bgr)[1].tobytes()
+
+
+def open_frames(folder: Path, names: list[str]) -> Frames:
+    """Decodes each image once, so that a faulty video is refused before any of it is written."""
+    paths = [folder / name for name in names]
+    bar = progress_bar(paths, f"read {folder.parent.name}", unit="frame", leave=False)
+    sizes = {read_image(path).shape[:2] for path in bar}
+    if len(sizes) != 1:
+        raise ValueError(f"{folder}: the images differ in size: {sorted(sizes)}")
+    return Frames(paths, sizes.pop())

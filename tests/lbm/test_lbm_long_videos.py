@@ -1,0 +1,121 @@
+"""`convert` holds no whole video in memory, and its TAP-Vid file is read one video at a time."""
+
+import pickle
+import tracemalloc
+
+import numpy as np
+import pytest
+
+from common.files import storage
+from common.files.fingerprints import image_id
+from common.images import write_image
+from lbm import readers
+from lbm.formats import agreement, video_file
+from lbm.tools import data as tools
+
+SIZE = (96, 128)
+FRAME = SIZE[0] * SIZE[1] * 3  # bytes
+
+
+def write_video(folder, count, top=256):
+    """Noise with values below `top`. Returns the frames."""
+    rng = np.random.default_rng(list(folder.name.encode()))
+    video = rng.integers(0, top, (count, *SIZE, 3), np.uint8)
+    names = [f"{t}.png" for t in range(count)]
+    for name, frame in zip(names, video, strict=True):
+        write_image(folder / "frames" / name, frame)
+    tracks = rng.uniform(2, 90, (count, 2, 2))
+    np.savez(folder / "tracks.npz", frames=names, tracks=tracks, visible=np.ones((count, 2), bool))
+    return video
+
+
+def peak_of(function, *arguments):
+    tracemalloc.start()
+    try:
+        function(*arguments)
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("val", [0, 1])
+def test_the_memory_of_convert_does_not_grow_with_the_length(val, tmp_path, monkeypatch):
+    monkeypatch.setattr(agreement, "LENGTH", 6)
+    peaks = []
+    for count in (6, 66):
+        write_video(tmp_path / str(count), count)
+        out = tmp_path / f"out{count}"
+        peaks.append(peak_of(tools.convert, tmp_path / str(count), out, 4, 3, val))
+    assert peaks[1] - peaks[0] < 15 * FRAME
+
+
+def test_every_reader_gets_the_frames_of_the_source(tmp_path):
+    video = write_video(tmp_path / "a", 7, top=4)
+    tools.convert(tmp_path / "a", tmp_path / "out", 2, 3)  # some frames are in no clip
+    path = tmp_path / "out/tapvid_davis.pkl"
+    assert path.stat().st_size < 0.7 * video.nbytes
+    standard = pickle.loads(path.read_bytes())
+    for videos in (standard, readers.load_pickle(path), dict(readers.elements([path], False))):
+        assert list(videos["a"]) == ["video", "points", "occluded", "known"]
+        assert videos["a"]["video"].dtype == np.uint8
+        assert np.array_equal(videos["a"]["video"], video)
+    storage.pack(tmp_path / "out", tmp_path / "packed")
+    for root in (path, tmp_path / "packed"):
+        [(_, sample)] = readers.tapvid(root, "davis")
+        for key, expected in readers.make_sample(standard["a"]).items():
+            assert np.array_equal(sample[key], expected), key
+
+
+def test_frame_ids_are_those_of_the_files_of_clips(tmp_path):
+    write_video(tmp_path / "a", 6)
+    tools.convert(tmp_path / "a", tmp_path / "trained", 6)
+    tools.convert(tmp_path / "a", tmp_path / "split", 2, val=1)
+    files = sorted((tmp_path / "trained/kubric/a_0000/frames").iterdir())
+    expected = [image_id(file) for file in files]
+    assert readers.frame_ids(tmp_path / "split/tapvid_davis.pkl") == {"a_end": expected[4:]}
+    write_image(tmp_path / "expected.png", tools.read_own(tmp_path / "a")[0][0])
+    assert files[0].read_bytes() == (tmp_path / "expected.png").read_bytes()
+
+
+def write_raw(path, count):
+    """A file as version 0.12 wrote it, with videos of 1 MB."""
+    video = {"video": np.zeros((1, 512, 683, 3), np.uint8), "points": np.full((1, 1, 2), 0.5)}
+    video |= {"occluded": np.zeros((1, 1), bool), "known": np.ones((1, 1), bool)}
+    video_file.write(path, video_file.pickled((f"{it:02d}", video) for it in range(count)))
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda path: sum(1 for _ in readers.tapvid(path, "davis")),
+        lambda path: readers.list_videos(path, "davis"),
+    ],
+    ids=["score", "list"],
+)
+def test_videos_are_read_one_at_a_time(read, tmp_path):
+    write_raw(tmp_path / "tapvid_davis.pkl", 20)
+    assert peak_of(read, tmp_path / "tapvid_davis.pkl") < 8 * 2**20
+
+
+def test_a_video_is_added_to_raw_ones_while_these_are_read(tmp_path):
+    path = tmp_path / "out/tapvid_davis.pkl"
+    write_raw(path, 2)
+    before = path.read_bytes()
+    video = write_video(tmp_path / "a", 3)
+    reading = readers.elements([path], True)
+    assert next(reading)[0] == "00"
+    tools.convert(tmp_path / "a", tmp_path / "out", 2, val=1)
+    assert [name for name, _ in reading] == ["01"]
+    assert path.read_bytes().startswith(before[:-1])
+    assert np.array_equal(pickle.loads(path.read_bytes())["a_end"]["video"], video[2:])
+    assert [name for name, _ in readers.tapvid(path, "davis", rank=0, world=2)] == ["00", "a_end"]
+    assert list(readers.frame_ids(path)) == ["a_end"]
+
+
+@pytest.mark.parametrize("length", [10, 1000, -1])
+def test_a_truncated_file_is_named(length, tmp_path):
+    path = tmp_path / "tapvid_davis.pkl"
+    write_raw(path, 1)
+    path.write_bytes(path.read_bytes()[:length])
+    with pytest.raises(ValueError, match=r"tapvid_davis\.pkl: not a readable pickle"):
+        list(readers.tapvid(path, "davis"))
