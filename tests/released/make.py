@@ -158,7 +158,8 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-for version in "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e".split():
+LATER = "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e"
+for version in LATER.split():
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
     FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
