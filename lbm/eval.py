@@ -37,7 +37,7 @@ from .inference.network import add_model_options, choose_settings, open_model
 from .inference.settings import MEMORY_SIZE
 from .metrics import AVERAGED, REPORTED, summary, video_metrics
 from .model import LBM
-from .readers import elements, find_files, make_sample
+from .readers import find_files, make_sample, open_videos
 from .weights import file_of
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -91,12 +91,12 @@ def check(root: str, dataset: str, remedy: str) -> str:
     if clips is not None:
         return clips.follow_some(way_out=remedy)
     file = find_files(root, dataset)[0]
-    videos = list(elements([file], sort=False))
 
     def examine(items: list[int]) -> list[verdict.Finding]:
         findings = []
         for item in items:
-            name, video = videos[item]
+            name = names[item]
+            video = videos[name]
             with storage.blame(root, f"video '{name}' has a wrong layout"):  # nor can it be scored
                 sample = make_sample(video)
             clip = (sample["video"], sample["tracks"], sample["visible"])
@@ -104,12 +104,14 @@ def check(root: str, dataset: str, remedy: str) -> str:
             findings.append(verdict.guard(f"{root}: video '{name}'", agreement.check, *clip, quick))
         return findings
 
-    findings = verdict.sample(len(videos), examine).values()
-    # `tools/data.py convert` also writes tapvid_davis.pkl, but adds "known"
-    is_converted = any(isinstance(video, dict) and "known" in video for _, video in videos)
+    with open_videos(file) as videos:
+        names = list(videos)
+        findings = verdict.sample(len(names), examine).values()
+        # `tools/data.py convert` also writes tapvid_davis.pkl, but adds "known"
+        is_converted = any(isinstance(it, dict) and "known" in it for it in videos.values())
     is_published = not is_converted and (dataset != "davis" or file.name == "tapvid_davis.pkl")
     warned = verdict.decide(findings, "" if is_published else remedy)
-    checked = f"{len(findings)} of the {len(videos)} videos in {file.name} checked"
+    checked = f"{len(findings)} of the {len(names)} videos in {file.name} checked"
     return "; ".join([f"{agreement.describe(findings)} ({checked})", *warned])
 
 
@@ -280,7 +282,7 @@ from .command_line import SHARED  # noqa: F401
 from .inference import network as _network
 from .inference.network import tell_kernel  # noqa: F401
 from .nets.deform_attn import describe_kernel  # noqa: F401
-from .readers import list_videos, tapvid_share  # noqa: F401
+from .readers import elements, list_videos, tapvid_share  # noqa: F401
 from .weights import DEFAULTS, load_model, round_weights, stored_settings  # noqa: F401
 
 forward_patches(__name__, _network)

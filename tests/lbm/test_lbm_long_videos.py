@@ -89,8 +89,9 @@ def write_raw(path, count):
     [
         lambda path: sum(1 for _ in readers.tapvid(path, "davis")),
         lambda path: readers.list_videos(path, "davis"),
+        lambda path: tools.check_videos(str(path), "davis", ""),
     ],
-    ids=["score", "list"],
+    ids=["score", "list", "check"],
 )
 def test_videos_are_read_one_at_a_time(read, tmp_path):
     write_raw(tmp_path / "tapvid_davis.pkl", 20)
