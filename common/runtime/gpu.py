@@ -94,7 +94,14 @@ def set_tf32(allowed: bool) -> None:
     # After a program's "high", `allow_tf32` alone leaves a mix that torch.compile cannot read
     torch.set_float32_matmul_precision("highest")
     torch.backends.cuda.matmul.allow_tf32 = allowed
-    torch.backends.cudnn.allow_tf32 = allowed
+    _set_cudnn_tf32(allowed)
+
+
+def _set_cudnn_tf32(allowed: bool) -> None:
+    cudnn = torch.backends.cudnn
+    cudnn.allow_tf32 = allowed
+    if hasattr(cudnn, "conv") and not allowed:  # else they follow a program's `fp32_precision`
+        cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
 
 
 @contextmanager
@@ -112,6 +119,7 @@ def without_tf32() -> Iterator[None]:
     try:
         yield
     finally:
-        matmul.allow_tf32, torch.backends.cudnn.allow_tf32 = before
+        matmul.allow_tf32 = before[0]
+        _set_cudnn_tf32(before[1])
         if is_medium:
             torch.set_float32_matmul_precision("medium")

@@ -68,6 +68,26 @@ def test_tf32_may_have_been_set_by_its_newer_name():
     assert matmul.fp32_precision == "tf32"
 
 
+@pytest.mark.torch_from("2.9")
+@pytest.mark.parametrize("owner", [torch.backends, torch.backends.cudnn])
+def test_tf32_may_have_been_set_for_all_operations(owner):
+    cudnn = torch.backends.cudnn
+    precisions = lambda: {cudnn.conv.fp32_precision, cudnn.rnn.fp32_precision}
+    cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "none"  # they follow the owner
+    owner.fp32_precision = "tf32"
+    try:
+        with gpu.without_tf32():
+            assert precisions() == {"ieee"} and not cudnn.allow_tf32
+            assert torch.backends.cuda.matmul.fp32_precision == "ieee"
+        assert precisions() == {"tf32"}
+        gpu.set_tf32(False)
+        with gpu.without_tf32():
+            pass
+        assert precisions() == {"ieee"} and not cudnn.allow_tf32
+    finally:
+        owner.fp32_precision = "none"
+
+
 @pytest.mark.parametrize("first_format, validates_in_tf32", [(7, False), (6, True)])
 def test_only_the_steps_of_a_training_use_tf32(first_format, validates_in_tf32, tmp_path):
     """So eval.py repeats a validation. Runs of earlier versions go on as they began."""
