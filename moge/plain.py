@@ -479,7 +479,8 @@ def _turned_to_middle(
 def read_index(path: Path) -> list[Path]:
     """The instance folders that a text file names; none if there is no such file."""
     lines = path.read_text(encoding="utf-8-sig").splitlines() if path.is_file() else []
-    return [Path(line.strip()) for line in lines if line.strip()]
+    lines = [line for line in lines if line.strip()]
+    return [Path(line if (path.parent / line).is_dir() else line.strip()) for line in lines]
 
 
 def read_depth(path: Path) -> np.ndarray:

@@ -22,6 +22,7 @@ from common.files.disk import safe_join, tell_once
 from common.files.images import read_png16
 from common.files.png import write_depth, write_png16
 from common.images import read_image, write_image
+from common.runtime.shell import command
 
 NORMAL_SIGNS = np.float32([1, -1, -1])  # normals are stored in the axes of OpenGL
 LONGEST_FOCAL = 50  # normalised; with a longer one, a camera sees about a degree or less
@@ -34,12 +35,21 @@ def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
     if not storage.is_file(path):
         remedy = "the data set is not there: correct `path`"
         if storage.is_dir(root):
-            remedy = f"python moge/tools/data.py index {root} writes one"
+            remedy = f"{command('python', 'moge/tools/data.py', 'index', Path(root))} writes one"
         raise FileNotFoundError(f"{path}: no such index of instance folders: {remedy}")
-    lines = storage.read_text(path).splitlines()
-    names = [line.strip() for line in lines if line.strip()]
+    names = names_in(storage.read_text(path), Path(root))
     if not names:
         raise ValueError(f"{path}: the index is empty")
+    return names
+
+
+def names_in(index: str, root: Path) -> list[str]:
+    """The names in the text of an index. Spaces around one count only if its folder has them."""
+    names = []
+    for line in index.splitlines():
+        name = line.strip()
+        if name:
+            names.append(line if line != name and storage.is_dir(root / line) else name)
     return names
 
 

@@ -16,6 +16,7 @@ DOTTED = re.compile(r"[-+]?[1-9]\d?\d?(\.\d{3})+(,\d*)?")  # 1.320,5
 NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d+)?|[-+]?(nan|inf)", re.IGNORECASE)
 COMMENT = re.compile(r"(^|\s)#(?!N/A|[A-Z/0]+[!?]).*")  # not the errors of spreadsheets
 UNIT = re.compile(r"\W*(px|pixels?|[cmk]?m|[mun]?s|deg|rad|frames?)?\W*", re.IGNORECASE)
+_FORMULA = re.compile(r"'*\s*[-+=@]")  # to a spreadsheet; or text that looks like an escaped one
 
 Rows = dict[int, list[str]]  # cells by the number of the line
 
@@ -120,6 +121,15 @@ def cells_of(lines: list[str], separator: str) -> Rows:
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     rows = ((reader.line_num, [cell.strip() for cell in cells]) for cells in reader)
     return {line: cells for line, cells in rows if any(cells)}
+
+
+def escaped(text: str) -> str:
+    """Text for a CSV cell, with an apostrophe in front if a spreadsheet would run it."""
+    return f"'{text}" if _FORMULA.match(text) else text
+
+
+def unescaped(cell: str) -> str:
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
 
 
 def numbers_in(rows: Rows) -> list[str]:

@@ -12,7 +12,7 @@ import cv2
 import numpy as np
 from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageError
 
-from ..runtime import system
+from ..runtime.shell import command
 from ..runtime.versions import is_older
 from . import storage
 from .disk import tell_once, write_bytes
@@ -59,7 +59,7 @@ def _open(file: str | Path | io.BytesIO) -> Image.Image:
 def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     """(BGR or grey array, texts of a PNG). PIL checks the header; it decodes what OpenCV cannot."""
     if Path(path).suffix.lower() in VIDEOS:
-        frames = f"mkdir frames && ffmpeg -i {system.quote(path)} frames/%06d.png"
+        frames = f"mkdir frames && {command('ffmpeg', '-i', Path(path), 'frames/%06d.png')}"
         raise ValueError(f"{path}: a video, but this takes images: extract its frames, `{frames}`")
     data = storage.read_bytes(path)
     try:
@@ -80,7 +80,9 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     except Exception as error:  # each library raises kinds of its own
         # Pillow's own text has an address in it, another one each time
         reason = "" if isinstance(error, UnidentifiedImageError) else f": {error}"
-        if Path(path).suffix.lower() in UNREAD + HEIF:
+        if isinstance(error, Image.DecompressionBombError):
+            reason = f": {str(error).partition(', could be')[0]}: downscale it"
+        elif Path(path).suffix.lower() in UNREAD + HEIF:
             reason += f": {REMEDY}"
         raise ValueError(f"{path}: not a readable image{reason}") from None
     if image is None:

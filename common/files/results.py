@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from .cells import escaped
 from .outputs import check_file, replacing
 
 _SCORES = re.compile(rb'"(per_video|per_pair|per_image|refined|mean)": ')  # one is in each file
@@ -33,6 +34,10 @@ def write_results(path: str | Path, content: dict, rows: list[dict]) -> None:
             return
         columns = dict.fromkeys(name for row in rows for name in row)
         with open(new, "w", newline="", encoding="utf-8") as file:
-            table = csv.DictWriter(file, list(columns))
-            table.writeheader()
-            table.writerows(rows)
+            table = csv.writer(file)
+            table.writerow(map(_cell, columns))
+            table.writerows([_cell(row.get(name)) for name in columns] for row in rows)
+
+
+def _cell(value: object) -> object:
+    return escaped(str(value)) if isinstance(value, str | Path) else value

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 
 from . import storage
-from .cells import UNIT, Rows, cells_of, is_number, matrix_of, read_numbers, split
+from .cells import UNIT, Rows, cells_of, escaped, is_number, matrix_of, read_numbers, split
+from .cells import unescaped
 from .disk import tell_once
 
 TITLES = {"name", "names", "pair", "pairs", "file", "path", "image", "scene"}  # in a list of names
@@ -139,7 +140,16 @@ def read_names(path: str | Path) -> list[str]:
             names = []
         elif column < len(cells) and cells[column]:
             names.append(cells[column])
-    return names
+    return list(map(unescaped, names)) if _is_csv(path) else names
+
+
+def names_as_text(path: Path, names: Sequence[str]) -> str:
+    """The content of a file for `read_names`."""
+    return "".join(f"{escaped(name) if _is_csv(path) else name}\n" for name in names)
+
+
+def _is_csv(path: str | Path) -> bool:
+    return Path(path).suffix.lower() == ".csv"
 
 
 # ------------------------------------------------------------------------------ poses

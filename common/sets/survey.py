@@ -16,7 +16,7 @@ import cv2
 
 from .. import config
 from ..files.storage import tell_once
-from ..files.tables import read_names
+from ..files.tables import names_as_text, read_names
 from ..runtime.bars import progress_bar
 from ..runtime.system import CAN_FORK
 from . import verdict
@@ -155,7 +155,7 @@ def report(
 
 def write_names(path: Path, names: list[str], as_json: bool) -> None:
     """Write the names of bad scenes, one a line or as a JSON list."""
-    text = json.dumps(names) if as_json else "".join(f"{name}\n" for name in names)
+    text = json.dumps(names) if as_json else names_as_text(path, names)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
     print(f"{path}: {len(names)} names to exclude")
@@ -164,7 +164,7 @@ def write_names(path: Path, names: list[str], as_json: bool) -> None:
 def kept_rows(names: Sequence[str], exclude: str | Path) -> list[int]:
     """The positions of the names that the file `exclude` does not list. ValueError for none."""
     excluded = set(read_names(exclude))
-    rows = [row for row, name in enumerate(names) if name not in excluded]
+    rows = [row for row, name in enumerate(names) if name.strip() not in excluded]
     if not rows:
         raise ValueError(f"{exclude} excludes all {len(names)} scenes: correct the data instead")
     tell_once(f"{exclude}: {len(names) - len(rows)} of {len(names)} scenes excluded")

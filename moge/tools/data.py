@@ -48,7 +48,7 @@ from common.sets.held_out import split
 from ..draw import instance_row
 from ..formats import agreement
 from ..formats.instances import open_instances, refuse_class
-from ..readers import CONFIRM_CAMERA, read_index, read_instance
+from ..readers import CONFIRM_CAMERA, names_in, read_index, read_instance
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
@@ -169,7 +169,7 @@ def _with_kept(out: Path, names: list[str], sequences: list[str]) -> list[str]:
     of each sequence that could not be converted again. A split must count both.
     """
     index = out / ".index.txt"
-    listed = storage.read_text(index).splitlines() if index.exists() else []
+    listed = names_in(storage.read_text(index), out) if index.exists() else []
     place = {sequence: number for number, sequence in enumerate(sequences)}
     failed = place.keys() - set(map(_sequence_of, names))
     kept = [name for name in listed if _sequence_of(name) in failed]
@@ -184,7 +184,7 @@ def update_index(out: Path, names: list[str], val: int) -> None:
     before = {}
     for index in (".index.txt", ".train.txt", ".val.txt"):
         path = out / index
-        before[index] = storage.read_text(path).splitlines() if path.exists() else []
+        before[index] = names_in(storage.read_text(path), out) if path.exists() else []
     train, held_out = split(names, val) if val else _split_as_before(out, names, before)
     sequences = set(map(_sequence_of, names))
     written = set(names)
@@ -227,7 +227,7 @@ def _splits(out: Path) -> Outputs:
 
 
 def _sequence_of(name: str) -> str:
-    return name.strip().rpartition("/")[0]
+    return name.rpartition("/")[0]
 
 
 def write_index(root: Path, overwrite: bool = False) -> list[str]:
@@ -248,8 +248,7 @@ def _lists_all(root: Path, names: list[str]) -> bool:
     path = root / ".index.txt"
     if not path.exists():
         return True
-    listed = storage.read_text(path).split("\n")
-    listed = [line.strip() for line in listed if line.strip()]
+    listed = names_in(storage.read_text(path), root)
     missing = set(names).difference(listed)
     times = ((root / name / "meta.json").stat().st_mtime for name in missing)
     return len(set(listed)) == len(listed) and min(times, default=math.inf) > path.stat().st_mtime
