@@ -24,10 +24,10 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files.disk import write_whole
+from common.files.disk import tell_once, write_whole
 from synth import output, raster, shapes
 from synth.meshes import fit
-from synth.photos import find_photos, show_photos
+from synth.photos import find_photos, photo_settings, show_photos
 from synth.scene import Body, Camera, Posed, Scene, cast, render, turn, unit_vector
 from synth.world import Builder, random_chair, random_parts, rng_of
 
@@ -36,6 +36,7 @@ SIZE = (128, 128)
 VIEWS = {"front": 0, "front_right": 45, "right": 90, "back": 180, "left": 270, "front_left": 315}
 ORTHO_SCALE, DISTANCE = 1.35, 1.3
 NO_AXES = (".ply", ".stl", ".off")  # formats without a rule which axis points up
+_LOOK = ".look.json"  # in the folder of a mesh's renderings: see `_look_of`
 
 
 def ring(azimuth: float, elevation: float) -> np.ndarray:
@@ -167,10 +168,37 @@ def read_fitted(file: Path, up: str) -> raster.Mesh:
         raise ValueError(f"{file}: {error}") from None
 
 
+def _look_of(mesh: raster.Mesh) -> dict[str, int]:
+    """The number of a mesh's texture images, and a checksum of its materials and textures."""
+    value = zlib.crc32(mesh.uv.astype(np.float32).tobytes())
+    for colours in [*mesh.textures, *([] if mesh.colours is None else [mesh.colours])]:
+        value = zlib.crc32(np.rint(colours * 255).astype(np.uint8).tobytes(), value)
+    return {"images": sum(texture[..., 0].size > 1 for texture in mesh.textures), "crc": value}
+
+
+def _is_outdated(folder: Path, file: Path | None, up: str) -> bool:
+    """Whether a mesh's materials or textures have changed since it was rendered into a folder."""
+    if not file or not (folder / _LOOK).exists():  # generated, or rendered by an earlier version
+        return False
+    try:
+        before, now = json.loads((folder / _LOOK).read_bytes()), _look_of(read_fitted(file, up))
+    except (OSError, ValueError, MemoryError) as error:
+        tell_once(f"WARNING: cannot check whether the renderings of {file} are up to date: {error}")
+        return False
+    if now["images"] < before["images"]:
+        remedy = "restore it, or delete the renderings to get new ones without it"
+        tell_once(f"WARNING: {file} has lost a texture, so its renderings are kept: {remedy}")
+        return False
+    if now != before:
+        tell_once(f"{file}: its materials or textures have changed, rendering it again")
+    return now != before
+
+
 def _object(out: Path, args, item) -> tuple[str, str]:
     """Write an object. Returns its name, and why it cannot be written, or ""."""
     uid, file, index = item
-    if (out / uid[:3] / uid).exists():
+    exists = (out / uid[:3] / uid).exists()
+    if exists and not _is_outdated(out / uid[:3] / uid, file, args.up):
         return uid, ""
     try:
         mesh = read_fitted(file, args.up) if file else None
@@ -180,7 +208,13 @@ def _object(out: Path, args, item) -> tuple[str, str]:
             raise ValueError(f"{file}: nothing of it can be seen")
     except (OSError, ValueError, MemoryError) as error:  # the others go on
         return uid, str(error) or f"{file}: it does not fit into memory"
-    output.write_folder(out, f"{uid[:3]}/{uid}", lambda folder: write_object(folder, seen))
+
+    def fill(folder: Path) -> None:
+        write_object(folder, seen)
+        if mesh is not None:
+            write_whole(folder / _LOOK, [json.dumps(_look_of(mesh)).encode()])
+
+    output.write_folder(out, f"{uid[:3]}/{uid}", fill, renew=exists)
     return uid, ""
 
 
@@ -215,7 +249,10 @@ def arguments(parser) -> None:
 
 
 def write(out: Path, args) -> None:
-    """Write the whole data set (module docstring); finished objects are kept."""
+    """Write the whole data set (module docstring); finished objects are kept, unless the materials
+    or textures of their mesh have changed.
+    """
+    read_fitted.cache_clear()
     if args.size[0] != args.size[1]:
         raise SystemExit("mvdiff: the views are square, e.g. --size 128x128")
     meshes = list(dict.fromkeys(args.mesh))
@@ -224,7 +261,7 @@ def write(out: Path, args) -> None:
             raise SystemExit(f"mvdiff: no such mesh: {file}")
     settings = {
         "mesh": [file.name for file in args.mesh],
-        "photos": [file.name for file in find_photos(args.photos)],
+        **photo_settings(find_photos(args.photos)),
         "up": args.up if args.up == "z" else None,  # which earlier versions did not note
     }
     sums = [zlib.crc32(file.read_bytes()) for file in meshes]

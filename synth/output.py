@@ -45,7 +45,8 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
     settings = {"kind": kind, **options, **more, "renderer": RENDERER, **later}
     settings = json.loads(json.dumps(settings))
     if path.exists():
-        old = later | json.loads(path.read_text(encoding="utf-8"))
+        assumed = later | {"photo_digest": more.get("photo_digest")}  # not noted before 0.13
+        old = assumed | json.loads(path.read_text(encoding="utf-8"))
         pairs = {key: (old.get(key), settings.get(key)) for key in sorted({*old, *settings})}
         # What is off may not be noted
         differ = {key: pair for key, pair in pairs.items() if pair[0] != pair[1] and any(pair)}
@@ -62,10 +63,12 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
     write_whole(path, [json.dumps(settings, indent=1).encode()])
 
 
-def write_folder(out: Path, name: str, fill: Callable[[Path], None]) -> None:
-    """Make OUT/name by fill(folder), whole or not at all, where it is not there yet."""
+def write_folder(out: Path, name: str, fill: Callable[[Path], None], renew: bool = False) -> None:
+    """Make OUT/name by fill(folder), whole or not at all, where it is not there yet. renew: replace
+    an existing folder, once the new one is complete.
+    """
     target = out / name
-    if target.exists():
+    if target.exists() and not renew:
         return
     temporary = out / ".unfinished" / f"{name.replace('/', '_')}.{os.getpid()}"
     shutil.rmtree(temporary, ignore_errors=True)
@@ -77,7 +80,10 @@ def write_folder(out: Path, name: str, fill: Callable[[Path], None]) -> None:
     except OSError:
         if not target.exists():
             raise
-        shutil.rmtree(temporary)  # another run was faster
+        if renew:  # file by file, because others in the folder are the user's; hidden records last
+            for file in sorted(temporary.iterdir(), reverse=True):
+                system.replace(file, target / file.name)
+        shutil.rmtree(temporary)  # without renew, another run was faster
     with contextlib.suppress(OSError):  # other processes may still be at work there
         temporary.parent.rmdir()
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from common.files.fingerprints import content_digest, fingerprints
 from common.files.photographs import list_photographs
 from synth.texture import Material
 
@@ -20,6 +21,14 @@ def find_photos(folder: Path | None) -> list[Path]:
     if folder and not photos:
         raise SystemExit(f"--photos takes a folder with images; {folder} has none")
     return photos
+
+
+def photo_settings(photos: Sequence[Path]) -> dict:
+    """What `output.stamp` records of the photographs: their names and a digest of the files."""
+    settings: dict = {"photos": [file.name for file in photos]}
+    if photos:
+        settings["photo_digest"] = content_digest(fingerprints(Path(), map(str, photos)))
+    return settings
 
 
 def show_photos(

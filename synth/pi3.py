@@ -20,7 +20,7 @@ import numpy as np
 from scipy.spatial.transform import Rotation
 
 from synth import output
-from synth.photos import find_photos, show_photos
+from synth.photos import find_photos, photo_settings, show_photos
 from synth.scene import Camera, render, turn
 from synth.world import make_camera, make_scene, random_path, rng_of
 
@@ -136,7 +136,7 @@ def write(out: Path, args, make=views, **source) -> None:
     if args.photos and make is views:
         photos = find_photos(args.photos)
         make = partial(views, photos=photos)
-        source["photos"] = [file.name for file in photos]
+        source |= photo_settings(photos)
     if args.roll < 0 or (args.roll and not args.fov):
         raise SystemExit("pi3: --roll needs --fov, and an angle of at least 0 degrees")
     if args.fov and not 0 < args.fov[0] <= args.fov[1] < 180:

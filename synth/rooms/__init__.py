@@ -15,7 +15,7 @@ from pathlib import Path
 from common.draw import contact_sheet
 from common.images import read_image
 from synth import lbm, moge, output, pi3, stereo
-from synth.photos import find_photos
+from synth.photos import find_photos, photo_settings
 from synth.rooms.scenes import PLACES, Rooms
 
 SIZE = (168, 224)
@@ -80,7 +80,7 @@ def write(out: Path, args: argparse.Namespace) -> None:
     if args.layout == "pi3" and args.fov:
         pictures = "scene*/color/000000.jpg"
     make = getattr(Rooms(args.samples, tuple(photos), tuple(args.places)), method)
-    source = {"rooms": VERSION, "photos": [file.name for file in photos]}
+    source = {"rooms": VERSION, **photo_settings(photos)}
     module.write(out, args, make, **source, samples=args.samples, places=args.places)
     shown = [read_image(file) for file in sorted(out.glob(pictures))[:48]]
     if shown:

@@ -674,3 +674,41 @@ def test_no_pickle_surprises(kubric):
     words = {argument for op, argument, _ in pickletools.genops(data) if isinstance(argument, str)}
     assert not {w for w in words if w.split(".")[0] in ("synth", "os", "posix", "builtins")}
     assert isinstance(pickle.loads(data), dict)
+
+
+@pytest.mark.parametrize("changed", ["texture", "material"])
+def test_renderings_follow_the_materials_and_textures(box_obj, tmp_path, changed, capsys):
+    words = ("--scenes", 1, "--size", "16x16", "--workers", 1, "--mesh", box_obj)
+    run("mvdiff", tmp_path / "out", *words)
+    before = contents(tmp_path / "out")
+    front = tmp_path / "out/box/box_pose000/rgb_000_front.png"
+    written = front.stat().st_mtime_ns
+    run("mvdiff", tmp_path / "out", *words)
+    assert front.stat().st_mtime_ns == written
+
+    texture, material = tmp_path / "four colours.png", tmp_path / "box.mtl"
+    if changed == "texture":
+        output.write_image(texture, np.full((8, 8, 3), (0, 0, 255), np.uint8))
+    else:
+        material.write_text(material.read_text().replace("0.2 0.4 0.6", "0.9 0.1 0.1"))
+    run("mvdiff", tmp_path / "out", *words)
+    run("mvdiff", tmp_path / "fresh", *words)
+    assert contents(tmp_path / "out") == contents(tmp_path / "fresh") != before
+
+    texture.unlink()
+    run("mvdiff", tmp_path / "out", *words)
+    assert "has lost a texture" in capsys.readouterr().out
+    assert contents(tmp_path / "out") == contents(tmp_path / "fresh")
+
+
+def test_other_photographs_of_the_same_names_are_refused(tmp_path):
+    words = ("mvdiff", tmp_path / "out", "--scenes", 0, "--photos", tmp_path / "photos")
+    output.write_image(tmp_path / "photos/a.png", np.zeros((8, 8, 3), np.uint8))
+    run(*words)
+    output.write_image(tmp_path / "photos/a.png", np.ones((8, 8, 3), np.uint8))
+    with pytest.raises(SystemExit, match="photo_digest"):
+        run(*words)
+    stamp = json.loads((tmp_path / "out/synth.json").read_text())
+    del stamp["photo_digest"]  # as earlier versions wrote it
+    (tmp_path / "out/synth.json").write_text(json.dumps(stamp))
+    run(*words)
