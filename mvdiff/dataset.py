@@ -19,7 +19,7 @@ from PIL import Image
 from torch import Tensor
 from torch.utils.data import Subset
 
-from common import data
+from common import data, dist
 from common.files.packed import address_of
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset
@@ -33,6 +33,7 @@ from .draw import to_uint8
 from .formats import agreement
 from .formats.cache import Cache, open_cache
 from .formats.pictures import background_color
+from .formats.sources import check_cache
 from .formats.user_objects import BATCH_KEYS, UserObjects, Views
 from .inference.inputs import list_pictures, read_input
 from .inference.settings import PRED_TYPES
@@ -294,6 +295,10 @@ def open_data(
 
     cache = open_cache(cfg.data.cache, cfg, frozen) if cfg.data.cache else None
     names, val_names = split_objects(cfg, cache)
+    if cache:  # a root that is only the default says nothing about the cache, unless it is read
+        is_read = cfg.val.train_objects or (val_names and not cfg.val.root)
+        root = cfg.data.root if is_read or cfg.last_given("data.root") else None
+        dist.first(partial(check_cache, cache, root, names))
     dataset = open_objects(cfg, clip_size, cfg.data.root, names, cache)
     held_out = others = None
     if val_names:

@@ -13,6 +13,9 @@ from ..runtime import system
 
 _FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)]
 _FULL.append(" requested and ")  # numpy.save: "N requested and M written"
+# What Windows and network drives leave among people's files; and Macs, beside names with ._
+LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
+LEFTOVERS |= {"__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "System Volume Information"}
 
 
 class DiskFull(OSError):

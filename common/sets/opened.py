@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from .. import config, dist
+from ..files import copies
 from ..log import Logger
 from ..run import Run
 from ..state import begins_trained
@@ -168,6 +169,8 @@ class RunData:
             if extra:
                 log.text(f"{source} has the extra keys {', '.join(extra)}")
             log.early_lines += source.warnings  # only for log.txt: they have been printed
+        log.early_lines += copies.printed
+        copies.printed.clear()
         for it in self.validated:
             log.text(self._describe_scored(it))
         self._say = log.text

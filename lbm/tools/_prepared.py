@@ -7,18 +7,49 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files import storage
+from common.files import copies, storage
 from common.files.outputs import Item, Outputs
 from common.files.packed import packed_at
+from common.sets.image_ids import save_ids
 
-from ..readers import load_npy, read_npz
+from ..formats.prepared import ARRAYS, first_frame, first_images
+from ..readers import find_tracks, load_npy, read_npz
 
-ARRAYS = ("frames.npy", "frames.jpg.npz")  # lossless, and as JPEGs
+_ORIGINALS = r"([^/]+)/(\1\.npy|frames/[^./][^/]*)"
+_ANY_FORM = r"([^/]+)/(\1\.np[yz]|frames/[^./][^/]*|frames\.npy|frames\.jpg\.npz)"
 
 
 def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Outputs:
     inputs = (path for name in names for path in originals(root / name, _is_same(root, out)))
     return Outputs(out, "prepare", inputs, overwrite)
+
+
+def snapshot(root: Path, out: Path, quality: int) -> copies.Snapshot:
+    words = ["lbm", "prepare", "SOURCE", *["--quality", quality] * bool(quality)]
+    if _is_same(root, out):
+        return copies.snapshot(out, root, _ORIGINALS, words)
+    return copies.snapshot(out, root, _ANY_FORM, [*words, "--out", "COPY"])
+
+
+def record(
+    root: Path, out: Path, origin: copies.Snapshot, names: list[str], done: set[str]
+) -> None:
+    """Store what the copies were made from. done: the sequences that are now up to date."""
+    renewed = [name for name in names if name in done]
+    if _is_same(root, out):  # a copy whose frames were deleted keeps its ID
+        images = ((name, first_frame(root / name)) for name in renewed)
+        save_ids(out, ((name, image) for name, image in images if image))
+    else:
+        save_ids(out, zip(renewed, first_images(root, renewed), strict=True))
+    copies.save(out, origin, failed=set(names) - done, add=True)
+    # They are not removed, because they may be all that is left of a sequence
+    others = sorted(set(storage.list_folders(out)).difference(names))
+    others = [name for name in others if find_tracks(out / name)]
+    if others:
+        which = (
+            out / others[0] if len(others) == 1 else f"{out / others[0]} and {len(others) - 1} more"
+        )
+        print(f"WARNING: not in {root}, but still used for training unless deleted: {which}")
 
 
 def originals(folder: Path, in_place: bool) -> list[Path]:

@@ -31,7 +31,7 @@ from tqdm import tqdm
 
 from common import config, dist
 from common.draw import contact_sheet
-from common.files import index, storage
+from common.files import copies, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
@@ -122,18 +122,25 @@ def prepare(
     """
     colour = [cv2.IMWRITE_JPEG_SAMPLING_FACTOR, cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444]
     flags = [cv2.IMWRITE_JPEG_QUALITY, quality, *colour]
+    copies.skip(Path(out or root))
     names = list(list_sequences(root))
     root = Path(root)
     outputs = _prepared.open_outputs(root, Path(out or root), names, overwrite)
     items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
     outputs.check(items)
     in_place = outputs.folder.resolve() == root.resolve()
+    origin = _prepared.snapshot(root, outputs.folder, quality)
     bad = []
+    done = set()
 
     def write(item: Item) -> None:
-        if not item.files or outputs.progress(item) == "done":
-            return
-        with noting(bad), outputs.staging(item) as stage:
+        with noting(bad):
+            if item.files and outputs.progress(item) != "done":
+                renew(item)
+            done.add(item.name)
+
+    def renew(item: Item) -> None:
+        with outputs.staging(item) as stage:
             coords, hidden, known = load_tracks(root / item.name, original=in_place)
             frames = load_frames(root / item.name, coords.shape[1], original=in_place)
             for target in (stage / file for file in item.files):
@@ -148,6 +155,7 @@ def prepare(
 
     with ThreadPoolExecutor(workers) as pool:  # decoding and writing leave the interpreter's lock
         list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
+    _prepared.record(root, outputs.folder, origin, names, done)
     return bad
 
 

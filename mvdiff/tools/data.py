@@ -29,7 +29,7 @@ from PIL import Image
 from tqdm import tqdm
 
 from common import config, data, dist
-from common.files import index, storage
+from common.files import copies, index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
@@ -41,12 +41,15 @@ from common.runtime.bars import progress_bar
 from common.runtime.gpu import set_tf32
 from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
+from common.sets.image_ids import IDS_FILE, save_ids
+from common.sets.sample_files import id_of
 from common.sets.user_set import is_class
 
 from ..augment import compose
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
 from ..draw import draw_object
 from ..formats.cache import hash_content, open_cache, possible_colors
+from ..formats.sources import first_images, pattern_of
 from ..formats.user_objects import UserObjects
 from ..inference.inputs import clear_veil, has_alpha, list_pictures
 from ..inference.masks import FOLDERS, guess_mask, read_cut_out
@@ -210,11 +213,11 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     """Write objects as arrays, uint8 (2, V, R, R, 4), resized. Returns a line for each bad one."""
     source = dataset.source
     out = Path(out)
-    files = [RECORD, *(f"{name}.npy" for name in dataset.names)]
+    files = [RECORD, IDS_FILE, *(f"{name}.npy" for name in dataset.names)]
 
     def unrecorded() -> list[str]:
         """An earlier prepared set, if it has no object of other renderings."""
-        found = [RECORD, *(path.name for path in out.glob("*.npy"))]
+        found = [RECORD, IDS_FILE, *(path.name for path in out.glob("*.npy"))]
         return found if (out / RECORD).exists() and set(found) <= set(files) else []
 
     # In a folder with RECORD, training reads all .npy files and no renderings
@@ -223,6 +226,9 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     outputs = Outputs(out, "prepare", Path(source.root).glob("*"), overwrite)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
     outputs.check([item])
+    words = ["mvdiff", "prepare", "SOURCE", "--out", "COPY", "--resolution", dataset.resolution]
+    words += ["--num_views", dataset.num_views, *["--crop", "center"] * bool(dataset.crop)]
+    origin = copies.snapshot(out, source.root, pattern_of(source.root), words)
     bad = []
     with outputs.converting(item, bad) as folder:
         write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
@@ -230,6 +236,9 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
             with noting(bad):
                 pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
                 write_arrays(folder / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
+        names = [name for name in dataset.names if (folder / f"{name}.npy").exists()]
+        save_ids(folder, zip(names, first_images(source, names), strict=True))
+    copies.save(out, origin)
     return bad
 
 
@@ -252,13 +261,25 @@ def write_cache(root: str, options: list[str]) -> list[str]:
         keys = ", ".join(source.items.further)
         print(f"WARNING: a cache holds no extra keys, so training from it lacks {keys}")
     cache = open_cache(root, cfg, frozen)
-    dist.first(lambda: cache.start(dataset.names))
+    words = ["mvdiff", "cache", "PARENT", *options, "--data", "SOURCE"]
+    origin = {}
+
+    def start() -> None:
+        origin.update(
+            copies.snapshot(cache.folder, cfg.data.root, pattern_of(cfg.data.root), words)
+        )
+        cache.start(dataset.names)
+
+    dist.first(start)
     frozen.to(device).cast(dist.autocast_dtype(cfg.amp, device))
     counts = {"written": 0, "kept": 0}
     bad = []
+    is_quiet = not dist.is_main()
     mine = range(dist.rank(), len(dataset), dist.world_size())
-    for item in progress_bar(mine, "cache", unit="object", disable=not dist.is_main()):
-        name = dataset.names[item]
+    names = [dataset.names[item] for item in mine]
+    images = zip(names, first_images(source, names), strict=True)
+    ids = {}
+    for name, image in progress_bar(images, "cache", len(names), unit="object", disable=is_quiet):
         watch.at(counts["written"], "cache")
         with noting(bad):
             files = source.digest(name) if is_users else hash_content(source.files(name))
@@ -275,8 +296,12 @@ def write_cache(root: str, options: list[str]) -> list[str]:
                 arrays = {key: value[0].cpu().numpy() for key, value in encoded.items()}
                 write_arrays(path, np.savez, files=np.array([files]), **arrays)
                 counts["written"] += 1
+            ids[name] = image and id_of(image)
     counts = dist.all_sum(counts)
+    ids = {name: it for part in dist.gather(ids) for name, it in part.items()}
     if dist.is_main():
+        save_ids(cache.folder, ids.items())
+        copies.save(cache.folder, origin, failed=set(dataset.names).difference(ids))
         entries = f"{counts['written']:.0f} entries written, {counts['kept']:.0f} kept"
         replay = " --data.replay 0" if cfg.data.replay else ""  # which needs images
         print(f"{entries} in {cache.folder}; train with --data.cache {system.quote(root)}{replay}")

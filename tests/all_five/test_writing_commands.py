@@ -231,7 +231,7 @@ def recorded(folder: Path) -> set[str]:
 
 # Lists that a command adds to, and files with a fixed content or a name that nobody else uses
 SHARED = re.compile(
-    r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points"
+    r"\.(index|train|val)\.txt|tapvid_davis\.pkl|scene\.json|tb/.*\.points|\.image_ids\.json"
     r"|scheduler/scheduler_config\.json"  # make_tiny.py writes it only if it is missing
 )
 

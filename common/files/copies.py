@@ -1,0 +1,248 @@
+"""What a derived copy of a data set was made from, and whether that has changed since.
+
+A command takes a `snapshot` of its source before it reads it, and `save`s that with the copy.
+`storage.open_root` calls `check`, which warns of an outdated copy and prints the command that
+renews it. A copy without a record, or without its source, is used as it is.
+"""
+
+import hashlib
+import itertools
+import json
+import os
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from .. import dist
+from ..runtime import system, watch
+from ..runtime.shell import command
+from .disk import LEFTOVERS, blame, write_whole
+from .fingerprints import MAX_FILES, fingerprints
+from .lines import home
+from .outputs import RECORDS
+from .packed import RECORD, address_of, packed_at
+
+_FILE = f"{RECORDS}/copy/sources.json"  # {"sources": snapshots}; a pack has these in shards.json
+_PROJECT = Path(__file__).resolve().parents[2]
+
+Snapshot = dict[str, Any]
+
+checked: set[str] = set()  # the copies that this process does not check (again)
+printed: list[str] = []  # the lines that a run has yet to add to its log.txt
+
+
+def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[object]) -> Snapshot:
+    """The present state of a source. Its "files" are None if there are more than MAX_FILES.
+
+    pattern: a regular expression for the paths in the source that the copy depends on.
+    words: the command that renews the copy, as in ["lbm", "prepare", "SOURCE", "--out", "COPY"].
+    PARENT stands for the folder above the copy, and NEW for an unused one beside it.
+    """
+    paths = [os.path.realpath(source)]
+    with suppress(ValueError):  # on another drive
+        paths.insert(0, os.path.relpath(paths[0], copy.resolve()))
+    new = {"paths": [system.with_slashes(path) for path in paths], "pattern": pattern}
+    new |= {"command": [str(word) for word in words], "cwd": os.getcwd(), "files": None}
+    earlier = {}
+    with suppress(OSError, ValueError):  # `check` reports a damaged record
+        for old in _load(copy):
+            earlier |= (old["files"] or {}) if _has_same_source(old, new) else {}
+    try:
+        stamps = _stamps(Path(source), pattern)
+        new["files"] = None if stamps is None else fingerprints(Path(source), stamps, earlier)
+    except OSError as error:
+        tell(f"WARNING: {copy} will not be checked against {source}: {error}")
+        new["files"] = {}
+    return new
+
+
+def save(copy: Path, new: Snapshot, failed: Collection[str] = (), add: bool = False) -> None:
+    """Record what a finished copy was made from.
+
+    failed: the samples that were not renewed, and so remain outdated.
+    add: the copy also keeps the samples of other sources.
+    """
+    failed = set(failed)
+    others = []
+    with suppress(OSError, ValueError):
+        for old in _load(copy):
+            files = old["files"] or {}
+            if _has_same_source(old, new) and new["files"]:
+                for name in files:
+                    if failed.intersection(name.removesuffix(".npy").split("/")):
+                        new["files"][name] = files[name]
+            elif add and files and files.keys().isdisjoint(new["files"] or ()):
+                others.append(old)
+    try:
+        write_whole(copy / _FILE, [json.dumps({"sources": [*others, new]}).encode()])
+    except OSError as error:
+        tell(f"WARNING: {copy}: cannot record its source: {error}")
+
+
+def check(path: Path, source: Path | None = None) -> None:
+    """Warn if a data set is an outdated copy, or a copy of one. Only the main rank looks, once, and
+    nothing is written to the data. source: where the user says that the source is now.
+    """
+    key = os.path.abspath(path)
+    if key in checked or not dist.is_main():
+        return
+    checked.add(key)
+    packed, inner = packed_at(path)
+    if packed and packed.is_remote:
+        return
+    copy = Path(packed.address) if packed else path
+    try:
+        for old in _load(copy):
+            with watch.unlimited():
+                found = _compare(copy, old, None if packed else source)
+            if found:
+                check(found / inner, source if packed else None)
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        tell(f"WARNING: cannot check whether {address_of(copy)} is up to date: {error}")
+
+
+def skip(copy: Path) -> None:
+    """Do not check a copy that this process is about to renew."""
+    checked.add(os.path.abspath(copy))
+
+
+def sources_of(copy: Path) -> list[Path]:
+    """The places where the sources of a copy may be; none if it has no readable record."""
+    with suppress(OSError, ValueError):
+        return [place for old in _load(copy) for place in _places(copy, old)]
+    return []
+
+
+def _places(copy: Path, old: Snapshot) -> list[Path]:
+    """Where a source is if it has moved with the copy, and where it was."""
+    return [Path(os.path.normpath(copy.resolve() / path)) for path in old["paths"]]
+
+
+def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
+    """Warn if a source differs from its snapshot. Returns the source, if it is there."""
+    recorded = old["files"]
+    places = _places(copy, old)
+    source = next(filter(os.path.isdir, places), None)
+    for place in filter(None, [given, *places]):
+        if os.path.isdir(place) and any(os.path.exists(place / name) for name in recorded or ()):
+            source = place
+            break
+    if source is None or recorded == {}:
+        return None
+    stamps = _stamps(source, old["pattern"]) if recorded else None
+    if stamps is None:
+        tell(f"not checking {copy} against {source}, which has more than {MAX_FILES:,} files")
+        return source
+    if not stamps:  # the originals were deleted, or their disk is not mounted
+        return None
+    added = stamps.keys() - recorded.keys()
+    removed = recorded.keys() - stamps.keys()
+    if source.samefile(copy):  # new samples are read from their originals; old ones need none
+        samples = {name.partition("/")[0] for name in recorded}
+        added = {name for name in added if name.partition("/")[0] in samples}
+        removed = set()
+    kinds = {"changed": _changed(source, stamps, recorded), "added": added, "removed": removed}
+    changes = [_describe(names, kind) for kind, names in kinds.items() if names]
+    if changes:
+        use = "Create a new copy, and use that" if "NEW" in old["command"] else "Update it"
+        fault = f"{copy} is an outdated copy of {source}: {', '.join(changes)}"
+        tell(f"WARNING: {fault}. {use}: {_renewal(copy, source, old)}")
+    return source
+
+
+def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -> list[str]:
+    """The files with other content. Those that only have another time, as after copying, are read
+    once: their checksums are kept in the user's cache folder.
+    """
+    differing = [name for name in stamps if recorded.get(name, stamps[name])[:2] != stamps[name]]
+    touched = [name for name in differing if recorded[name][0] == stamps[name][0]]
+    if not touched:
+        return differing
+    key = hashlib.sha256(os.fsencode(source.resolve())).hexdigest()[:16]
+    path = home() / "checksums" / f"{key}.json"
+    known = {}
+    with suppress(OSError, ValueError):
+        known = json.loads(path.read_bytes())
+    now = fingerprints(source, touched, known)
+    if known | now != known:
+        try:
+            write_whole(path, [json.dumps(known | now).encode()])
+        except OSError as error:
+            tell(f"WARNING: cannot cache the checksums of {source}: {error}")
+    return [name for name in differing if name not in now or now[name][2] != recorded[name][2]]
+
+
+def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
+    """{path: [size, time]} of the matching files; None above MAX_FILES. Of a pack: its record."""
+    if (source / RECORD).is_file():
+        pattern = re.escape(RECORD)
+    is_wanted = re.compile(pattern).fullmatch
+    stamps = {}
+    linked = {os.path.realpath(source)}  # links may lead in a circle
+    waiting = [""] if source.is_dir() else []
+    while waiting:
+        below = waiting.pop()
+        with os.scandir(os.path.join(source, below)) as found:
+            entries = {entry.name: entry for entry in found}
+        if below and RECORD in entries:  # a pack that was written into its source
+            continue
+        for name, entry in sorted(entries.items()):
+            if name in LEFTOVERS or name.startswith("._"):
+                continue
+            if entry.is_file() and is_wanted(below + name):
+                status = entry.stat()
+                stamps[below + name] = [status.st_size, status.st_mtime_ns]
+                if len(stamps) > MAX_FILES:
+                    return None
+            elif entry.is_dir() and not name.startswith("."):
+                real = os.path.realpath(entry) if entry.is_symlink() else entry.path
+                if real not in linked:
+                    linked.add(real)
+                    waiting.append(f"{below}{name}/")
+    return stamps
+
+
+def _renewal(copy: Path, source: Path, old: Snapshot) -> str:
+    """The recorded command, with paths that are valid in the present working directory."""
+    folder, action, *words = old["command"]
+    tools = sorted(_PROJECT.glob("*/tools/data.py"), key=lambda tool: tool.parts[-3] != folder)
+    tool = tools[0].relative_to(_PROJECT) if Path.cwd().resolve() == _PROJECT else tools[0]
+    beside = (Path(f"{copy.resolve()}_{number}") for number in itertools.count(2))
+    places = {"SOURCE": source, "COPY": copy, "PARENT": copy.parent}
+    places["NEW"] = next(path for path in beside if not path.exists())
+
+    def current(word: str) -> object:
+        key, equals, value = word.rpartition("=")
+        there = os.path.join(old.get("cwd", ""), value)
+        is_elsewhere = value and os.path.exists(there) and not os.path.exists(value)
+        return places.get(word, key + equals + there if is_elsewhere else word)
+
+    return command("python", tool, action, *map(current, words))
+
+
+def _describe(names: Collection[str], kind: str) -> str:
+    if len(names) == 1:
+        return f"{min(names)} {kind}"
+    return f"{len(names):,} files {kind} (such as {min(names)})"
+
+
+def _has_same_source(one: Snapshot, other: Snapshot) -> bool:
+    return not set(one["paths"]).isdisjoint(other["paths"])
+
+
+def _load(copy: Path) -> list[Snapshot]:
+    is_pack = os.path.isfile(copy / RECORD)
+    path = copy / (RECORD if is_pack else _FILE)
+    if not os.path.exists(path):
+        return []
+    with blame(path, "damaged"):
+        return json.loads(path.read_bytes()).get("sources", [])
+
+
+def tell(line: str) -> None:
+    """Print a line once, and keep it for log.txt."""
+    if line not in printed:
+        printed.append(line)
+        print(line, flush=True)

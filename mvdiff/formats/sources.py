@@ -1,0 +1,85 @@
+"""Which images an object comes from, whether it is rendered, prepared or cached."""
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from common.files import copies, storage
+from common.files.packed import address_of, packed_at
+from common.sets.image_ids import load_ids
+from common.sets.sample_files import Image, ImageId, id_of
+from common.sets.user_set import is_class
+
+from ..readers import RECORD, Renderings, find_objects
+from .cache import REMEDY, Cache
+
+_PROBES = 8  # objects that are looked up by name, before a whole folder is searched
+
+
+def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]:
+    """For each object of a `Renderings` or a `Cache`, its front view in colour: the file, or the
+    stored ID of the original. None for a user's class, and for the copies of earlier versions.
+    """
+    if isinstance(source, Cache):
+        return map(load_ids(source.folder).get, names)
+    if not isinstance(source, Renderings):
+        return (None for _ in names)
+    if source.is_prepared:
+        return map(load_ids(source.root).get, names)
+    return (source.path(name, "rgb", "front") for name in names)
+
+
+def pattern_of(root: str | Path) -> str:
+    """The files of a folder that its objects are read from, as a regular expression."""
+    if storage.is_file(Path(root, RECORD)):
+        return r"[^/]+\.npy"
+    return r"(.+/)?(rgb|normals|mask)_000_[^/]+"
+
+
+def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
+    """ValueError if the cached objects are provably not those of `root`; a warning if they are
+    outdated. A root that is not on this machine proves nothing.
+    """
+    if root and is_class(root):
+        sources = copies.sources_of(cache.folder)
+        if sources and Path(os.path.realpath(root)) not in sources:
+            copies.tell(f"WARNING: {cache.root} was made from {sources[-1]}, not {root}: {REMEDY}")
+    elif root and ("://" not in address_of(root) or packed_at(root)[0]):
+        _check_objects(cache, storage.open_root(root), names)
+    copies.check(cache.folder, Path(root) if root else None)
+
+
+def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
+    if not storage.is_dir(root):
+        return
+    cached = set(first_images(cache, names))
+    probes = list(islice(names, _PROBES))
+    if not cached.isdisjoint(filter(None, _ids_in(root, probes))):
+        return
+    if None in cached and any(_ids_in(root, probes)):  # of an earlier version: only names are known
+        return
+    present = []
+    with suppress(OSError):
+        present, _ = find_objects(root)
+    found = set()
+    for image_id in _ids_in(root, present):
+        if image_id and image_id in cached:
+            return
+        found.add(image_id)
+    fault = f"the cache {cache.root} was made from other objects than those in {root}"
+    if any(found) and None not in cached:
+        raise ValueError(f"{fault}: pass its source as --data, or {REMEDY}")
+    if found and set(present).isdisjoint(names):
+        copies.tell(f"WARNING: {fault}, judging by their names: {REMEDY}")
+
+
+def _ids_in(root: Path, names: Sequence[str]) -> Iterator[ImageId | None]:
+    """The IDs of some objects of a folder, as far as it can be read."""
+    if storage.is_file(root / RECORD):
+        yield from map(load_ids(root).get, names)
+    elif names:
+        with suppress(OSError):
+            for image in first_images(Renderings(root, names, ("front",), 0), names):
+                yield id_of(image) if image else None
