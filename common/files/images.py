@@ -5,7 +5,7 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 import cv2
@@ -278,14 +278,14 @@ def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:
         raise FileNotFoundError(f"{folder}: no such folder")
 
 
-@lru_cache(maxsize=256)
+@cache
 def bits_of_series(folder: Path, pattern: str) -> int:
     """The most that `bits_of` says of the 16-bit samples of a series."""
     samples = samples_of(folder, pattern)
     return max((bits_of(image) for image in samples if image.dtype == np.uint16), default=8)
 
 
-@lru_cache(maxsize=256)
+@cache
 def ranges_of_series(folder: Path, pattern: str) -> list[tuple[float, float]]:
     """The least and the largest value of each sample of a series, without dead and hot pixels."""
     ranges = []

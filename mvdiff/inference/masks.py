@@ -1,11 +1,14 @@
 """Where the object is in a photograph: by its alpha, by a mask file, or against the background."""
 
+import re
+from collections.abc import Callable
 from pathlib import Path
 
 import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.depth import fit_depth
 from common.files.disk import tell_once
 from common.files.frames import list_frames
@@ -33,17 +36,35 @@ def find_mask(image: Path) -> Path | None:
     """The mask of an image: 00_mask.png, 00.jpg.png or a black-and-white 00.png beside 00.jpg, or
     the file of its name or number in masks/.
     """
-    files = list_frames(image.parent)
-    for file in files:
-        if file.name != image.name and name_of(file) == name_of(image):
+    for file in _images_in(image.parent, name_of).get(name_of(image), []):
+        if file.name != image.name:
             words = MAP_NAME.findall(file.stem.lower())
             if set(words) & set(WORDS) or (not words and is_mask(read_rgba(file))):
                 return file
     for place in (image.parent, image.absolute().parent.parent):
-        for name in storage.list_folders(place):
-            if name.lower() in FOLDERS and (place / name).absolute() != image.absolute().parent:
-                return pair_with([image], list_frames(place / name), limit=0)[0]
+        for folder in _mask_folders(place):
+            if folder.absolute() != image.absolute().parent:
+                named = _images_in(folder, name_of).get(name_of(image), [])
+                numbered = _images_in(folder, _numbers_of).get(_numbers_of(image), [])
+                return pair_with([image], named or numbered, limit=0)[0]
     return None
+
+
+@until_changed
+def _images_in(folder: Path, key: Callable[[Path], str]) -> dict[str, list[Path]]:
+    images: dict[str, list[Path]] = {}
+    for file in list_frames(folder):
+        images.setdefault(key(file), []).append(file)
+    return images
+
+
+@until_changed
+def _mask_folders(place: Path) -> list[Path]:
+    return [place / name for name in storage.list_folders(place) if name.lower() in FOLDERS]
+
+
+def _numbers_of(file: Path) -> str:
+    return " ".join(re.findall(r"\d+", file.stem))
 
 
 def is_mask(pixels: np.ndarray) -> bool:

@@ -8,6 +8,7 @@ import cv2
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.images import read_image
@@ -52,8 +53,13 @@ class ETH3D(ListedFrames):
 
 def views_of(folder: Path) -> list[Registered]:
     """The images of a scene, by name."""
-    with blame(folder / MODEL / "images.txt", "not a COLMAP model, or cut short"):
-        return sorted(read_images(folder / MODEL), key=lambda view: view.name)
+    return _views_in(folder / MODEL / "images.txt")
+
+
+@until_changed
+def _views_in(path: Path) -> list[Registered]:
+    with blame(path, "not a COLMAP model, or cut short"):
+        return sorted(read_images(path.parent), key=lambda view: view.name)
 
 
 def undistort(

@@ -1,6 +1,7 @@
 """What the readers of the benchmarks' data sets share: each frame is a list of files."""
 
 import os
+from bisect import bisect_left
 from pathlib import Path
 
 import numpy as np
@@ -76,7 +77,9 @@ class ListedFrames(sampling.Reader):
         return [[f"{self.root}/{name}" for name in names] for _, names in self.usable(item)]
 
     def files(self, item: int, number: int) -> list[Path]:
-        return [self.root / name for name in dict(self.usable(item))[number]]
+        usable = self.usable(item)
+        place = bisect_left(usable, number, key=lambda frame: frame[0])
+        return [self.root / name for name in dict(usable[place : place + 1])[number]]
 
 
 def vga_camera(focal: float, width: int) -> np.ndarray:

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.depth import read_depth
 from common.files.disk import blame
 from common.files.frames import list_frames
@@ -33,10 +34,15 @@ class NRGBD(ListedFrames):
 
     def frame(self, item: int, number: int) -> Frame:
         image, depth, poses = self.files(item, number)
-        words = storage.read_text(poses).split()
+        words = _words_in(poses)
         with blame(poses, f"no pose for frame {number}"):
             matrix = np.array(words[16 * number : 16 * (number + 1)], float).reshape(4, 4)
         stored = read_depth(depth)
         intrinsics = vga_camera(FOCAL, stored.shape[1])
         pose = to_opencv(matrix, "camera_to_world", "opengl")
         return Frame(read_image(image, oriented=False), stored, intrinsics, pose)
+
+
+@until_changed
+def _words_in(path: Path) -> list[str]:
+    return storage.read_text(path).split()

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame
 from common.files.frames import list_frames
@@ -54,6 +55,7 @@ class RealEstate10K(ListedFrames):
         return without_depth(image, intrinsics, np.linalg.inv(world_to_camera))
 
 
+@until_changed
 def camera_lines(path: Path) -> list[str]:
     """A line for each frame; the first of the file is the address of the video."""
     return storage.read_text(path).strip().splitlines()[1:]

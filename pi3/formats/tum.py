@@ -70,12 +70,14 @@ def list_images(folder: Path) -> list[Path]:
 
 def associate(first: np.ndarray, second: np.ndarray) -> dict[int, int]:
     """{index in first: index in second} of times within LIMIT: one to one, the closest first."""
-    gaps = np.abs(first[:, None] - second)
-    candidates = sorted((gaps[i, j], i, j) for i, j in np.argwhere(gaps < LIMIT).tolist())
+    order = np.argsort(second)
+    windows = np.searchsorted(second[order], first[:, None] + [-2 * LIMIT, 2 * LIMIT])
+    near = [(i, j) for i, (low, high) in enumerate(windows) for j in order[low:high].tolist()]
+    candidates = sorted((abs(first[i] - second[j]), i, j) for i, j in near)
     pairs = {}
     taken = set()
-    for _, i, j in candidates:
-        if i not in pairs and j not in taken:
+    for gap, i, j in candidates:
+        if gap < LIMIT and i not in pairs and j not in taken:
             pairs[i] = j
             taken.add(j)
     return pairs
