@@ -5,7 +5,7 @@ RealSense, one begins with a title, or where a key comes again.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -40,16 +40,46 @@ class Section(NamedTuple):
 
 
 def sections_in(text: str) -> list[Section]:
-    """The sections of a file, in its order."""
-    with suppress(yaml.YAMLError, RecursionError):
-        text_of_yaml = text.replace("%YAML:1.0", "").replace("\t", " ")  # OpenCV's header is none
-        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-        sections = []
-        for node in yaml.compose_all(text_of_yaml, loader):  # which constructs no objects
-            sections += sections_below(node, "", set())
+    """The sections of a file, in its order. ValueError for XML, whose tags hide numbers."""
+    if re.match(r"\s*<", text) and re.search(r"[\d.]</", text):
+        raise ValueError("XML is not supported: save it as YAML or JSON, as cv2.FileStorage can")
+    with suppress(RecursionError):
+        sections = [it for node in _documents(text) for it in sections_below(node, "", set())]
         if any(section.fields for section in sections):
             return sections
     return sections_of(fields_of(text))
+
+
+def entries_in(text: str) -> list[tuple[str | None, str]]:
+    """(place, "key: value") of each scalar of YAML or JSON, or (None, line) of any other text. A
+    place is how the names of the sections at and below it start; None if a file does not tell.
+    """
+    entries = [it for node in _documents(text) for it in _entries_below(node, "", set())]
+    lines = (re.sub(r"(#|//).*|[\"']", "", line) for line in text.splitlines())
+    return entries or [(None, " ".join(line.split())) for line in lines]
+
+
+def _documents(text: str) -> list[yaml.Node]:
+    """The nodes of YAML or JSON, for which no objects are constructed; none of other text."""
+    text = text.replace("%YAML:1.0", "").replace("\t", " ")  # OpenCV's header is none
+    with suppress(yaml.YAMLError, RecursionError):
+        return list(yaml.compose_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+    return []
+
+
+def _entries_below(node: yaml.Node, place: str, seen: set[int]) -> Iterator[tuple[str | None, str]]:
+    if id(node) in seen or isinstance(node, yaml.ScalarNode):
+        return
+    seen.add(id(node))
+    is_list = isinstance(node, yaml.SequenceNode)
+    items = list(enumerate(node.value)) if is_list else [(k.value, v) for k, v in node.value]
+    repeats_keys = len({str(key) for key, _ in items}) < len(
+        items
+    )  # as a flat list of cameras does
+    for key, value in items:
+        if isinstance(value, yaml.ScalarNode):
+            yield None if repeats_keys else place, f"{key}: {value.value}"
+        yield from _entries_below(value, f"{place}{key} ", seen)
 
 
 def sections_of(fields: Iterable[tuple[str, list[float]]]) -> list[Section]:

@@ -56,18 +56,21 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
     matrix. Of several, the one of this name, or the one that fits this image: see `choose`.
     """
     text = storage.read_text(path)
-    sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
-    cameras = cameras_in(sections)
     with blame(path):
-        check_lens(text, sections, cameras)
+        sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
+        cameras = cameras_in(sections)
+        warning = check_lens(text, sections, cameras)
     if not cameras:
         cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
     with blame(path):
-        if len(cameras) == 1:
-            return camera_of(cameras[0], path)
-        chosen = choose(cameras, image, name)
-        check_lens(text, sections, cameras, chosen)
+        chosen = cameras[0]
+        if len(cameras) > 1:
+            chosen = choose(cameras, image, name)
+            warning = check_lens(text, sections, cameras, chosen)
         camera = camera_of(chosen, path)
+    if warning:  # once for the files of all frames
+        files = Path(path).with_name(re.sub(r"\d+", "*", Path(path).name))
+        tell_once(f"WARNING: {files}: {warning}")
     if len({matrix_key(other) for other in cameras}) > 1:
         tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")
     return camera
@@ -213,6 +216,9 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     # Nine may also be fx, fy, cx, cy and five coefficients, as TUM lists them
     elif len(numbers) in (4, 8) or (len(numbers) == 9 and numbers[3] != 0):
         K = pinhole(*numbers[:4])
+        if (abs(numbers[6:8]) >= 10).any():  # p1 and p2 of a real lens are far below 1
+            fault = f"{numbers[4:].tolist()} after fx fy cx cy are not distortion coefficients"
+            raise ValueError(f"{fault}: keep only fx fy cx cy, and k1 k2 p1 p2 k3 if there are any")
         distortion = numbers[4:] if numbers[4:].any() else distortion
     elif len(numbers) in COUNTS:
         has_centre = lambda K: K[:2, 2].any() and not K[2, :2].any()
@@ -222,6 +228,10 @@ def camera_of(section: Section, path: str | Path) -> Camera:
     K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # negative where y points up: the same camera
     if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
         raise ValueError(f"no camera matrix in pixels: {K.tolist()}")
+    if abs(K[1, 0]) > 1e-3 * K[1, 1] or (abs(K[2, :2]) > 1e-3).any():
+        raise ValueError(
+            f"{K.tolist()} is not upper triangular: write K as fx 0 cx, 0 fy cy, 0 0 1"
+        )
     if not K[:2, 2].any():
         usual = "the centre of the image is the usual value, (width - 1) / 2 and (height - 1) / 2"
         raise ValueError(f"cx and cy are 0, the principal point was never set: {usual}")

@@ -46,17 +46,23 @@ def read_camera(
     unusual. camera: the name of the left one, where a file has several for such images.
     """
     path = Path(path).expanduser()
-    text = storage.read_text(path)
-    with storage.blame(path):
-        _check_lenses(text)
+    original = text = storage.read_text(path)
+    entry = ""
     with storage.blame(path, f"not a calibration; {FORMS}"):
         if text.lstrip()[:1] == "{":
             content = json.loads(text, object_hook=without_words)
+            entry = name if name in content else ""
             text = json.dumps(content.get(name, content), indent=0)
         sections = sections_in(text)
+    with storage.blame(path):
+        _check_lenses(original, entry, sections)
+    with storage.blame(path, f"not a calibration; {FORMS}"):
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
         cameras = choose(sections, made_for or size, camera)
+    with storage.blame(path):
+        unusual = [_check_lenses(original, entry, sections, cameras[0])]
+    with storage.blame(path, f"not a calibration; {FORMS}"):
         K, doffs = camera_of(cameras[0])
         focal_lengths = {round(camera_of(each)[0][0, 0], 2) for each in cameras}
         metres = baseline or next(filter(None, map(baseline_of, [cameras[0], *sections])), 0.0)
@@ -75,7 +81,6 @@ def read_camera(
     if not min(K[0, 0], K[1, 1], metres) > 0:
         raise ValueError(f"{path}: fx, fy and the baseline must be positive")
 
-    unusual = []
     if not K[:2, 2].any():
         K[:2, 2] = np.nan
         unusual.append("cx and cy are 0, never set: the middle of the images is taken")
@@ -126,16 +131,28 @@ def choose(
 
 
 def has_camera(section: Section) -> bool:
-    keys = section.fields.keys()
-    return not keys.isdisjoint({"fx", "p", "cam0", "k"}) or any(keys >= {*pair} for pair in PAIRS)
+    keys = _matrices_in(section)
+    return "fx" in section.fields or bool(keys & {"p", "cam0", "k"} or _pairs_in(section))
 
 
-def _check_lenses(text: str) -> None:
-    """See `check_lens`. A matrix P is of rectified images, whatever the lens."""
-    sections = sections_in(text)
-    if not any(map(_has_projection, sections)):
-        cameras = [section for section in sections if has_camera(section)]
-        check_lens(text, sections, numbered(cameras))
+def _matrices_in(section: Section) -> set[str]:
+    """The keys with enough numbers for a camera: p1, p2, k and p also name distortion terms."""
+    return {key for key, numbers in section.fields.items() if len(numbers) >= 4}
+
+
+def _pairs_in(section: Section) -> list[tuple[str, str]]:
+    return [pair for pair in PAIRS if _matrices_in(section) >= {*pair}]
+
+
+def _check_lenses(
+    text: str, entry: str, sections: list[Section], used: Section | None = None
+) -> str:
+    """See `check_lens`. entry: the key of a JSON file that the sections are under, or ""."""
+    if any(map(_has_projection, sections)):  # P is of rectified images, whatever the lens
+        return ""
+    in_file = lambda camera: camera._replace(name=f"{entry} {camera.name}".strip())
+    cameras = [in_file(camera) for camera in numbered(list(filter(has_camera, sections)))]
+    return check_lens(text, sections, cameras, used and in_file(used))
 
 
 def _has_projection(section: Section) -> bool:
@@ -168,7 +185,7 @@ def camera_of(section: Section) -> tuple[np.ndarray, float]:
     """K (3, 3) of a section, NaN where it does not have cx or cy; and doffs."""
     fields = section.fields
     doffs = 0.0
-    pairs = [pair for pair in PAIRS if fields.keys() >= {*pair}]
+    pairs = _pairs_in(section)
     if pairs:
         K, right = (from_k(fields[key]) for key in pairs[0])
         doffs = right[0, 2] - K[0, 2]
@@ -176,7 +193,8 @@ def camera_of(section: Section) -> tuple[np.ndarray, float]:
         fields = {"fy": fields["fx"], "cx": [np.nan], "cy": [np.nan]} | fields
         K = pinhole(*(fields[key][0] for key in ("fx", "fy", "cx", "cy")))
     else:  # ROS: P is 0 before a calibration, and K is of the images before they were rectified
-        known = [fields[key] for key in ("p", "cam0", "k") if any(fields.get(key, []))]
+        keys = [key for key in ("p", "cam0", "k") if key in _matrices_in(section)]
+        known = [fields[key] for key in keys if any(fields[key])]
         K = from_k(known[0] if known else [])
     return K, fields.get("doffs", [doffs])[0]
 

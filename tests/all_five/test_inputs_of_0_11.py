@@ -73,8 +73,6 @@ def test_the_lens_of_the_camera_itself_is_refused(key, model, tmp_path):
     [
         {"name": "rig", "lens": "fisheye", "left": CAMERA, "right": CAMERA},
         {"camera": {"lens": "fisheye"}, "left": CAMERA, "right": CAMERA},
-        {"intrinsics": CAMERA, "meta": {"projection": "fisheye"}},
-        CAMERA | {"optics": {"lens": "fisheye"}},
         CAMERA | {"camera_type": "panoramic camera"},
     ],
 )

@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 
+import cv2
 import invariances
 import numpy as np
 import pytest
@@ -66,8 +67,18 @@ FISHEYES = [
     ("fisheye", "model fisheye\n200 200 320 240\n"),
     ("Kannala Brandt4", f"K: {K}\nDistortion: Kannala Brandt4\nCoeffs: -0.007 0.04 0 0 0\n"),
     ("fisheye_model", f"fisheye_model: 1\ncamera_matrix: {K}\n"),
-    ("unified, with xi", json.dumps(PINHOLE | {"xi": 1.7})),
-    ("unified, with alpha", json.dumps(PINHOLE | {"alpha": 0.6, "beta": 1.04})),
+    ("EquiDistant", "EquiDistant 190.9 190.9 254.9 256.8 0.0034 0.0007 -0.002 0.0002\n"),
+    ("FOV", "FOV 349.1 436.5 315.2 239.7 0.933\n640 480\ncrop\n640 480\n"),
+    ("KannalaBrandt", "KannalaBrandt 380 380 510 514 0.01 0.02 0 0\n1024 1024\ncrop\n640 480\n"),
+]
+MENTIONS = [
+    ("xi", PINHOLE | {"xi": 1.7}),
+    ("spherical", {"camera": PINHOLE, "lidar": {"projection": "spherical"}}),
+    ("spherical", PINHOLE | {"lens_type": "spherical"}),
+    ("division", PINHOLE | {"distortion_model": "division", "kappa": 0}),
+    ("fisheye", {"intrinsics": PINHOLE, "meta": {"projection": "fisheye"}}),
+    ("fisheye", PINHOLE | {"optics": {"lens": "fisheye"}}),
+    ("kb4", PINHOLE | {"tracker_model": "kb4"}),
 ]
 PINHOLES = [
     basalt("pinhole"),
@@ -97,12 +108,82 @@ def test_pinhole_cameras_are_not_taken_for_them(text, tmp_path):
     assert read_camera(tmp_path / "camera.txt").K.ravel().tolist() == K
 
 
+@pytest.mark.parametrize(("word", "content"), MENTIONS)
+def test_a_mere_mention_of_a_fisheye_is_a_warning(word, content, tmp_path, capsys):
+    path = tmp_path / "camera.json"
+    path.write_text(json.dumps(content))
+    assert read_camera(path).K.ravel().tolist() == K
+    assert calibration.read_camera(path, baseline=0.1)["fx"] == 200
+    assert capsys.readouterr().out.count(f"WARNING: {path}: it mentions '{word}'") == 2
+
+
+@pytest.mark.parametrize(
+    "more",
+    [{"alpha": 0.12, "beta": -0.03, "gamma": 1.57}, {"is_fisheye": False, "xi": 0.0, "fov": 90}],
+)
+def test_angles_and_unset_flags_are_no_mention(more, tmp_path, capsys):
+    (tmp_path / "camera.json").write_text(json.dumps(PINHOLE | more))
+    assert read_camera(tmp_path / "camera.json").K.ravel().tolist() == K
+    assert not capsys.readouterr().out
+
+
+def test_the_cameras_of_many_frames_give_one_warning(tmp_path, capsys):
+    for frame in range(3):
+        (tmp_path / f"{frame}.json").write_text(json.dumps(PINHOLE | {"note": "not a fisheye"}))
+        read_camera(tmp_path / f"{frame}.json")
+    assert capsys.readouterr().out.count("WARNING") == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("Pinhole 349 436 315 239 0\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
+        ("349 436 315 239 0.93\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
+        ("RadTan 458 457 367 248 -0.28 0.07 0 0\n752 480\ncrop\n640 480\n", "no camera matrix"),
+        ("400 30 440 9  20 500 230 5  -0.3 0.1 0.9 2", "not upper triangular"),  # K [R | t]
+    ],
+)
+def test_other_numbers_are_not_taken_for_a_camera(text, message, tmp_path):
+    (tmp_path / "camera.txt").write_text(text)
+    with pytest.raises(ValueError, match=f"camera.txt: .*{message}"):
+        read_camera(tmp_path / "camera.txt")
+
+
+def test_xml_is_refused(tmp_path):
+    file = cv2.FileStorage(str(tmp_path / "camera.xml"), cv2.FILE_STORAGE_WRITE)
+    file.write("camera_matrix", np.reshape(K, (3, 3)).astype(float))
+    file.release()
+    for read in (read_camera, calibration.read_camera):
+        with pytest.raises(
+            ValueError, match=r"camera.xml: .*XML is not supported: save it as YAML"
+        ):
+            read(tmp_path / "camera.xml")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "%YAML:1.0\nCamera.fx: 200\nCamera.cx: 320\nCamera.p1: 0.0\nCamera.p2: 0.0\n",  # ORB-SLAM
+        "distortion_parameters: {k1: 0, p1: 0, p2: 0}\nprojection_parameters: {fx: 200, cx: 320}",
+        f"distortion: {{k: [0, 0, 0], p: [0, 0]}}\ncamera: {{K: {K}}}",
+        json.dumps(PINHOLE | {"p1": 0, "p2": 0, "p3": 0}),
+    ],
+)
+def test_stereo_takes_no_coefficients_for_matrices(text, tmp_path):
+    (tmp_path / "camera.txt").write_text(text)
+    camera = calibration.read_camera(tmp_path / "camera.txt", baseline=0.1)
+    assert (camera["fx"], camera["cx"], camera["doffs"]) == (200, 320, 0)
+
+
 def test_a_rig_with_a_fisheye_gives_its_other_cameras(tmp_path):
     path = tmp_path / "rig.yaml"
     path.write_text(kalibr(0, "pinhole", "fov", [0.9]) + kalibr(1, "pinhole", "radtan", [0.1] * 4))
     assert read_camera(path, name="cam1").K[0, 0] == 201
     with pytest.raises(ValueError, match="'fov' is not supported"):
         read_camera(path, name="cam0")
+    assert calibration.read_camera(path, baseline=0.1, camera="cam1")["fx"] == 201
+    with pytest.raises(ValueError, match="'fov' is not supported"):
+        calibration.read_camera(path, baseline=0.1, camera="cam0")
     path.write_text(basalt("kb4", "pinhole"))
     assert read_camera(path, name="intrinsics 1").K[0, 2] == 321
     path.write_text(f"{ROS}P: [150, 0, 320, -15, 0, 150, 240, 0, 0, 0, 1, 0]\n")
