@@ -3,7 +3,7 @@
 In a folder: only those that it has recorded as its own, and that nobody has changed since. The
 records are in FOLDER/.written, one for each item, so that several processes can share a folder.
 New files are staged there too, and replace the item's earlier ones once all are complete; only a
-first conversion is written in place, so that an interruption keeps what is done.
+first conversion is written in place. An interrupted conversion continues where it stopped.
 A single output file: any but an input or a checkpoint, once the new one is complete.
 
 When a command runs again, the earlier results of an input
@@ -17,7 +17,8 @@ When a command runs again, the earlier results of an input
 
 Inputs and weights count as changed if their name, folder, size or modification time differs. Inputs
 may be read-only, and all files follow the umask. The disk needs room for both versions of one item:
-an image, a sequence, or the whole set for stereo's `convert`, mvdiff's `prepare` and collage.py.
+an image, a sequence, the changed pairs of stereo's `convert`, or the whole set for mvdiff's
+`prepare` and collage.py.
 
 Two cases of moge: without room for a video's old and new depth maps, it removes the old ones once
 the first new one is in depth_unfinished/. An image and a video of the same name (a Live Photo) may
@@ -34,7 +35,7 @@ import shutil
 import tempfile
 import zipfile
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -45,6 +46,7 @@ from tqdm import tqdm
 from ..runtime import system
 from .disk import DiskFull, is_full, safe_join, write_whole
 from .fingerprints import checksum, is_unchanged
+from .unfinished import Journal
 
 RECORDS = ".written"
 _STAGE = re.compile(r"[/\\]?\.written[/\\]\w+\.new")
@@ -53,6 +55,10 @@ _CHECKPOINT = re.compile(r"(\d{8}(_[a-z]+)?|latest|start|best(_[a-z]+)?)\.pt")
 
 class InTheWay(FileExistsError, ValueError):
     """A command would replace a file that is not its own."""
+
+
+class OtherSource(InTheWay):
+    """A command would replace its results for another input of the same name."""
 
 
 class Item(NamedTuple):
@@ -137,6 +143,25 @@ class Outputs:
         if record.get("job"):
             write_whole(self._record_of(item), [json.dumps(record | {"job": ""}).encode()])
 
+    def recorded_source(self, item: Item) -> list[str] | None:
+        """The `source_paths` of what an item was made from."""
+        return self._read(item).get("source")
+
+    def current_files(self, item: Item) -> dict[str, list[str]]:
+        """{origin: its files} of a complete item, for the origins whose files are all unchanged."""
+        record = self._read(item)
+        files: dict[str, list[str]] = {}
+        for name, origin in record.get("origins", {}).items() if record.get("done") else ():
+            files.setdefault(origin, []).append(name)
+        own = self.files_of(item)
+        return {origin: names for origin, names in files.items() if own.issuperset(names)}
+
+    def relocate(self, item: Item) -> None:
+        """Record that an item's source has been renamed or moved."""
+        record, source = self._read(item), self._source_of(item)
+        if record and record.get("source") != source:
+            write_whole(self._record_of(item), [json.dumps(record | {"source": source}).encode()])
+
     def note(self, name: str) -> None:
         """Take the checksum of a complete file now, instead of reading it again at the end."""
         self._noted |= self._fingerprints([name])
@@ -165,13 +190,32 @@ class Outputs:
         """`staging` for a data set. If it has no finished earlier result, this yields the output
         folder itself, so that an interruption or a full disk keeps the files that are done.
         """
-        if self._replaced(item) and self._read(item).get("done", True):
-            with self.staging(item, faults) as stage:
-                yield stage
+        with self.resuming(item, faults) as journal:
+            yield journal.folder
+
+    @contextmanager
+    def resuming(
+        self, item: Item, faults: Sequence[str] = (), wanted: Container[str] | None = None
+    ) -> Iterator[Journal]:
+        """`converting`, into the folder of the yielded journal. The samples that the block adds to
+        it survive an interruption, for the same `Item.job`. wanted: the samples, if these may vary.
+        """
+        earlier = self._replaced(item)
+        is_staged = bool(earlier) and self._read(item).get("done", True)
+        record = self._record_of(item)
+        folder = record.with_suffix(".new") if is_staged else self.folder
+        journal = Journal(record.with_suffix(".log"), folder, f"{item.job} {is_staged}", wanted)
+        if journal.finished:
+            done = len(journal.finished)
+            self._say(f"{self.folder}: continuing {item.name} after sample {done}")
+        if is_staged:
+            with self.staging(item, faults, journal):
+                yield journal
             return
         try:
-            with self.writing(item):
-                yield self.folder
+            with self.writing(item, keep=True):
+                self._delete(set(earlier) - journal.files)
+                yield journal
         except (KeyboardInterrupt, DiskFull):
             count = len(self.files_of(item))
             remedy = "run the same command again to complete it"
@@ -181,28 +225,36 @@ class Outputs:
             names = self.files_of(item)
             self._delete(names)
             self._remove_empty_folders(names)
-            self._record_of(item).unlink(missing_ok=True)
+            record.unlink(missing_ok=True)
+            journal.path.unlink(missing_ok=True)
             raise
-        record = self._read(item) | {"faults": len(faults)}
-        write_whole(self._record_of(item), [json.dumps(record).encode()])
+        write_whole(record, [json.dumps(self._read(item) | {"faults": len(faults)}).encode()])
+        journal.path.unlink(missing_ok=True)
 
     @contextmanager
-    def staging(self, item: Item, faults: Sequence[str] = ()) -> Iterator[Path]:
+    def staging(
+        self, item: Item, faults: Sequence[str] = (), journal: Journal | None = None
+    ) -> Iterator[Path]:
         """Yields an empty folder to write the item into. If the block succeeds, its files move to
         the output folder and stale ones are removed. Otherwise the earlier files stay as they are.
 
         faults: a list to which the block adds the parts that it leaves out, such as unreadable
         frames. ValueError if there are more than last time and earlier files would be lost.
+        journal: of `resuming`. The files that it lists stay in the folder after an interruption.
         """
         earlier = self._replaced(item)
         stage = self._record_of(item).with_suffix(".new")
         self._told.discard(item.name)
+        is_resumable = False
         try:
             with self._naming_a_full_disk():
-                shutil.rmtree(stage, ignore_errors=True)  # left by a killed process
-                stage.mkdir(parents=True)
+                _clear(stage, journal.files if journal else set())  # left by a killed process
+                stage.mkdir(parents=True, exist_ok=True)
                 yield stage
                 self._commit(item, stage, earlier, faults)
+        except KeyboardInterrupt:
+            is_resumable = bool(journal and journal.path.exists())
+            raise
         except (OSError, ValueError) as error:
             _reword(error, unstaged(str(error)))
             folder = self._folder_of(item)
@@ -210,7 +262,9 @@ class Outputs:
                 self._told.add(item.name)
             raise
         finally:
-            shutil.rmtree(stage, ignore_errors=True)
+            if not is_resumable:
+                shutil.rmtree(stage, ignore_errors=True)
+                stage.with_suffix(".log").unlink(missing_ok=True)
 
     def _commit(self, item: Item, stage: Path, earlier: list[str], faults: Sequence[str]) -> None:
         record = self._read(item)
@@ -221,7 +275,9 @@ class Outputs:
         if stale and len(faults) > record.get("faults", 0) and not self.overwrite:
             raise ValueError(f"{faults[0]}: repair it, or leave it out with --overwrite")
         origins = {key: origin for key, origin in item.origins.items() if key in renewed}
-        item = item._replace(origins=record.get("origins", {}) | origins)
+        removed = set(stale)
+        staying = {key: it for key, it in record.get("origins", {}).items() if key not in removed}
+        item = item._replace(origins=staying | origins)
         names = sorted({*earlier, *new})
         self._write(item, dict.fromkeys(names), ())  # if killed, these are its own
         self._remove_stale(stale)
@@ -230,6 +286,8 @@ class Outputs:
         except KeyboardInterrupt:  # never leave old and new files mixed
             _move_files(stage, self.folder)
             raise
+        kept = record.get("files", {}).keys() - new  # these need not be read again
+        self._noted |= {name: record["files"][name] for name in kept}
         self._write(item, self._fingerprints(names), (), True, len(faults))
 
     def _stale(self, item: Item, names: Iterable[str]) -> list[str]:
@@ -245,14 +303,14 @@ class Outputs:
                 stale.append(name)
         if unknown:
             doubt = "which an earlier run may have computed with other weights or options"
-            self._say(f"WARNING: {self.folder}: kept {_listed(unknown)}, {doubt}")
+            self._say(f"WARNING: {self.folder}: kept {some_of(unknown)}, {doubt}")
         return stale
 
     def _remove_stale(self, names: list[str]) -> None:
         self._delete(names)
         self._remove_empty_folders(names)
         if names:
-            self._say(f"{self.folder}: removed stale results of an earlier run: {_listed(names)}")
+            self._say(f"{self.folder}: removed stale results of an earlier run: {some_of(names)}")
 
     @contextmanager
     def writing(self, item: Item, keep: bool = False) -> Iterator[None]:
@@ -324,7 +382,7 @@ class Outputs:
         if before and not self.overwrite and not _is_same_source(before, self._source_of(item)):
             path = self.folder / min(own, default=item.name)
             fault = f"was made from {before[0]}, not from {item.source}"
-            raise InTheWay(f"{path} {fault}: {remedy}, or replace it with --overwrite")
+            raise OtherSource(f"{path} {fault}: {remedy}, or replace it with --overwrite")
         stale = own.difference(in_the_way)
         return in_the_way + sorted(name for name in stale if not self._is_input(name, is_own=True))
 
@@ -382,13 +440,7 @@ class Outputs:
                     (self.folder / parent).rmdir()
 
     def _source_of(self, item: Item) -> list[str] | None:
-        """The path of an item's source: absolute, and from the output folder."""
-        if item.source is None:
-            return None
-        path = relative = os.path.realpath(item.source)
-        with suppress(ValueError):  # on another drive
-            relative = os.path.relpath(path, self.folder.resolve())
-        return [system.with_slashes(path), system.with_slashes(relative)]
+        return None if item.source is None else source_paths(item.source, self.folder)
 
     def _record_of(self, item: Item) -> Path:
         key = hashlib.sha256(os.fsencode(f"{self.command} {item.name}")).hexdigest()
@@ -411,6 +463,14 @@ class Outputs:
 def add_overwrite(parser: ArgumentParser) -> None:
     words = "also replace files that this command did not write; never an input"
     parser.add_argument("--overwrite", action="store_true", help=words)
+
+
+def source_paths(source: str | Path, folder: Path) -> list[str]:
+    """The path of a source: absolute, and from the output folder."""
+    path = relative = os.path.realpath(source)
+    with suppress(ValueError):  # on another drive
+        relative = os.path.relpath(path, folder.resolve())
+    return [system.with_slashes(path), system.with_slashes(relative)]
 
 
 def unstaged(text: str | Path) -> str:
@@ -452,7 +512,7 @@ def _origin_key(item: Item, name: str) -> str:
     return name if name in item.origins else os.path.dirname(name)
 
 
-def _listed(names: list[str]) -> str:
+def some_of(names: list[str]) -> str:
     more = f" and {len(names) - 5} more" if len(names) > 5 else ""
     return ", ".join(names[:5]) + more
 
@@ -462,6 +522,15 @@ def _find(folder: Path, names: Iterable[str], patterns: Iterable[str]) -> list[s
     for pattern in patterns:
         found.update(path.relative_to(folder).as_posix() for path in folder.glob(pattern))
     return sorted(found)
+
+
+def _clear(folder: Path, kept: set[str]) -> None:
+    if not kept:
+        shutil.rmtree(folder, ignore_errors=True)
+        return
+    for path in list(folder.rglob("*")):
+        if path.is_file() and path.relative_to(folder).as_posix() not in kept:
+            path.unlink()
 
 
 def _move_files(source: Path, target: Path) -> None:

@@ -1,16 +1,84 @@
-"""Which samples a converter holds out for validation."""
+"""Which samples a converter holds out for validation, and what it says about them."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ..files.outputs import some_of
+
+TRAIN, VAL, BOTH = "train", "val", "both"  # the sides of a source; BOTH: its end is held out
+_WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both sides"}
 
 
-def split(names: list[str], count: int) -> tuple[list[str], list[str]]:
-    """(training, validation): so many of the samples FOLDER/NAME, or a few more, as whole folders
-    from the end; of a single folder its last samples. ValueError where none would be left to train.
+def first_held_out(names: Sequence[str], count: int) -> int:
+    """Where the validation samples begin: `count` of the samples FOLDER/NAME, or more, as whole
+    folders from the end; of a single folder its last samples. ValueError if none is left to train.
     """
     if count >= len(names):
         raise ValueError(f"--val {count}: there are only {len(names)} samples")
     folders = [name.rpartition("/")[0] for name in names]
     cut = len(names) - count
-    if count and folders[0] != folders[cut]:
-        cut = folders.index(folders[cut])
-    elif count:
+    return folders.index(folders[cut]) if count and folders[0] != folders[cut] else cut
+
+
+def last_recordings(total: int, val: int, unit: str) -> list[str]:
+    """The sides of videos or captures: the last `val` are held out, or the end of a single one."""
+    if total == 1:
+        return [BOTH]
+    if val >= total:
+        raise ValueError(f"--val {val}: there are only {total} {unit}")
+    return [TRAIN] * (total - val) + [VAL] * val
+
+
+def is_other_val(
+    val: int, earlier: Collection[int], held: set[str], size: int, by_rule: Callable[[], set[str]]
+) -> bool:
+    """Whether --val has changed, so that the known samples are split again.
+
+    earlier: its recorded values. Without any, the split must prove the change: it holds out `held`,
+    which count as `size`, and a first conversion of the known samples would hold out `by_rule()`.
+    """
+    if not val or earlier:
+        return not val or val not in earlier
+    with suppress(ValueError):  # too few known samples
+        if by_rule() < held:
+            return True
+    return val > size
+
+
+def warn_of_moves(out: Path, moves: Mapping[tuple[str, str], list[str]]) -> None:
+    """moves: {(side before, side now): names}."""
+    for (before, now), names in moves.items():
+        change = f"moved from {_WORDS[before]} to {_WORDS[now]} because --val has changed"
+        if before == now:
+            change = "split at another frame because the frames have changed"
+        risk = "" if now == TRAIN else ". Earlier runs may have trained on what is now held out"
+        print(f"WARNING: {out}: {change}: {some_of(names)}{risk}")
+
+
+def warn_of_one_recording(recordings: list[str]) -> None:
+    if recordings:
+        fault = f"training and validation samples come from one recording ({some_of(recordings)})"
+        print(f"WARNING: {fault}: they may be similar, which makes validation too optimistic")
+
+
+def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> None:
+    """Print both counts of a converted set, in the unit of --val (singular)."""
+    print(f"{out}: {trained} {unit}{'s' * (trained != 1)} for training, {held} held out")
+    if val and held > 2 * val:
+        remedy = "to hold out fewer, make a smaller scene the last one and change --val"
+        print(f"WARNING: --val {val} holds out {held} {unit}s, as whole scenes: {remedy}")
+    elif val and not held:
+        remedy = "known samples keep their side until you pass another --val"
+        print(f"WARNING: {out}: nothing is held out despite --val {val}: {remedy}")
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def split(names: list[str], count: int) -> tuple[list[str], list[str]]:
+    """(training, validation), see `first_held_out`."""
+    cut = first_held_out(names, count)
+    if count and names[0].rpartition("/")[0] == names[cut].rpartition("/")[0]:
         print("WARNING: no whole folder can be held out: the last samples may resemble the others")
     return names[:cut], names[cut:]

@@ -123,6 +123,8 @@ class Proof:
 
     def report(self) -> None:
         """Print what was read back, and the share of the labels that is left out."""
+        if not self.written:  # all samples were up to date
+            return
         checked = f"{self.read} of {self.written} {self.samples} read back"
         print(f"{checked}: they match the source to {PRECISION:.1%}")
         lost = sum(self.left_out.values())

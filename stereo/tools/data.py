@@ -39,8 +39,9 @@ from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
-from common.sets.held_out import split
+from common.sets.held_out import report_split
 from common.sets.proof import Proof, compare, note_left_out
+from common.sets.sources import Sources
 from common.sets.user_set import is_class
 
 from ..draw import draw_disparity, move_right
@@ -48,6 +49,7 @@ from ..formats.codes import encode_pfm, read_disparity
 from ..formats.layouts import FORMATS, Pair, find_pairs
 from ..readers import below, check_size, differing, examine_pairs, list_pairs, mean_fit
 from ..readers import read_truth, read_views, spread
+from ._numbers import open_sources, place_of
 
 _HALF_STEP = 0.0005  # pixels, by which a PNG may round a disparity: 0.1 % of half a pixel
 _CHECK_HELP = """\
@@ -62,6 +64,7 @@ Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
 """
 _CONVERT_HELP = """\
 If the root has sets of several layouts, all are read and named; --format chooses one.
+Run it again after any change: pairs keep their numbers and their side of the split.
 """
 
 
@@ -114,42 +117,59 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     """Write pairs in FSD's layout, `val` of them into OUT/val. Returns the faults. ValueError if
     nothing can be trained on.
     """
-    parts = {"": pairs}
-    if val:
-        # A name may be that of a folder or of a file in it: the path of the disparities tells
-        cut = len(split([pair.disparity for pair in pairs], val)[0])
-        parts = {"train": pairs[:cut], "val": pairs[cut:]}
+    if not len(pairs):
+        raise ValueError(f"{out}: there are no pairs to convert")
     inputs = (file for pair in pairs for file in (pair.left, pair.right, pair.disparity))
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
-    item = pairs_item(Path(pairs[0].left).parent if len(pairs) else None)
-    outputs.check([item])
-    bad = []
+    item = pairs_item(Path(pairs[0].left).parent)
+    sources = open_sources(pairs, outputs, item, val)
     proof = Proof("pairs")
-    with outputs.converting(item, bad) as target:
-        for folder, part in parts.items():
-            bad += _write_pairs(part, target / folder, proof)
-            if not proof.kept:  # of the first part, which is trained on
-                unknown = proof.reasons() or "0, NaN and infinity mean unknown"
-                empty = f"{item.source}: no disparity is left ({unknown})"
-                raise ValueError(empty if proof.written or not bad else bad[0])
+    with sources.converting():
+        counts, bad = _write_pairs(pairs, sources, item, val, proof)
+    sources.report_missing("removed from the set")
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
     proof.report()
+    report_split(Path(out), *counts, val, "pair")
     return bad + proven
 
 
-def _write_pairs(pairs: Sequence[Pair], out: Path, proof: Proof) -> list[str]:
-    bad, names = [], []
-    for number, pair in enumerate(progress_bar(pairs, "convert", unit="pair")):
-        with noting(bad):
-            _convert_pair(pair, out, f"{number:06d}", proof, not names)
-            names.append(f"{number:06d} {pair.name}\n")
-    write_bytes(out / "names.txt", "".join(names).encode())
-    return bad
+def _write_pairs(
+    pairs: Sequence[Pair], sources: Sources, item: Item, val: int, proof: Proof
+) -> tuple[list[int], list[str]]:
+    """Write the new and changed pairs. Returns the counts of both sides, and the faults."""
+    places = [place_of(source, val) for source in sources.all]
+    jobs = [source.job(place) for source, place in zip(sources.all, places, strict=True)]
+    current = sources.outputs.current_files(item) if sources.may_keep else {}
+    origins, counts, bad = {}, [0, 0], []
+    with sources.outputs.resuming(item._replace(origins=origins), bad, set(jobs)) as journal:
+        for side, part in enumerate(("train/", "val/") if val else ("",)):
+            rows = [row for row, (folder, _) in enumerate(places) if folder == part]
+            names, written = [], proof.written
+            for row in progress_bar(rows, "convert", unit="pair"):
+                name, job, pair = places[row][1], jobs[row], pairs[row]
+                files = current.get(job) or journal.finished.get(job)
+                sources.unchanged += job in current
+                with noting(bad):
+                    if not files:
+                        is_first = proof.written == written
+                        new = _convert_pair(pair, journal.folder / part, name, proof, is_first)
+                        files = [part + file for file in new]
+                        journal.add(job, [journal.folder / file for file in files], files)
+                    origins |= dict.fromkeys(files, job)
+                    names.append(f"{name} {pair.name}\n")
+            write_bytes(journal.folder / part / "names.txt", "".join(sorted(names)).encode())
+            counts[side] = len(names)
+            if side == 0 and not proof.kept and len(names) == proof.written:
+                unknown = proof.reasons() or "0, NaN and infinity mean unknown"
+                empty = f"{item.source}: no disparity is left ({unknown})"
+                empty = empty if rows else "all pairs are held out: pass another --val"
+                raise ValueError(empty if proof.written or not bad else bad[0])
+    return counts, bad
 
 
-def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool) -> None:
-    """Write a pair, and perhaps read it back."""
+def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool) -> list[str]:
+    """Write a pair, and perhaps read it back. Returns its files."""
     truths = {"right": read_truth(pair, "right")} if pair.right_disparity else {}
     with proof.counting():
         truths["left"] = left = read_truth(pair)
@@ -180,6 +200,7 @@ def _convert_pair(pair: Pair, out: Path, name: str, proof: Proof, is_first: bool
 
         proof.read_back(pair.disparity, read, [out / file for file in files], is_first)
         proof.count(left > 0)
+    return files
 
 
 def recode(source: Path, target: Path, codec: str) -> None:

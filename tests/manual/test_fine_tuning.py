@@ -105,8 +105,8 @@ def test_stereo_pairs_are_held_out(tmp_path):
 
 def test_stereo_pairs_in_folders_of_their_own_are_scenes(tmp_path, capsys):
     """As in Middlebury's and ETH3D's data: one is held out, and no warning is due."""
-    for scene in ("a", "b", "c"):
-        left, right, disparity = stereo_data.textured_pair(np.random.default_rng(0), (32, 64), 8)
+    for seed, scene in enumerate("abc"):
+        left, right, disparity = stereo_data.textured_pair(np.random.default_rng(seed), (32, 64), 8)
         write_image(tmp_path / "in" / scene / "im0.png", left)
         write_image(tmp_path / "in" / scene / "im1.png", right)
         np.save(tmp_path / "in" / scene / "disp0.npy", disparity)

@@ -1,0 +1,348 @@
+"""What `tools/data.py convert` remembers of its sources: see docs/data-formats.md.
+
+    sources = Sources(outputs, [Source(...), ...], stored, options)    recognise them
+    sources.split(val, rule)                                           choose their sides
+    sources.check(items)
+    with sources.converting():
+        ...                                  convert each source, unless `sources.is_current`
+
+The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
+name is its state; the earlier ones tell which images have ever been on the training side.
+"""
+
+import hashlib
+import json
+import os
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from .. import __version__
+from ..files import index, storage
+from ..files.fingerprints import fingerprint
+from ..files.outputs import RECORDS, Item, Outputs, some_of, source_paths
+from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
+from ..runtime.bars import progress_bar
+from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one_recording
+
+_RECORD = f"{RECORDS}/sources.jsonl"
+_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
+_LABEL = re.compile("depth|mask|confidence|normal|seg|label|instance", re.IGNORECASE)
+
+
+@dataclass
+class Entry:
+    """A line of the record."""
+
+    name: str  # in the converted set
+    given: str = ""  # the name that the source would get if it were new
+    paths: list[str] = field(default_factory=list)  # absolute, and from the converted set
+    files: dict[str, list] = field(default_factory=dict)  # fingerprints
+    images: list[int] = field(default_factory=list)  # size and checksum, as one number
+    side: str | None = None
+    held: list[int] = field(default_factory=list)  # of BOTH: the held-out images, if known
+    val: int | None = None  # --val when it was last converted
+    is_missing: bool = False
+    notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
+
+    def trained_images(self) -> set[int]:
+        return set(self.images).difference(self.held) if self.side in (TRAIN, BOTH) else set()
+
+    def held_images(self) -> list[int]:
+        return self.images if self.side == VAL else self.held
+
+
+@dataclass(eq=False)
+class Source:
+    """A capture, video, object or pair. The keys of its files must not depend on its own name."""
+
+    given: str
+    path: Path
+    images: Mapping[str, Path | str]  # by which it is recognised
+    others: Mapping[str, Path | str]  # labels, cameras: all other files that affect the result
+    options: Any = None  # whatever else affects the result
+    recording: str = ""  # if it is only a part of one
+    entry: Entry = field(init=False)
+    earlier: Entry | None = field(init=False, default=None)
+
+    @property
+    def name(self) -> str:
+        return self.entry.name
+
+    @property
+    def side(self) -> str | None:
+        return self.entry.side
+
+    def job(self, *more: object) -> str:
+        """For `Item.job`: a digest of all that the result depends on."""
+        contents = [(key, size, value) for key, (size, _, value) in self.entry.files.items()]
+        text = json.dumps([__version__, contents, self.options, more], default=str, sort_keys=True)
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def has_record(out: Path) -> bool:
+    return (out / _RECORD).exists()
+
+
+def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
+    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
+    inner = source_paths(out, folder)[1]
+    images, others = {}, {}
+    for name in storage.walk(folder)[0]:
+        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
+            is_image = _IMAGE.search(name) and not _LABEL.search(name)
+            (images if is_image else others)[name] = folder / name
+    return images, others
+
+
+class Sources:
+    """The sources of one command, each with its `entry`.
+
+    root: the folder that they were found in. stored: {name: side} of what the converted set
+    contains, perhaps from a version that kept no record of sources.
+    """
+
+    def __init__(
+        self, outputs: Outputs, root: Path, sources: Sequence[Source], stored: Mapping[str, str]
+    ) -> None:
+        self.outputs = outputs
+        self.all = sources
+        self.stored = stored
+        self.unchanged = 0
+        # --overwrite converts everything again, but continues if that was interrupted
+        self.may_keep = not outputs.overwrite or is_unfinished(outputs.folder)
+        self._root = source_paths(root, outputs.folder)[0]
+        self._record = outputs.folder / _RECORD
+        self._saved: dict[str, int] = {}  # hashes of the lines
+        self._ever_trained: set[int] = set()
+        self._moved: set[Source] = set()
+        self.entries: dict[str, Entry] = {}
+        for line in read_lines(self._record):
+            entry = self.entries[line["name"]] = Entry(**line)
+            self._saved[entry.name] = hash(repr(line))
+            self._ever_trained |= entry.trained_images()
+        for name in [name for name in stored if name not in self.entries]:
+            paths = outputs.recorded_source(Item(name)) or []
+            self.entries[name] = Entry(name, name, paths, side=stored[name])
+        self.absent = dict(self.entries)  # those that are not among the sources
+        self._recognise()
+        self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
+
+    def _recognise(self) -> None:
+        """Match sources with entries: by path and images, by images, by path, and last by name."""
+        at_path = defaultdict(list)
+        for entry in sorted(self.entries.values(), key=lambda entry: entry.is_missing):
+            for path in entry.paths:
+                at_path[path].append(entry)
+
+        def in_its_place(source: Source) -> list[Entry]:
+            found = (entry for path in source.entry.paths for entry in at_path.get(path, ()))
+            return [entry for entry in found if entry.name in self.absent]
+
+        for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
+            source.entry = Entry("", source.given, source_paths(source.path, self.outputs.folder))
+            candidates = in_its_place(source)
+            _read_files(source, candidates[0].files if candidates else {})
+            self._match(source, _most_similar(source, candidates))
+
+        with_image = defaultdict(list)
+        for entry in filter(self._is_gone, self.absent.values()):
+            for image in set(entry.images):
+                with_image[image].append(entry)
+        for source in [source for source in self.all if not source.earlier]:
+            found = {it.name: it for image in source.entry.images for it in with_image[image]}
+            candidates = [entry for entry in found.values() if entry.name in self.absent]
+            self._match(source, _most_similar(source, candidates))
+        for source in [source for source in self.all if not source.earlier]:
+            self._match(source, next(iter(in_its_place(source)), None))
+        self._moved = {it for it in self.all if it.earlier and it.earlier.paths != it.entry.paths}
+        self.is_recognised = any(source.earlier for source in self.all)
+
+        for source in self.all:
+            source.entry.name = source.name or self._name(source)
+            self.entries[source.name] = source.entry
+
+    def _match(self, source: Source, entry: Entry | None) -> None:
+        if entry:
+            source.earlier = self.absent.pop(entry.name)
+            source.entry.name = entry.name
+            source.entry.side = entry.side
+            source.entry.held = entry.held
+            source.entry.notes = dict(entry.notes)
+
+    def _name(self, source: Source) -> str:
+        """Name a source that was not recognised. `Outputs` decides if it may replace a namesake."""
+        name = source.given
+        namesake = self.absent.get(name)
+        if namesake and not namesake.files:
+            self._match(source, namesake)
+        elif namesake and namesake.given == name and not self._is_in_root(namesake):
+            del self.absent[name]
+        elif name in self.entries:
+            numbered = (f"{name}_{number}" for number in count(2))
+            return next(it for it in numbered if it not in self.entries)
+        return name
+
+    def _is_in_root(self, entry: Entry) -> bool:
+        return any(f"{path}/".startswith(f"{self._root}/") for path in entry.paths[:1])
+
+    def _is_gone(self, entry: Entry) -> bool:
+        """Whether an absent entry's source is missing, as opposed to another command's."""
+        places = (os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths)
+        is_there = any(storage.is_dir(path) or storage.is_file(path) for path in places)
+        return bool(entry.paths) and (self._is_in_root(entry) or not is_there)
+
+    def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
+        """Give each source a side. rule: the sides of some sources in a first conversion."""
+        known = [source for source in self.all if source.side]
+
+        def by_rule() -> set[str]:
+            return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
+
+        held = {name for name, side in self.stored.items() if side != TRAIN}
+        size = val if BOTH in self.stored.values() else len(held)
+        if not known or is_other_val(val, self.earlier_vals(), held, size, by_rule):
+            sides = rule(self.all) if val else [TRAIN] * len(self.all)
+            for source, side in zip(self.all, sides, strict=True):
+                source.entry.side = side
+        trained = {source.recording for source in known if source.side != VAL}
+        held_out = {source.recording for source in known} - trained - {""}
+        for source in self.all:
+            source.entry.side = source.side or (VAL if source.recording in held_out else TRAIN)
+            source.entry.val = val
+
+    def earlier_vals(self) -> set[int]:
+        """The values of --val that these sources were last converted with."""
+        entries = (source.earlier for source in self.all if source.earlier)
+        return {entry.val for entry in entries if entry.val is not None}
+
+    def check(self, items: Mapping[Source, Item]) -> None:
+        """`Outputs.check`, which accepts the sources that have moved."""
+        for source in self._moved.intersection(items):
+            self.outputs.relocate(items[source])
+        self.outputs.check(items.values())
+
+    def is_current(self, item: Item) -> bool:
+        """Whether an item needs no conversion."""
+        is_current = self.may_keep and self.outputs.progress(item) == "done"
+        self.unchanged += is_current
+        return is_current
+
+    @contextmanager
+    def converting(self) -> Iterator[None]:
+        """Around the conversion. The record is written first, in case of an interruption."""
+        folder = self.outputs.folder
+        self._report_names()
+        self.report_sides()
+        is_first = not self._record.exists()
+        try:
+            names = (source.name for source in self.all)
+            with marked_unfinished(folder, names, (entry.name for entry in self.missing)):
+                self.save()
+                yield
+                self.save()
+                if self.unchanged < len(self.all):
+                    for part in ("", "train", "val", "kubric"):
+                        index.forget(folder / part)
+        except Exception:
+            if is_first and list(self._record.parent.glob("*")) == [self._record]:
+                self._record.unlink()  # nothing was converted, so the next attempt is the first
+            raise
+        if self.unchanged:
+            print(f"{self.unchanged} of {len(self.all)} sources unchanged, not converted again")
+
+    def save(self, source: Source | None = None) -> None:
+        """Record what has changed in all entries, or in that of one source."""
+        entries = [source.entry] if source else self.entries.values()
+        hashes = {entry.name: hash(repr(vars(entry))) for entry in entries}
+        changed = [name for name in hashes if hashes[name] != self._saved.get(name)]
+        append_lines(self._record, (vars(self.entries[name]) for name in changed))
+        self._saved |= hashes
+
+    def _report_names(self) -> None:
+        folder = self.outputs.folder
+        changed = (it for it in self.all if not it.earlier or it.earlier.given != it.given)
+        renamed = [it for it in changed if it.name != it.given]
+        kept = [f"{it.given} as {it.name}" for it in renamed if it.earlier]
+        if kept:
+            print(f"{folder}: renamed sources keep their names: {some_of(kept)}")
+        new = [f"{it.given} as {it.name}" for it in renamed if not it.earlier]
+        if new:
+            print(f"{folder}: new sources whose names are taken are stored: {some_of(new)}")
+        for entry in self.missing:
+            entry.is_missing = True
+            entry.val = None
+
+    def report_missing(self, fate: str) -> None:
+        """Warn of sources that are gone, while their samples are in the set. fate: of these."""
+        names = [entry.name for entry in self.missing if entry.name in self.stored]
+        if names:
+            print(f"WARNING: {self.outputs.folder}: source missing for {some_of(names)}: {fate}")
+
+    def report_sides(self) -> None:
+        """Warn of everything that weakens the validation."""
+        folder = self.outputs.folder
+        moves = defaultdict(list)
+        sides = defaultdict(set)
+        for source in self.all:
+            before = source.earlier or source.entry
+            is_cut_again = before.side == BOTH and before.images not in ([], source.entry.images)
+            if before.side and (before.side != source.side or (is_cut_again and not before.held)):
+                moves[before.side, source.side].append(source.name)
+            sides[source.recording or source.name].add(source.side)
+        warn_of_moves(folder, moves)
+        warn_of_one_recording(
+            [it for it, found in sides.items() if BOTH in found or len(found) > 1]
+        )
+
+        self._ever_trained.update(*(entry.trained_images() for entry in self.entries.values()))
+        moved = {name for names in moves.values() for name in names}
+        entries = (it for name, it in self.entries.items() if name not in moved)
+        entries = (it for it in entries if it.name in self.stored or it.name not in self.absent)
+        seen = [it.name for it in entries if not self._ever_trained.isdisjoint(it.held_images())]
+        if seen:
+            fault = f"held-out images of {some_of(seen)} are, or once were, also training images"
+            risk = "validation is too optimistic for any run that has trained on them"
+            print(f"WARNING: {folder}: {fault}: {risk}")
+
+
+def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
+    files = {**source.images, **source.others}
+    for key in (
+        progress_bar(files, source.given, unit="file", delay=1) if len(files) > 99 else files
+    ):
+        source.entry.files[key] = _fingerprint(files[key], earlier.get(key))
+    found = (source.entry.files[key] for key in source.images)
+    source.entry.images = [size << 32 | value for size, _, value in found if size]
+
+
+def _fingerprint(path: Path | str, earlier: list | None) -> list:
+    """Also of a packed file. That of an unreadable file is zero: the conversion names the fault."""
+    with suppress(OSError):
+        return fingerprint(path, earlier)
+    with suppress(OSError, ValueError):
+        content = storage.read_bytes(path)
+        return [len(content), 0, zlib.crc32(content)]
+    return [0, 0, 0]
+
+
+def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
+    """The entry that the source has the most images of, if these are more than half of its own."""
+    images = set(source.entry.images)
+
+    def rank(entry: Entry) -> tuple[float, bool, bool]:
+        own = set(entry.images)
+        return (
+            len(own & images) / max(len(own), 1),
+            entry.given == source.given,
+            not entry.is_missing,
+        )
+
+    best = max(entries, key=rank, default=None)
+    return best if best and rank(best)[0] > 0.5 else None
