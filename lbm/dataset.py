@@ -4,6 +4,7 @@ import runpy
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from importlib.util import spec_from_file_location
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from common.files.packed import address_of
 from common.sets import survey, verdict
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.sample_files import SampleFiles
 from common.sets.user_set import UserSet, is_class
 from common.training import replay
 
@@ -26,7 +28,8 @@ from .augment import centre_crop, cover, crop_frames, draw_view, is_out_of_reach
 from .augment import photometric, stretch
 from .formats import agreement
 from .formats.clips import ClassClips, Clip
-from .readers import list_sequences, load_frames, load_tracks
+from .formats.prepared import first_images
+from .readers import find_tracks, list_sequences, load_frames, load_tracks
 
 _WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
 
@@ -290,25 +293,37 @@ def training_data(dataset: KubricDataset, cfg) -> RunData:
 
     scenes = "lbm", f"--scenes 24 --val_scenes 0 --frames {cfg.data.frames}", open_other
     sets = RunData(cfg)
-    sets.train_on(dataset, replay.named(dataset), partial(_sets_of, cfg), scenes, _sizes_of)
+    sets.train_on(dataset, replay.named(dataset), _sets_of, scenes, _sizes_of)
     return sets
 
 
-def _sets_of(cfg, dataset: KubricDataset) -> list[Opened]:
-    videos = lambda: videos_in(dataset, cfg.val.root)
-    return [Opened("data.root", dataset, partial(_names_of, dataset), videos)]
+def _sets_of(dataset: KubricDataset) -> list[Opened]:
+    clips = opened_clips("data.root", dataset)
+    return [clips._replace(paths=lambda: chain(clips.paths(), _video_names(dataset)))]
+
+
+def opened_clips(option: str, dataset: KubricDataset) -> Opened:
+    """A set of clips, as `RunData` lists it."""
+    names = _names_of(dataset)
+    root = Path(getattr(dataset, "root", option))
+    folder = address_of(root)
+    paths = lambda: (f"{folder}/{name}" for name in names)
+    images = lambda: zip(paths(), first_images(root, names), strict=True)
+    labels = lambda: filter(None, (find_tracks(root / name) for name in names))
+    has_files = isinstance(dataset, KubricDataset) and not user_set_of(dataset)
+    files = SampleFiles(len(names), images, labels) if has_files else None
+    return Opened(option, dataset, lambda: names, paths, files=files)
 
 
 def _names_of(dataset: KubricDataset) -> list[str]:
     return getattr(dataset, "names", [])  # a caller's own data set may have only `read`
 
 
-def videos_in(dataset: KubricDataset, held_out: str) -> Iterator[str]:
-    """The names that the videos of a training set would have in the validation set `held_out`."""
-    if Path(held_out).resolve() == Path(getattr(dataset, "root", "")).resolve():
-        yield from _names_of(dataset)
-    elif not is_class(held_out):  # `tools/data.py convert` names a clip after its video
-        yield from (str(name).rpartition("_")[0] for name in _names_of(dataset))
+def _video_names(dataset: KubricDataset) -> Iterator[str]:
+    """`tools/data.py convert` names a clip after its video. TAP-Vid files of earlier versions can
+    be compared only by these names.
+    """
+    return (str(name).rpartition("_")[0] for name in _names_of(dataset))
 
 
 def _sizes_of(sample: dict) -> dict[str, int]:
@@ -350,6 +365,14 @@ def without_replay(dataset: KubricDataset, log: Logger) -> Callable[..., dict]:
 def reference_set(cfg, log: Logger) -> str | None:
     """The set that `val.keep` names."""
     return replay.reference_set(cfg, log, *reference_source())
+
+
+def videos_in(dataset: KubricDataset, held_out: str) -> Iterator[str]:
+    """The names that the videos of a training set would have in the validation set `held_out`."""
+    if Path(held_out).resolve() == Path(getattr(dataset, "root", "")).resolve():
+        yield from _names_of(dataset)
+    elif not is_class(held_out):
+        yield from _video_names(dataset)
 
 
 if __name__ == "__main__":  # its commands have moved to tools/data.py

@@ -242,6 +242,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
         _check_videos(scored, cfg, run.log)
     sets = with_held_out(training_data(dataset, cfg), scored)
     sets.describe(run.log)
+    sets.track_training(run)
     sets.prepare_classes(run.class_mode(), run.log)
     return sets
 
@@ -344,6 +345,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         own=sets.held_out,
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
         reference=sets.reference_source(),
+        labels=sets.label_digest(),
         baseline=("Lucas-Kanade", lambda root: validate(lucas_kanade, root, cfg)),
         columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
         note=_validation_note(cfg, state.inference),

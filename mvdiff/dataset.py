@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import spec_from_file_location
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -20,10 +20,12 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from common import data, dist
+from common.files import storage
 from common.files.packed import address_of
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset
 from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.sample_files import SampleFiles
 from common.sets.user_set import UserSet, is_class
 from common.sets.verdict import Finding
 from common.training import replay
@@ -33,7 +35,7 @@ from .draw import to_uint8
 from .formats import agreement
 from .formats.cache import Cache, open_cache
 from .formats.pictures import background_color
-from .formats.sources import check_cache
+from .formats.sources import check_cache, first_images
 from .formats.user_objects import BATCH_KEYS, UserObjects, Views
 from .inference.inputs import list_pictures, read_input
 from .inference.settings import PRED_TYPES
@@ -403,11 +405,24 @@ def with_held_out(sets: RunData, held_out: MultiViewDataset | None) -> RunData:
 
 
 def _sets_of(option: str, dataset: MultiViewDataset) -> list[Opened]:
+    return [opened_objects(option, dataset)]
+
+
+def opened_objects(option: str, dataset: MultiViewDataset) -> Opened:
+    """A set of objects, as `RunData` lists it."""
     # A caller's own data set may have only `read`
     names = getattr(dataset, "names", ())
     root = getattr(dataset, "root", option)
     paths = lambda: (f"{root}/{name}" for name in names)
-    return [Opened(option, dataset, lambda: names, paths)]
+    source = getattr(dataset, "cache", None) or getattr(dataset, "source", None)
+    images = lambda: zip(paths(), first_images(source, names), strict=True)
+    files = None
+    if isinstance(source, Renderings):  # turntable images have no normals
+        labels = lambda: filter(storage.is_file, chain.from_iterable(map(source.files, names)))
+        files = SampleFiles(len(names), images, labels)
+    elif isinstance(source, Cache):
+        files = SampleFiles(len(names), images)
+    return Opened(option, dataset, lambda: names, paths, files=files)
 
 
 def _reference_scenes(cfg, clip_size: int) -> tuple[str, str, replay.Open]:

@@ -43,17 +43,23 @@ def images_of(sets: Iterable[DataSet], say: _Say) -> _Images:
     """The images of those sets that are quick to compare. A line names each of the others."""
     images = []
     for it in sets:
-        skipped = f"{it.option}: not checking for overlap by content"
-        if it.files and it.files.image_count > MAX_FILES:
-            say(f"{skipped}: more than {MAX_FILES:,} images")
-        elif it.files:
-            with _warning(f"list the images of {it.option}", say):
-                found = list(it.files.images())
-                if any(_is_remote(image) for _, image in found[:1]):
-                    say(f"{skipped}: its images are remote")
-                else:
-                    images += found
+        with _warning(f"list the images of {it.option}", say):
+            found, reason = _list_images(it.files) if it.files else ([], "")
+            images += found
+            if reason:
+                say(f"{it.option}: checking for overlap by path only, because {reason}")
     return images
+
+
+def _list_images(files: SampleFiles) -> tuple[_Images, str]:
+    """The images that can be compared, and why others cannot."""
+    if files.image_count > MAX_FILES:
+        return [], f"it has more than {MAX_FILES:,} images"
+    listed = list(files.images())
+    known = [(sample, image) for sample, image in listed if image]
+    if known and _is_remote(known[0][1]):
+        return [], "its images are remote"
+    return known, "an earlier version prepared it" if len(known) < len(listed) else ""
 
 
 class HeldOut:
@@ -134,14 +140,14 @@ def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Sa
             write_whole(folder / TRAINED_ON, [json.dumps({"images": sorted(ids)}).encode()])
 
 
-def warn_if_trained(weights: str | Path | None, sets: Sequence[DataSet], say: _Say = print) -> None:
+def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[DataSet]]) -> None:
     """For eval.py: warn of samples that were trained on by the run that these weights belong to.
-    All ranks call it.
+    sets() is called only if there is such a run. All ranks call this.
     """
-    ids = read_trained(weights, say) if dist.is_main() else set()
+    ids = read_trained(weights, print) if dist.is_main() else set()
     if not dist.gather(bool(ids))[0]:
         return
-    held_out = HeldOut("evaluation", sets, say)
+    held_out = HeldOut("evaluation", sets(), print)
     if dist.is_main():
         held_out.check_earlier(ids, f"in {weights}")
 

@@ -19,7 +19,8 @@ class SampleFiles(NamedTuple):
     """The files of one data set. They may be millions, so they are listed only on request."""
 
     image_count: int
-    images: Callable[[], Iterable[tuple[str, Image]]]  # (its sample, as in `Opened.paths`; image)
+    # (a sample as in `Opened.paths`, one of its images). None: a copy that records no original
+    images: Callable[[], Iterable[tuple[str, Image | None]]]
     labels: Callable[[], Iterable[str | Path]] = tuple  # the files that scores depend on
 
 

@@ -15,10 +15,11 @@ from common import dist
 from common.files import storage
 from common.files.disk import tell_once
 from common.sets.opened import Opened, RunData
+from common.sets.sample_files import Image, SampleFiles
 from common.sets.user_set import is_class
 
-from ..dataset import KubricDataset, clips_of, reference_source
-from ..readers import FILES, find_files, list_videos, make_sample, resize_video
+from ..dataset import KubricDataset, clips_of, opened_clips, reference_source
+from ..readers import FILES, find_files, frame_ids, list_videos, make_sample, resize_video
 from ..readers import sample_first, sample_strided, tapvid_share
 from .clips import Clip
 
@@ -53,13 +54,26 @@ def with_held_out(sets: RunData, held_out: str | None) -> RunData:
     def open_reference(folder: Path, generated: bool) -> str | None:
         return open_held_out(sets.cfg, root_of(folder, generated))
 
-    sets.hold_out(held_out, partial(_scored_sets, sets.cfg), (system, options, open_reference))
+    sets_of = lambda root: [opened_videos(root, sets.cfg.val.dataset)]
+    sets.hold_out(held_out, sets_of, (system, options, open_reference))
     return sets
 
 
-def _scored_sets(cfg: Any, root: str) -> list[Opened]:
-    names = partial(video_names, root, cfg.val.dataset)
-    return [Opened("val.root", open_clips(root, cfg.val.dataset), names, names)]
+def opened_videos(root: str, dataset: str, option: str = "val.root") -> Opened:
+    """A set of videos to score, as `RunData` lists it."""
+    clips = open_clips(root, dataset)
+    if clips is not None:
+        return opened_clips(option, clips)
+    names = partial(video_names, root, dataset)
+    pickles = partial(find_files, root, dataset)
+    files = SampleFiles(0, lambda: _stored_frames(pickles()), pickles)  # it has no image files
+    return Opened(option, None, names, names, files=files)
+
+
+def _stored_frames(pickles: list[Path]) -> Iterator[tuple[str, Image]]:
+    for path in filter(Path.is_file, pickles):  # a packed one would be read whole
+        for name, ids in frame_ids(path).items():
+            yield from ((name, it) for it in ids)
 
 
 def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | None:
