@@ -303,7 +303,7 @@ def section_of(path: str | Path, **options) -> dict:
 def open_data(cfg) -> MoGeDataset:
     """The training images, with normals where a loss asks for them."""
     sizes = "data.image_sizes", "data.aspect_ratio_range", "data.datasets.*.aspect_ratio_range"
-    yield_to(cfg, "data.match_aspect", *sizes)
+    yield_to(cfg, "data.match_aspect", *sizes, shipped=([[112, 84]], [[224, 168]]))
     yield_to(cfg, "data.whole_frame", "data.center_augmentation")
     functions = [entry.get("function") for row in cfg.loss.values() for entry in row.values()]
     return MoGeDataset(cfg.data, cfg.seed, normals="normal_map_loss" in functions)

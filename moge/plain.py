@@ -545,10 +545,8 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     batch = []
     for item in items:
         try:
-            if samples.whole_frame:  # the first image stands in for those of another shape
-                aspect = samples.aspect(items[0])
-                if not math.isclose(samples.aspect(item), aspect, rel_tol=0.05):
-                    item = items[0]
+            if samples.whole_frame and not batch:  # images of another shape are cropped to it
+                aspect = samples.aspect(item)
             size = (round(math.sqrt(area / aspect)), round(math.sqrt(area * aspect)))
             batch.append(samples.load(item, rng, size))
         except (OSError, ValueError) as error:

@@ -373,7 +373,8 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     dataset = Mixture(readers, weights, cfg.seed, *options, names=names)
     for samples in (dataset, *held_out.values()):
         samples.whole_frame = cfg.data.get("whole_frame", False)
-    yield_to(cfg, "data.match_aspect", "data.resolution", "data.aspect_ratio_range")
+    sizes = "data.resolution", "data.aspect_ratio_range"
+    yield_to(cfg, "data.match_aspect", *sizes, shipped=(None, [112, 84], [224, 168]))
     if cfg.data.get("match_aspect"):
         dataset.shapes = _shapes_of(readers, weights)
         _match_validation(cfg, [samples.readers[0] for samples in held_out.values()])

@@ -567,11 +567,8 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
     batch = []
     for item in items:
         try:
-            if recipe.get("whole_frame"):  # the first sequence stands in for those of another size
-                if not batch:
-                    samples = samples.shaped_like(item)
-                elif samples.shape(item) != samples.whole:
-                    item = items[0]
+            if recipe.get("whole_frame") and not batch:  # frames of another shape are cropped to it
+                samples = samples.shaped_like(item)
             batch.append(samples.load(item, rng, views))
         except (OSError, ValueError) as error:
             raise ValueError(f"{samples.folders[samples.usable(item)]}: {error}") from error

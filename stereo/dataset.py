@@ -277,7 +277,8 @@ class StereoDataset(EpochDataset):
             if isinstance(pair, Pair):
                 fault += f"; `codec` may be wrong ({pair.codec})"
             if truth.max() >= self.max_disparity:
-                fault += "; if they are right, shrink the images and their disparities"
+                fault += "; if they are right, shrink the images and their disparities, or raise"
+                fault += " data.max_disparity"
             has_usable = ((truth > 0) & (truth < self.max_disparity)).mean() >= self.min_valid
             kind = _NoTruth if has_usable or truth.max() < self.max_disparity else ValueError
             raise kind(f"{pair.disparity}: {fault}")

@@ -1,13 +1,16 @@
 """Options that adapt another option to the data, unless the user has set that one."""
 
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
-from ..config import Config, assign
+from ..config import Config, assign, find
+from ..files.disk import tell_once
 
 
-def yield_to(cfg: Config, switch: str, *keys: str) -> None:
+def yield_to(cfg: Config, switch: str, *keys: str, shipped: Sequence[object] = ()) -> None:
     """Turn off a switch that a config file has set, if a later file or the command line sets one of
-    these keys, or a part of it. A key may have * for the number of an entry.
+    these keys, or a part of it. A key may have * for the number of an entry. Warn if the switch's
+    own file sets one, except to its default or to one of the `shipped` values of own.yaml.
     """
     option = cfg.last_given(switch)
     if option is None or option.typed:
@@ -15,3 +18,9 @@ def yield_to(cfg: Config, switch: str, *keys: str) -> None:
     later = [it for it in cfg.given[cfg.given.index(option) :] if it.file != option.file]
     if any(fnmatchcase(f"{it.key}.", f"{key}.*") for it in later for key in keys):
         assign(cfg, switch, False, cfg.free_sections)
+        return
+    for given in filter(None, map(cfg.last_given, keys)):
+        is_edited = given.value not in (find(cfg.defaults, given.key), *shipped)
+        if is_edited and given.file == option.file and option.value:
+            fault = f"{given.file}: {switch} overrides {given.key} where the data differs from it"
+            tell_once(f"WARNING: {fault}; set {switch}=false to use it as it is")

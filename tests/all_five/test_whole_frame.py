@@ -11,6 +11,7 @@ import torch
 from invariances import CHANGES
 from runs import ROOT
 
+from common import config
 from common.files.cameras import normalised
 from lbm import plain as lbm_plain
 from lbm.dataset import KubricDataset
@@ -137,6 +138,21 @@ def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_pa
     assert cells_of(samples) >= set(range(41, 61))  # the two middle rows
 
 
+@pytest.mark.parametrize("system", ["moge", "pi3"])
+def test_a_size_that_was_edited_in_own_yaml_gets_a_warning(system, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("pi3.dataset.missing_weights", lambda cfg: [])
+    for init in ("official", "base", "small"):
+        cfg, _ = opened(system, tmp_path, [WIDE], f"init={init}")
+    config.save(cfg, tmp_path / "saved.yaml")
+    opened(system, tmp_path, [WIDE], "", tmp_path / "saved.yaml")
+    assert "WARNING" not in capsys.readouterr().out
+
+    text = (ROOT / system / "configs/own.yaml").read_text()
+    (tmp_path / "own.yaml").write_text(text.replace("[112, 84]", "[140, 140]"))
+    opened(system, tmp_path, [WIDE], "init=small", tmp_path / "own.yaml")
+    assert "set data.match_aspect=false to use it as it is" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(("more", "size"), [("", (56, 42)), ("data.match_aspect=true", (88, 26))])
 def test_a_typed_size_of_moge_yields_only_to_a_typed_switch(more, size, tmp_path):
     cfg, _ = opened("moge", tmp_path, [WIDE], f"init=small data.image_sizes=[[56,42]] {more}")
@@ -247,7 +263,7 @@ def test_plain_lbm_stretches_the_frame(shape, tmp_path):
     assert video.shape == (1, 48, 64, 3) and corners.tolist() == [[[0, 0], [64, 48]]]
 
 
-def test_plain_moge_gives_each_image_its_shape(tmp_path):
+def test_plain_moge_gives_a_batch_the_shape_of_its_first_image(tmp_path):
     for name in ("portrait", "wide"):
         view = invariances.view(CHANGES[name], 0.5)
         (tmp_path / name).mkdir()
@@ -259,10 +275,12 @@ def test_plain_moge_gives_each_image_its_shape(tmp_path):
     focals = {}
     for index in range(12):
         batch = moge_plain.get_batch(samples, recipe, 0, index)
-        focals[tuple(batch["depth"].shape[1:])] = batch["intrinsics"][:, [0, 1], [0, 1]]
+        focals.setdefault(tuple(batch["depth"].shape[1:]), []).append(batch["intrinsics"].numpy())
     for name, size in ("portrait", (129, 73)), ("wide", (53, 177)):
         whole = np.divide(CHANGES[name].focal, CHANGES[name].size)
-        np.testing.assert_allclose(focals[size], 3 * [whole], rtol=0.01)
+        found = np.array(focals[size])[..., [0, 1], [0, 1]]
+        np.testing.assert_allclose(found[:, 0], len(found) * [whole], rtol=0.01)
+        assert not np.allclose(found, whole, rtol=0.01)  # the other image joins, cropped
 
 
 def test_plain_moge_turns_to_the_middle_of_an_image_off_centre(tmp_path):
@@ -285,7 +303,7 @@ def test_plain_moge_turns_to_the_middle_of_an_image_off_centre(tmp_path):
     assert batch["image"][0][known].max() > 250
 
 
-def test_plain_pi3_gives_each_sequence_its_shape(tmp_path):
+def test_plain_pi3_gives_a_batch_the_shape_of_its_first_sequence(tmp_path):
     for name in ("portrait", "wide"):
         invariances.write_sequence(tmp_path / name, CHANGES[name], 2)
     samples = pi3_plain.Samples(tmp_path, (84, 112))
@@ -293,8 +311,11 @@ def test_plain_pi3_gives_each_sequence_its_shape(tmp_path):
     focals = {}
     for index in range(12):
         batch = pi3_plain.get_batch(samples, recipe, 0, index)
-        focals[tuple(batch["depth"].shape[:1:-1])] = batch["intrinsics"][:, 0, [0, 1], [0, 1]]
+        size = tuple(batch["depth"].shape[:1:-1])
+        focals.setdefault(size, []).append(batch["intrinsics"][:, 0].numpy())
     for name in ("portrait", "wide"):
         size = inference_size(CHANGES[name].size, 84 * 112)
         whole = np.divide(CHANGES[name].focal, CHANGES[name].size) * size
-        np.testing.assert_allclose(focals[size], 3 * [whole], rtol=1e-5)
+        found = np.array(focals[size])[..., [0, 1], [0, 1]]
+        np.testing.assert_allclose(found[:, 0], len(found) * [whole], rtol=1e-5)
+        assert not np.allclose(found, whole, rtol=0.01)  # the other sequence joins, cropped
