@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from typing import Any
 from pathlib import Path
 
 import torch
@@ -98,7 +99,7 @@ def set_tf32(allowed: bool) -> None:
 
 
 def _set_cudnn_tf32(allowed: bool) -> None:
-    cudnn = torch.backends.cudnn
+    cudnn: Any = torch.backends.cudnn
     cudnn.allow_tf32 = allowed
     if hasattr(cudnn, "conv") and not allowed:  # else they follow a program's `fp32_precision`
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"

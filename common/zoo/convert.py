@@ -14,10 +14,13 @@ from torch import Tensor
 from ..config import parser
 from ..files.mapped import save_safetensors
 from ..files.outputs import Item, Outputs, add_overwrite, check_file
-from ..runtime.system import command_line
+from ..runtime.shell import command
 from ..weights import read_tensors, read_weights
-from . import card, hub, lora, provenance
+from . import card, hub, licences, lora, provenance
 from .find import find_best, find_checkpoint, find_weights
+from .private_paths import without_paths
+
+_SETTINGS = ("config", "model_config", "inference")
 
 
 def parse(
@@ -76,6 +79,8 @@ def read(args: argparse.Namespace) -> tuple[dict[str, Tensor], dict]:
         weights = add_factors(weights, args.lora)
         if config := changed_config(args.lora):
             about["config"] = config
+    if getattr(args, "to_folder", False):
+        about |= without_paths({key: about[key] for key in _SETTINGS if key in about})
     return weights, about
 
 
@@ -109,25 +114,40 @@ def refuse_run(folder: Path) -> None:
 def finish(
     args: argparse.Namespace, system: card.System, loading: str, notes: Sequence[str]
 ) -> None:
-    """Print the notes on the official code. In a folder, write the model card, unless it has one
-    that this script did not write, or that was edited. loading: see `card.text`.
+    """Print the notes on the official code. In a folder, write the model card and the licence
+    texts of the initial weights. loading: see `card.text`.
     """
     for line in notes:
         print(line)
     if not args.to_folder:
         return
-    path = args.output / "README.md"
-    outputs = Outputs(args.output, "convert.py")
-    item = Item("card", [path.name])
-    if os.path.lexists(path) and not outputs.files_of(item):
+    origins = provenance.origins_in(args.provenance)
+    _write_text(
+        args.output / "README.md", "card", card.text(system, args.provenance, loading, notes)
+    )
+    text = licences.text_of(origins)
+    _write_text(args.output / licences.FILE, "licence", text)
+    print(card.licence_line(origins))
+    if licences.text_in(args.output) == text:  # else the user has added one
+        for origin in licences.without_text(origins):
+            link = f" ({origin['license_link']})" if "license_link" in origin else ""
+            remedy = f"add a copy to {args.output} as a LICENSE file before you share it"
+            print(f"WARNING: no licence text found for {licences.title(origin)}{link}: {remedy}")
+    print(f"To publish: {command('hf', 'upload', 'OWNER/NAME', args.output)}")
+
+
+def _write_text(path: Path, name: str, text: str) -> None:
+    """Write a file, or remove it for no text, unless it was edited or is not this script's."""
+    outputs = Outputs(path.parent, "convert.py")
+    item = Item(name, [path.name])
+    if not text:
+        outputs.remove(item)
+    elif os.path.lexists(path) and not outputs.files_of(item):
         remedy = "check that it describes the new weights, or remove it and convert again"
         print(f"WARNING: {path} is kept, as it was edited or written by others: {remedy}")
     else:
         with outputs.staging(item) as stage:
-            text = card.text(system, args.provenance, loading, notes)
             (stage / path.name).write_text(text, encoding="utf-8", newline="\n")
-    print(card.licence_line(provenance.origins_in(args.provenance)))
-    print(f"To publish: hf upload OWNER/NAME {command_line([str(args.output)])}")
 
 
 def changed_config(path: Path) -> dict:

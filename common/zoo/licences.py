@@ -1,17 +1,27 @@
 """The licences of published weights, by the identifiers of Hugging Face's model cards."""
 
+import os
+import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import yaml
 
+from ..config import read_yaml
+from ..files.disk import decode_text
+
 # Weights that others come from. "name": in words. "repo": on Hugging Face. "remark". And, as in a
 # card, "license", "license_name" and "license_link"; without them the weights add no terms.
+# TEXT: the licence in full.
 Origin = dict[str, str]
 
 UNKNOWN = "unknown"
 FIELDS = ("license", "license_name", "license_link")
+TEXT = "license_text"
+FILE = "LICENSE"  # where a folder to upload has it
+_FILES = re.compile(r"((?i:licen[cs]e|copying)|NOTICE|LICEN[CS]E[-_][\w-]+)(\.(md|txt|rst))?")
+_HEADER = re.compile(r"\s*---[ \t]*\n(.*?)^---[ \t]*$", re.DOTALL | re.MULTILINE)
 # From the least restrictive to the most; see `_rank` for any other
 TITLES = {
     "mit": "MIT",
@@ -59,26 +69,76 @@ def published(repo: str) -> Origin | None:
     return None
 
 
+def of_folder(folder: Path) -> Origin:
+    """`of_card` for a folder of weights. A licence file without a card makes it UNKNOWN."""
+    if terms := of_card(folder / "README.md"):
+        return terms
+    is_ours = folder.resolve() == Path(__file__).resolve().parents[2]  # which covers the code
+    text = "" if is_ours else text_in(folder)
+    return {"license": UNKNOWN, TEXT: text} if text else {}
+
+
 def of_card(path: Path) -> Origin:
-    """The FIELDS of a model card; {} if it is missing or names no licence."""
-    try:
-        before, header, _ = path.read_text(encoding="utf-8-sig").split("---\n", 2)
-        metadata = yaml.safe_load(header)
-    except (OSError, ValueError, yaml.YAMLError):
-        return {}
-    if before.strip() or not isinstance(metadata, dict):
+    """The FIELDS of a model card, and the TEXT beside it. {} if there is no card; UNKNOWN if it
+    cannot be read or names no licence. Of several licences, the strictest counts.
+    """
+    metadata = _metadata(path)
+    if metadata is None:
         return {}
     terms = {key: metadata[key] for key in FIELDS if isinstance(metadata.get(key), str)}
-    if not terms.get("license_link", "").startswith("https://"):  # a file of that repository
-        terms.pop("license_link", None)
-    return terms if terms.get("license", UNKNOWN) != UNKNOWN else {}
+    named = metadata.get("license") or UNKNOWN
+    entries = named if isinstance(named, list) else [named]
+    names = [it.strip().lower() if isinstance(it, str) else UNKNOWN for it in entries]
+    terms["license"] = max(names, key=_rank)
+    is_address = terms.get("license_link", "").startswith(("https://", "http://"))
+    linked = "" if is_address else terms.pop("license_link", "")  # a file of that repository
+    if text := text_in(path.parent, linked):
+        terms[TEXT] = text
+    return terms
+
+
+def _metadata(path: Path) -> dict | None:
+    """The header of a model card: None if there is no such card, {} if it is unreadable."""
+    if not os.path.lexists(path):
+        return None
+    try:
+        text = decode_text(path.read_bytes(), path)
+        if not text.lstrip().startswith("---"):
+            return None
+        header = _HEADER.match(text)
+        metadata = read_yaml(header[1]) if header else {}
+    except (OSError, ValueError, RecursionError, yaml.YAMLError):
+        return {}
+    return metadata if isinstance(metadata, dict) else {}
+
+
+def text_in(folder: Path, linked: str = "") -> str:
+    """The content of a folder's licence files. linked: the name of one more."""
+    is_licence = lambda path: _FILES.fullmatch(path.name) or path == folder / linked
+    files = [path for path in sorted(folder.glob("*")) if is_licence(path) and path.is_file()]
+    return "\n".join(decode_text(path.read_bytes(), path) for path in files)
+
+
+def text_of(origins: Sequence[Origin]) -> str:
+    """All licence texts of the origins, each once."""
+    texts = list(dict.fromkeys(origin[TEXT] for origin in origins if TEXT in origin))
+    return "\n".join(it for it in texts if sum(it in other for other in texts) == 1)
+
+
+def without_text(origins: Sequence[Origin]) -> list[Origin]:
+    """The origins under a licence that no identifier stands for, and whose text is missing."""
+    found = {title(origin) for origin in origins if TEXT in origin}
+    custom = {title(origin): origin for origin in origins if origin.get("license") == "other"}
+    return [origin for name, origin in custom.items() if name not in found]
 
 
 def strictest(origins: Sequence[Origin]) -> Origin:
     """The FIELDS of the most restrictive licence; UNKNOWN where there is none."""
     licensed = [origin for origin in origins if "license" in origin] or [{"license": UNKNOWN}]
     found = max(licensed, key=lambda origin: _rank(origin["license"]))
-    return {key: found[key] for key in FIELDS if key in found}
+    link = {"license_link": FILE} if found["license"] == "other" and TEXT in found else {}
+    terms = link | found
+    return {key: terms[key] for key in FIELDS if key in terms}
 
 
 def _rank(licence: str) -> tuple[bool, int]:

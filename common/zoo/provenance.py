@@ -116,25 +116,36 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
 
     repo = _repo_of(source, file)
     if repo and (known := licences.published(repo)):
-        return [known]
+        return [known | _text_for(file)]
     if file is None or file.stat().st_mtime >= before:
         return [_UNTRACED]
     own = {"name": repo, "repo": repo} if repo else dict(_LOCAL)
-    folder = file.parent.parent if file.parent.name == "unet" else file.parent
+    folder = _folder_of(file)
     if repo or file.name in hub.ALL_FILES or folder != file.parent:  # what a card there is about
-        own |= licences.of_card(folder / "README.md")
+        own |= licences.of_folder(folder)
 
     about = _about(file)
     if earlier := _stored(about).get("origins") or _of_unrecorded_run(file, about, locate):
+        own |= licences.of_card(folder / "README.md")  # under any name, as it can only add terms
         if repo and "license" not in own:
-            own["remark"] = "Its own card was not read, and may add terms."
+            own |= {"license": UNKNOWN, "remark": "Its card was not downloaded, and may add terms."}
         return [own, *earlier]
     if file.name == "model_best_bp2.pth" and "config" not in about:  # ours have one
-        return [own, licences.FOUNDATION_STEREO]
+        return [own, licences.FOUNDATION_STEREO | _text_for(file)]
     for place, meant in _BY_HAND.items():
         if file.match(place) and (known := licences.published(meant)):
-            return [known | {"remark": "Judging by the file's name."}]
+            return [known | _text_for(file) | {"remark": "Judging by the file's name."}]
     return [_UNTRACED if own == _LOCAL else {"license": UNKNOWN} | own]
+
+
+def _folder_of(file: Path) -> Path:
+    return file.parent.parent if file.parent.name == "unet" else file.parent
+
+
+def _text_for(file: Path | None) -> Origin:
+    """The licence text beside published weights, if there is one."""
+    terms = licences.of_folder(_folder_of(file)) if file else {}
+    return {licences.TEXT: terms[licences.TEXT]} if licences.TEXT in terms else {}
 
 
 def _file_of(name: str | Path) -> Path | None:

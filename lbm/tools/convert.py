@@ -38,7 +38,7 @@ _SYSTEM = card.System("lbm", "LBM", "point tracking in videos", "keypoint-detect
 _LOADING = card.code(
     "bash",
     "hf download OWNER/NAME --local-dir weights",
-    "python demo_click.py --checkpoint_path weights/lbm.pt",
+    "python tools/demo_click.py --checkpoint_path weights/lbm.pt",
 )
 
 

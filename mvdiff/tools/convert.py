@@ -25,6 +25,7 @@ from common.files.mapped import save_safetensors
 from common.files.outputs import Outputs, check_file, replacing
 from common.weights import fit_weights
 from common.zoo import card, convert
+from common.zoo.private_paths import without_paths
 
 from ..model import UNet
 from ..nets.camera import VIEWS
@@ -71,7 +72,7 @@ def main() -> None:
     args.provenance = convert.provenance_of(args, folder_of)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
-    unet_config = complete_config(unet_config)
+    unet_config = without_paths(complete_config(unet_config))
     if is_file:
         unet_config["prediction_type"] = frozen.diffusion.prediction_type
         about = {"config": unet_config, "inference": inference}

@@ -20,11 +20,12 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
 import torch
 import yaml
 
-from common import dist
+from common import config, dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import card, convert
 from common.zoo.find import find_weights
+from common.zoo.private_paths import without_paths
 
 from ..model import FoundationStereo
 from ..weights import PAGE, SETTINGS, arguments_of, file_of
@@ -33,6 +34,8 @@ _DEFAULTS = yaml.safe_load(yaml.safe_dump(FoundationStereo.__init__.__kwdefaults
 # The official code reads these from cfg.yaml and has no defaults for them
 _SIZES = ("max_disp", "corr_levels", "corr_radius", "hidden_dims", "n_gru_layers")
 _REQUIRED = {key: _DEFAULTS[key] for key in _SIZES} | {"n_downsample": 2, "mixed_precision": True}
+# Other keys of the input's cfg.yaml describe its training, and may contain local paths
+_COPIED = (*_REQUIRED, "valid_iters", "low_memory", "corr_implementation", "slow_fast_gru")
 # The official code has layers for only the default value of these
 _FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
 # It reads these from cfg.yaml, or they only concern the training
@@ -59,7 +62,7 @@ def _read_config(path: Path) -> dict:
     """The content of a cfg.yaml, empty if there is none."""
     if not path.is_file():
         return {}
-    return yaml.safe_load(path.read_text(encoding="utf-8")) or {}
+    return config.read_yaml(path.read_text(encoding="utf-8")) or {}
 
 
 def _network(cfg: dict) -> dict:
@@ -101,11 +104,14 @@ def main() -> None:
     args = convert.parse(__doc__, file_of, "a file for the public code, or FOLDER/ to upload")
     weights, about = convert.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
+    if args.to_folder:  # they may come from a cfg.yaml
+        arguments = without_paths(arguments)
     beside = args.output.parent / "cfg.yaml"
     existing = {} if args.to_folder else _read_config(beside)  # a folder gets its own
     if existing and _network(existing) != _network(arguments):
         raise ValueError(f"{beside} belongs to another network: choose another folder")
     original = _read_config(find_weights(args.input).with_name("cfg.yaml"))
+    original = {key: original[key] for key in _COPIED if key in original}
     cfg = _REQUIRED | original | existing | arguments
     step = about.get("global_step", about.get("step", 0))
     progress = {"global_step": int(step), "epoch": int(about.get("epoch", 0))}

@@ -44,7 +44,7 @@ FILES = {
     },
 }
 LOADING = {
-    "lbm": "--checkpoint_path weights/lbm.pt",
+    "lbm": "python tools/demo_click.py --checkpoint_path weights/lbm.pt",
     "stereo": "--ckpt_dir weights/model_best_bp2.pth",
     "moge": "from moge.model.v1 import MoGeModel",
     "pi3": 'Pi3.from_pretrained("OWNER/NAME")',
@@ -324,6 +324,11 @@ def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     data = shared("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out").data
     assert (data.license, data.license_name) == ("other", "non-commercial-research")
     assert data.license_link == "https://github.com/NVlabs/FoundationStereo"
+    again = lambda: convert("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out")
+    assert f"no licence text found for non-commercial-research ({data.license_link})" in again()
+    (tmp_path / "LICENSE").write_text("NVIDIA's terms.\n")
+    assert "no licence text" not in again()
+    assert (tmp_path / "out/LICENSE").read_text() == "NVIDIA's terms.\n"
 
 
 @pytest.mark.parametrize(
@@ -356,6 +361,81 @@ def test_the_card_has_no_path_from_an_argument_that_a_user_added(tmp_path, monke
     monkeypatch.setattr("stereo.weights.arguments_of", lambda *_: config)
     card = shared("stereo", tmp_path / "in.pt", tmp_path / "out")
     assert "prior" in card.text and "alice" not in card.content
+
+
+@pytest.mark.parametrize("name", ["lbm", "pi3"])
+def test_stored_arguments_keep_a_path_only_in_a_single_file(name, tmp_path):
+    config = {name: "/home/alice/prior.pt", "more": {"lists": ["C:\\alice"], "n": "timm/a"}}
+    torch.save({"model": {"a": torch.ones(1)}, "config": config}, tmp_path / "in.pt")
+    assert f"`{name}` is a local path" in convert(name, tmp_path / "in.pt", f"{tmp_path}/out/")
+    removed = "REMOVED_LOCAL_PATH"
+    expected = {name: removed, "more": {"lists": [removed], "n": "timm/a"}}
+    assert read_weights(tmp_path / "out")[1]["config"] == expected
+    convert(name, tmp_path / "in.pt", tmp_path / "file.pt")
+    assert read_weights(tmp_path / "file.pt")[1]["config"] == config
+
+
+@pytest.fixture
+def theirs(tmp_path) -> Path:
+    """The folder of weights that descend from `small`, which is under MIT."""
+    convert("lbm", "small", f"{tmp_path}/theirs/")
+    return tmp_path / "theirs"
+
+
+def test_a_card_that_is_unclear_never_gives_our_licence(theirs, tmp_path):
+    expected = {
+        "license: [mit, cc-by-nc-4.0, apache-2.0]\n---\n": "cc-by-nc-4.0",
+        "license: CC-BY-NC-4.0\r\n--- \r\nby Ren\xe9": "cc-by-nc-4.0",
+        "license: cc-by-nc-4.0\n---": "cc-by-nc-4.0",
+        "license: {name: research}\n---\n": "unknown",
+        "license: [mit, 1]\n---\n": "unknown",
+        "license: unknown\n---\n": "unknown",
+        "license: research: only\n---\n": "unknown",
+        "license: mit\n": "unknown",
+        "tags: [tracker]\n---\n": "unknown",
+    }
+    for header, licence in expected.items():
+        (theirs / "README.md").write_bytes(f"---\n{header}".encode("cp1252"))
+        assert shared("lbm", theirs, tmp_path / "out").data.license == licence, header
+    (theirs / "README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
+    renamed = (theirs / "lbm.pt").rename(theirs / "tracker.pt")
+    assert shared("lbm", renamed, tmp_path / "out").data.license == "cc-by-nc-4.0"
+
+
+def test_a_model_whose_card_was_not_downloaded_has_an_unknown_licence(theirs, tmp_path, publish):
+    (theirs / "README.md").unlink()
+    assert shared("lbm", theirs, tmp_path / "out").data.license == "mit"
+    publish(theirs, "owner/name")
+    assert shared("lbm", "owner/name", tmp_path / "out").data.license == "unknown"
+
+
+def test_the_text_of_a_licence_is_passed_on_or_asked_for(theirs, tmp_path):
+    out = tmp_path / "out"
+    header = "license: other\nlicense_name: research\nlicense_link: terms.md"
+    (theirs / "README.md").write_text(f"---\n{header}\n---\n")
+    assert "WARNING: no licence text found for research" in convert("lbm", theirs, f"{out}/")
+    (theirs / "terms.md").write_text("For research only.\n")
+    assert "no licence text" not in convert("lbm", theirs, out)
+    convert("lbm", theirs, tmp_path / "alone.pt")
+    shutil.rmtree(theirs)
+    for source in (out, tmp_path / "alone.pt"):
+        data = shared("lbm", source, tmp_path / "again").data
+        assert (data.license, data.license_link) == ("other", "LICENSE")
+        assert (tmp_path / "again/LICENSE").read_text() == "For research only.\n"
+
+    convert("lbm", "small", tmp_path / "again")
+    assert not (tmp_path / "again/LICENSE").exists()
+    (tmp_path / "again/LICENSE").write_text("My terms.\n")
+    assert "LICENSE is kept" in convert("lbm", out, tmp_path / "again")
+    assert (tmp_path / "again/LICENSE").read_text() == "My terms.\n"
+
+
+def test_a_licence_file_counts_without_a_card(theirs, tmp_path):
+    (theirs / "README.md").unlink()
+    (theirs / "LICENSE.md").write_text("For research only.\n")
+    assert shared("lbm", theirs, tmp_path / "out").data.license == "unknown"
+    assert (tmp_path / "out/LICENSE").read_text() == "For research only.\n"
+    assert licences.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
 
 
 def test_names_stay_text_in_the_metadata(tmp_path, publish):
