@@ -161,6 +161,7 @@ def boundary_f1(
     truth without any edge gives NaN.
     """
     thresholds = torch.linspace(0.05, 0.25, 10, device=gt.device)
+    limits = 1 + thresholds[:, None]
     height, width = gt.shape
     inner = (slice(radius, height - radius), slice(radius, width - radius))
     hits, edges, true_edges = 0, 0, 0  # (10,) each
@@ -170,9 +171,13 @@ def boundary_f1(
                 continue
             rows = slice(radius + i, height - radius + i)
             columns = slice(radius + j, width - radius + j)
-            both = mask[inner] & mask[rows, columns]
-            found = (pred[rows, columns] / pred[inner])[both] > 1 + thresholds[:, None]
-            true = (gt[rows, columns] / gt[inner])[both] > 1 + thresholds[:, None]
+            ratios = pred[rows, columns] / pred[inner]
+            true_ratios = gt[rows, columns] / gt[inner]
+            # Few pixels pass the lowest threshold, and only they can pass the others
+            is_edge = (ratios > limits[0]) | (true_ratios > limits[0])
+            pixels = (is_edge & mask[inner] & mask[rows, columns]).nonzero(as_tuple=True)
+            found = ratios[pixels] > limits
+            true = true_ratios[pixels] > limits
             hits = hits + (found & true).sum(1)
             edges = edges + found.sum(1) + true.sum(1)
             true_edges = true_edges + true.sum(1)

@@ -86,8 +86,10 @@ def mask_iou(a: Tensor, b: Tensor) -> Tensor:
 
 def chamfer(a: np.ndarray, b: np.ndarray) -> tuple[float, float, float]:
     """Mean distance of points a (N, 3) to the nearest of b (M, 3), of b to a, and their mean."""
-    to_b = cKDTree(b).query(a)[0].mean()
-    to_a = cKDTree(a).query(b)[0].mean()
+    # With SciPy's defaults, queries far from the surface take twice as long
+    options = {"balanced_tree": False, "compact_nodes": False}
+    to_b = cKDTree(b, **options).query(a)[0].mean()
+    to_a = cKDTree(a, **options).query(b)[0].mean()
     return float(to_b), float(to_a), float((to_b + to_a) / 2)
 
 

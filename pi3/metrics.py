@@ -132,6 +132,11 @@ def rms(values: np.ndarray) -> float:
     return float(np.sqrt(np.square(values).sum() / max(len(values), 1)))
 
 
+def _tree(points: np.ndarray) -> cKDTree:
+    """A search tree. With SciPy's defaults, queries off the surface take up to 5 times as long."""
+    return cKDTree(points, leafsize=32, balanced_tree=False, compact_nodes=False)
+
+
 def icp(
     source: np.ndarray,
     target: np.ndarray,
@@ -143,9 +148,9 @@ def icp(
     """Rigid point-to-point ICP: the motion (4, 4) of `source` (n, 3); the share of its points with
     a target point within `max_distance`, and their RMSE. Ends when both change too little.
     """
-    tree = cKDTree(target)
+    tree = _tree(target)
     motion = np.eye(4)
-    points = source.astype(np.float64)
+    points = source[_tree(source).indices].astype(np.float64)  # tree order: fewer cache misses
     fitness = rmse = math.inf
     for iteration in range(max_iterations + 1):
         distance, nearest = tree.query(points, distance_upper_bound=max_distance, workers=-1)
@@ -164,13 +169,14 @@ def icp(
 
 def estimate_normals(points: np.ndarray, neighbours: int = 30) -> np.ndarray:
     """Unit normals (n, 3), up to their sign: where the nearest points vary least."""
-    tree = cKDTree(points)
+    tree = _tree(points)
+    coordinates = np.ascontiguousarray(points.T)
     normals = []
     for part in np.array_split(points, len(points) // 200_000 + 1):
         nearest = tree.query(part, k=min(neighbours, len(points)), workers=-1)[1]
-        near = points[nearest]  # (n, k, 3)
-        near = near - near.mean(1, keepdims=True)
-        normals.append(np.linalg.eigh(near.transpose(0, 2, 1) @ near)[1][..., 0])
+        near = coordinates.take(nearest, 1).swapaxes(0, 1)  # (n, 3, k)
+        near = near - near.mean(2, keepdims=True)
+        normals.append(np.linalg.eigh(near @ near.swapaxes(1, 2))[1][..., 0])
     return np.concatenate(normals)
 
 
@@ -182,8 +188,8 @@ def reconstruction_errors(
     acc: mean distance of a predicted point to the nearest true one; comp: of a true point to the
     nearest predicted one. nc1, nc2: mean |cosine| of their normals, nc: of both. NAME_med: medians.
     """
-    to_truth, nearest_true = cKDTree(truth).query(pred, workers=-1)
-    to_pred, nearest_pred = cKDTree(pred).query(truth, workers=-1)
+    to_truth, nearest_true = _tree(truth).query(pred, workers=-1)
+    to_pred, nearest_pred = _tree(pred).query(truth, workers=-1)
     values = {
         "acc": to_truth,
         "nc1": np.abs((pred_normals * true_normals[nearest_true]).sum(1)),
