@@ -73,11 +73,22 @@ def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int
         print(f"WARNING: the part from image {start} on {reason}: try a larger --overlap")
         return
     target = [world_points(before, view, mask) for view, mask in enumerate(both)]
-    scale, R, t = umeyama(shared["points"][both], np.concatenate(target))
+    scale, R, t = _similarity(shared["points"][both], np.concatenate(target))
     for points in out["points"]:
         points[:] = scale * points @ R.T + t
     out["local_points"] = scale * out["local_points"]
     out["camera_poses"] = align_poses(out["camera_poses"], scale, R, t)
+
+
+def _similarity(source: np.ndarray, target: np.ndarray) -> tuple[float, np.ndarray, np.ndarray]:
+    """As `umeyama`, but the scale is the ratio of the two spreads (Horn 1987). Noise biases a
+    least-squares scale low, so the scene would shrink with every chunk.
+    """
+    source = source.astype(np.float64)
+    target = target.astype(np.float64)
+    _, R, _ = umeyama(source, target)
+    scale = float(np.sqrt(target.var(0).sum() / source.var(0).sum()))
+    return scale, R, target.mean(0) - scale * R @ source.mean(0)
 
 
 def world_points(out: dict[str, np.ndarray], view: int, mask: np.ndarray) -> np.ndarray:
