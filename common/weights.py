@@ -12,14 +12,16 @@ Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA fact
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from .dist import split_like
 from .files import pickled
@@ -110,6 +112,24 @@ def without_prefixes(weights: dict[str, Tensor]) -> dict[str, Tensor]:
         if len(first) != 1 or not first & set(PREFIXES):
             return weights
         weights = {name.partition(".")[2]: value for name, value in weights.items()}
+
+
+class NoRandomInit(TorchFunctionMode):
+    """A context for building a network whose parameters will all be loaded: they start as zeros,
+    because drawing them takes longer than loading them. Buffers are initialised as usual.
+
+    Fewer random numbers are drawn, so using it after `torch.manual_seed` changes later draws.
+    """
+
+    def __torch_function__(
+        self, func: Callable, types: Any, args: tuple = (), kwargs: dict | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        tensor = args[0] if args else kwargs.get("tensor")
+        is_random = getattr(func, "__name__", "") in ("normal_", "uniform_", "kaiming_uniform_")
+        if is_random and isinstance(tensor, nn.Parameter):
+            return nn.init.zeros_(tensor)
+        return func(*args, **kwargs)
 
 
 def fit_weights(

@@ -11,7 +11,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from common.resume.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
+from common.weights import NoRandomInit, fit_weights, read_named, read_weights, round_layers
+from common.weights import unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
 from common.zoo.origins import WIDENED, origins_of
@@ -50,6 +51,11 @@ read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
 def load_model(name: str | Path, device="cpu", **changes) -> LBM:
     """The network of a checkpoint, in eval mode. changes: arguments in place of its own."""
+    with NoRandomInit():
+        return _load_model(name, **changes).to(device)
+
+
+def _load_model(name: str | Path, **changes) -> LBM:
     weights, about = read_network(name)
     known = inspect.signature(LBM).parameters  # earlier versions noted the loss's weights, too
     stored = {key: value for key, value in about.get("config", {}).items() if key in known}
@@ -57,7 +63,7 @@ def load_model(name: str | Path, device="cpu", **changes) -> LBM:
     model = LBM(**stored | {"msda": "auto"} | changes)
     fit_weights(model, adapt(model, weights, "input_size" in changes), origin=name)
     model.inference_settings = dict(about.get("inference", {}))
-    return model.to(device).eval()
+    return model.eval()
 
 
 def round_weights(model: LBM, dtype: torch.dtype) -> LBM:
@@ -94,7 +100,8 @@ def initial_weights(model: LBM, cfg, dataset: "KubricDataset", say: Callable[[st
     """Load what a new run starts from, by the config, and say so."""
     teacher = None  # a tracker with a backbone of another width
     if cfg.resnet18 and cfg.init:
-        teacher = load_model(cfg.init, input_size=model.input_size, in_channels=model.in_channels)
+        # Without NoRandomInit, which would change the random numbers of a seeded run
+        teacher = _load_model(cfg.init, input_size=model.input_size, in_channels=model.in_channels)
     if cfg.init and (teacher is None or teacher.backbone.width == model.backbone.width):
         for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
             say(line)

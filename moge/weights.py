@@ -12,7 +12,7 @@ from torch import Tensor
 from common import config, dist
 from common.options import settings
 from common.resume.saved import Saved
-from common.weights import fit_weights, read_named, round_layers, unused_weights
+from common.weights import NoRandomInit, fit_weights, read_named, round_layers, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
@@ -110,7 +110,8 @@ def _read_supported(name: str | Path, allow: Iterable[str] = ()) -> tuple[dict[s
 def load_model(name: str | Path, device="cpu", version: str | None = None) -> MoGe:
     """The network of a checkpoint, in eval mode. name: small, base, or see common/weights.py."""
     weights, about = _read_supported(name)
-    model = build(arguments_of(about, name), version)
+    with NoRandomInit():
+        model = build(arguments_of(about, name), version)
     fit_weights(model, weights, origin=name)
     return model.to(device).eval()
 

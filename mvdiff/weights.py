@@ -28,7 +28,7 @@ from common.files.outputs import Item, replacing
 from common.files.storage import read_json
 from common.options.settings import choose
 from common.resume.saved import Saved
-from common.weights import fit_weights, matches, read_weights, round_layers
+from common.weights import NoRandomInit, fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
@@ -260,8 +260,10 @@ def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -
     if is_device and not Path(str(unet)).exists():
         return load_model(name, device=unet)
     roots = folders_of(name)
-    network = load_unet(unet or roots["unet"])
-    return Networks(network.to(device), load_frozen(roots, network.prediction_type).to(device))
+    with NoRandomInit():  # not in `load_frozen`: a training's seeded draws follow that
+        network = load_unet(unet or roots["unet"])
+        frozen = load_frozen(roots, network.prediction_type)
+    return Networks(network.to(device), frozen.to(device))
 
 
 def round_weights(unet: UNet, dtype: torch.dtype) -> UNet:

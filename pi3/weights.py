@@ -17,7 +17,7 @@ from torch import nn
 
 from common.resume.saved import Saved
 from common.weights import fit_weights, matches, read_named, read_weights, round_layers
-from common.weights import unused_weights
+from common.weights import NoRandomInit, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
@@ -92,13 +92,14 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
     options = {key: value for key, value in stored.items() if key != "resolution"}
     options["train_conf"] = any(key.startswith("conf_head.") for key in weights)
     if "metric_token" in weights:
-        model = new_network(options | {"network": "pi3x", "conditions": False})
-        model.load_conditions = partial(load_conditions, model, name)
+        options |= {"network": "pi3x", "conditions": False}
     else:
         options["use_global_points"] = "global_point_head.proj.weight" in weights
+    with NoRandomInit():
         model = new_network(options)
     fit_weights(model, weights, allow=CONDITIONS, origin=name)
     if isinstance(model, Pi3X):
+        model.load_conditions = partial(load_conditions, model, name)
         model.register_load_state_dict_pre_hook(_add_stored_conditions)
     if stored:
         if "resolution" not in stored:  # runs of earlier versions have it in their config.yaml
@@ -141,7 +142,8 @@ def load_conditions(model: Pi3X, name: str | Path) -> None:
     own = list(model.state_dict())
     weights = {key: value for key, value in read_network(name)[0].items() if key not in own}
     with torch.inference_mode(False), torch.random.fork_rng(devices=[]):
-        model.add_conditions()
+        with NoRandomInit():
+            model.add_conditions()
         fit_weights(model, weights, allow=own, origin=name)
         model.to(model.register_token)
     for part in (model.depth_encoder, model.ray_embed, model.pose_inject_blk):

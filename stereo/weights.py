@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from common import config, dist
 from common.files.mapped import load_torch, read_metadata
 from common.resume.saved import Saved
-from common.weights import fit_weights, read_named, read_weights, round_layers, unused_weights
+from common.weights import NoRandomInit, fit_weights, read_named, read_weights, round_layers
+from common.weights import unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
@@ -71,7 +72,8 @@ def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
     """
     weights, about = read_network(name)
     arguments = arguments_of(weights, about, file_of(name))
-    model = FoundationStereo(**arguments | changes)
+    with NoRandomInit():
+        model = FoundationStereo(**arguments | changes)
     model.trained_max_disp = (FoundationStereo.__init__.__kwdefaults__ | arguments)["max_disp"]
     load_weights(model, weights, name)
     model.inference_settings = about.get("inference", {})
