@@ -5,10 +5,8 @@ Small tensors are reduced on the CPU through gloo, gradients on the GPU through 
 """
 
 import gc
-import itertools
 import math
 import os
-import socket
 import sys
 import time
 import warnings
@@ -27,9 +25,9 @@ from torch.nn.parallel import DistributedDataParallel
 from .runtime import system, versions, watch
 from .runtime.errors import Failure, reason_of, tell
 from .runtime.gpu import check_gpu, configure_allocator, named_device, set_tf32
+from .runtime.ranks import rank, world_size
 from .runtime.rendezvous import group_options, join
 
-CALLS = itertools.count()  # of `first`, the same on all ranks
 _OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
 # Variables in which launchers other than torchrun give their number of tasks
 LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
@@ -53,50 +51,8 @@ def run(main: Callable[[], None]) -> None:
         raise
 
 
-def rank() -> int:
-    return torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
-
-
-def world_size() -> int:
-    return torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
-
-
 def is_main() -> bool:
     return rank() == 0
-
-
-def is_first_on_machine() -> bool:
-    return int(os.environ.get("LOCAL_RANK", 0)) == 0
-
-
-def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
-    """Rank 0, or one process of each machine, does some work without a time limit; the others wait
-    for it, and fail with it. All ranks must call this alike.
-    """
-    if world_size() == 1:
-        with watch.unlimited():
-            work()
-        return
-    store = watch.ranks["store"]
-    key = f"first/{next(CALLS)}/{socket.gethostname() if on_each_machine else 'all'}"
-    if is_first_on_machine() if on_each_machine else is_main():
-        fault = ""
-        try:
-            with watch.unlimited():
-                work()
-        except Exception as error:
-            fault = reason_of(error)
-            raise
-        finally:
-            store.set(key, fault)
-        return
-    with watch.waiting():
-        while not store.check([key]):
-            time.sleep(0.05)
-    fault = store.get(key).decode()
-    if fault:
-        lost = f"rank {rank()} cannot go on without rank 0"
-        raise Failure(f"{lost}, which failed: {fault}")
 
 
 def check_launcher() -> None:
@@ -376,4 +332,5 @@ def autocast_dtype(amp: str | bool, device: torch.device) -> torch.dtype | None:
 
 from .runtime.errors import ROOT, is_own, message_for, report  # noqa: F401
 from .runtime.gpu import DRIVER  # noqa: F401
+from .runtime.ranks import CALLS, first, is_first_on_machine  # noqa: F401
 from .runtime.rendezvous import own_store  # noqa: F401

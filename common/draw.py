@@ -9,7 +9,6 @@ from typing import Any
 
 import cv2
 import numpy as np
-import torch
 
 from .files.images import read_image
 from .files.outputs import Item, Outputs
@@ -219,8 +218,8 @@ def show_points(board: Any, step: int, tag: str, points: Any, colours: Any, pose
     material = {"cls": "PointsMaterial", "size": max(0.02, 2 / len(known) ** 0.5)}
     board.add_mesh(
         tag,
-        torch.from_numpy(turned / size * np.array([1, -1, -1], np.float32))[None],  # y is up there
-        torch.from_numpy(colours)[None],
+        (turned / size * np.array([1, -1, -1], np.float32))[None],  # y is up there
+        colours[None],
         config_dict={"material": material},
         global_step=step,
     )

@@ -10,7 +10,7 @@ import numpy as np
 
 from ..runtime import system
 from .disk import tell_once
-from .mapped import load_bytes
+from .mapping import load_bytes
 
 _PIECE = 2**20  # bytes that are read at a time
 

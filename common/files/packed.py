@@ -19,8 +19,7 @@ from bisect import bisect_left
 from contextlib import suppress
 from pathlib import Path
 
-from .. import dist
-from ..runtime import system
+from ..runtime import ranks, system
 from .disk import write_whole
 from .lines import Lines, home
 
@@ -86,7 +85,7 @@ class Packed:
         if self.is_remote:  # a copy of the list, made by one process of each machine
             files = home() / self.version / FILES
             copy = lambda: files.exists() or write_whole(files, [self.load(FILES)])
-            dist.first(copy, on_each_machine=True)
+            ranks.first(copy, on_each_machine=True)
         self.files = Lines(files)
 
     def load(self, name: str, first: int | None = None, last: int | None = None) -> bytes:

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from .. import dist
-from ..runtime import system
+from ..runtime import ranks, system
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
@@ -44,9 +43,9 @@ def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
         others = {other for other in others if 2 * colours[other] < colours[kind]}
     groups = [group for group in named.values() if kind in map(kind_of, group)]
     left_out = {file for group in groups for file in group if kind_of(file) in others}
-    if dist.is_main() and unread(folder):
+    if ranks.rank() == 0 and unread(folder):
         print(unread(folder))
-    if dist.is_main() and left_out:
+    if ranks.rank() == 0 and left_out:
         first = in_order(left_out)[0].name
         print(
             f"{folder}: {len(left_out)} masks or depth maps left out, such as {first}: the images"

@@ -19,7 +19,7 @@ import numpy as np
 from ..runtime import watch
 from ..runtime.bars import progress_bar
 from .disk import blame, decode_text, read_file, tell_once
-from .mapped import load_numpy
+from .mapping import load_numpy
 from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
 

@@ -1,0 +1,43 @@
+"""Large files are mapped into memory, so that only what is used is read. Some file systems cannot
+do that, such as FUSE with direct_io: there, and on Windows, they are read whole.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from ..runtime import system
+from .disk import tell_once
+
+T = TypeVar("T")
+
+
+def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
+    """The result of the first function, or else of the second, which raises for a damaged file."""
+    if system.IS_WINDOWS:  # where a mapped file can be neither replaced nor deleted
+        return read_file()
+    try:
+        return map_file()
+    except (OSError, RuntimeError):
+        content = read_file()
+    tell_once("WARNING: a file system cannot map files (mmap): reading them whole is slower")
+    return content
+
+
+def load_numpy(path: str | Path) -> np.ndarray:
+    """The array of a .npy file."""
+    name = str(path)  # a Path costs 13 system calls more
+    return mapped_or_read(
+        lambda: np.load(name, mmap_mode="r", allow_pickle=False),
+        lambda: np.load(name, allow_pickle=False),
+    )
+
+
+def load_bytes(path: str | Path) -> np.ndarray:
+    """A file as (size,) uint8."""
+    return mapped_or_read(
+        lambda: np.memmap(path, np.uint8, "r"),
+        lambda: np.fromfile(path, np.uint8),
+    )
