@@ -51,7 +51,7 @@ from .resume import backups
 from .resume.migrate import migrate
 from .resume.record import FORMAT, Record
 from .resume.saved import Saved
-from .runtime import system, watch
+from .runtime import shell, system, watch
 from .runtime.errors import reason_of
 from .state import TrainState
 from .weights import fit_weights, read_weights
@@ -352,7 +352,8 @@ class Checkpoints:
                 self.say(f"WARNING: {error}; trying the checkpoint before it")
         if past:
             damaged = f"every checkpoint in {self.folder} is damaged or incomplete"
-            remedy = f"set init={self.folder.parent} and another workspace to train on from its"
+            init = shell.command(f"init={self.folder.parent}")
+            remedy = f"set {init} and another workspace to train on from its"
             raise ValueError(f"{damaged}: {remedy} weights, or checkpoint=none to start over")
         return None
 

@@ -14,6 +14,7 @@ from . import config
 from .config import Config, Given
 from .files import storage
 from .files.storage import is_class
+from .runtime import shell
 from .weights import matches
 
 Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect
@@ -211,7 +212,8 @@ def warnings_of(cfg: Config) -> Iterator[str]:
         folder = workspace.file.parent
         if (folder / "checkpoint").is_dir() and folder.resolve() != Path(cfg.workspace).resolve():
             fault = f"{workspace.file} names another workspace, {cfg.workspace}"
-            yield f"WARNING: {fault}: to resume the run in {folder}, add --workspace {folder}"
+            remedy = f"add {shell.command('--workspace', folder)}"
+            yield f"WARNING: {fault}: to resume the run in {folder}, {remedy}"
 
 
 def _is_after_steps(cfg: Config, epochs: Given) -> bool:

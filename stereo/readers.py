@@ -198,12 +198,13 @@ def named_rows(
     wanted = set()  # pairs are named without a suffix: 0001 also for 0001.jpg
     for name in map(str, names):
         stem, suffix = os.path.splitext(name.strip())
-        wanted.add(stem if suffix.lower() in IMAGES else name.strip())
+        wanted.add(stem.strip() if suffix.lower() in IMAGES else name.strip())
     wanted.discard("")
     found, rows = set(), set()
     for row, line in enumerate(lines):
         name = line.split("\t")[1]
-        named = wanted.intersection([name, f"{part}/{name}", *name.split("/")[:-1]])
+        forms = [name, f"{part}/{name}", *name.split("/")[:-1]]
+        named = wanted.intersection(map(str.strip, forms))
         if named:
             found |= named
             rows.add(row)

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ..runtime import shell
 from .disk import tell_once
 
 # The networks in the README's table
@@ -95,9 +96,9 @@ def old_format_advice(path: Path, error: Exception) -> str:
     with path.open("rb") as file:
         if _OLD_FORMAT not in file.read(32):
             return ""
-    loaded = f"torch.load({path.as_posix()!r}, 'cpu', weights_only=False)"
+    loaded = 'torch.load(sys.argv[1], "cpu", weights_only=False)'
+    code = f'import sys, torch; torch.save({loaded}, "converted.pt")'
     return (
         f"{path} has the file format of PyTorch 1.5 and older, which this version cannot load"
-        " safely. If you trust the file, convert it:"
-        f" python -c \"import torch; torch.save({loaded}, 'converted.pt')\""
+        f" safely. If you trust the file, convert it: {shell.command('python', '-c', code, path)}"
     )

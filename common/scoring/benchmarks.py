@@ -23,6 +23,7 @@ import torch
 
 from .. import config, dist
 from ..files.results import write_results
+from ..runtime import shell
 
 Scores = dict[str, dict[str, float]]  # {column of the table: {metric: value}}
 
@@ -153,7 +154,7 @@ def comparison(result: dict[str, Any]) -> str:
         for name in metrics:
             values = "".join(f"{column.get(name, '-'):>24}" for column in cells.values())
             lines.append(name.ljust(width) + values)
-    lines.append(f"this run: --checkpoint {result['checkpoint']}")
+    lines.append(f"this run: {shell.command('--checkpoint', result['checkpoint'])}")
     lines += sources
     lines += [textwrap.fill(note, 100) for note in result["notes"]]
     for deviation in result["deviations"]:

@@ -10,7 +10,7 @@ from subprocess import DEVNULL
 import torch
 
 from .. import __version__
-from ..runtime import system
+from ..runtime import shell
 from ..runtime.errors import ROOT
 from ..source import is_library
 
@@ -24,7 +24,7 @@ def describe(hosts: list[str]) -> list[str]:
     parts.append(f"PyTorch {torch.__version__}")
     parts.append(f"CUDA {torch.version.cuda}" if torch.version.cuda else "no CUDA")
     parts.append(f"host {hosts[0]}" if len(hosts) == 1 else f"hosts {' '.join(hosts)}")
-    command = system.command_line(["python", *sys.argv])
+    command = shell.command("python", *sys.argv)
     return [f"launch: {', '.join(parts)}", f"command: {command}"]
 
 

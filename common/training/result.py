@@ -4,7 +4,7 @@ from pathlib import Path
 
 from .. import dist
 from ..checkpoint import load_file
-from ..runtime import system
+from ..runtime import shell
 from ..state import TrainState
 from ..zoo.find import find_checkpoint, find_weights
 
@@ -26,7 +26,7 @@ def log_result(state: TrainState, script: str, inputs: str) -> None:
     except (OSError, ValueError) as error:
         log.text(f"WARNING: cannot read the resulting weights: {str(error).splitlines()[0]}")
         return
-    options = system.command_line(["--checkpoint", weights, "--out", log.folder / "results"])
+    options = shell.command("--checkpoint", weights, "--out", log.folder / "results")
     log.text(f"to run them: {_infer_command(Path(script).resolve().parent)} {inputs} {options}")
 
 
@@ -48,4 +48,4 @@ def _infer_command(folder: Path) -> str:
         return f"python -m {_PACKAGE}{folder.name}.infer"
     if folder.is_relative_to(Path.cwd()):
         folder = folder.relative_to(Path.cwd())
-    return f"python {system.quote(folder / 'infer.py')}"
+    return shell.command("python", folder / "infer.py")

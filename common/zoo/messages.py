@@ -5,7 +5,7 @@ from pathlib import Path
 
 from .. import config, dist
 from ..files.mapped import load_torch
-from ..runtime import system
+from ..runtime import shell
 from . import hub
 from .find import find_checkpoint, find_weights, scores_of
 
@@ -39,7 +39,7 @@ def advise(
     """
     if not dist.is_main():
         return
-    command = f"python {system.command_line(sys.orig_argv[1:])} --checkpoint {network.name}"
+    command = shell.command("python", *sys.orig_argv[1:], "--checkpoint", network.name)
     if network.source.startswith("https:"):
         command = f"--checkpoint with a file from {network.source}"
     if name in quality:

@@ -132,7 +132,8 @@ def read_file(path: Path) -> dict[str, Any]:
 
 
 def _old_format_advice(path: Path) -> str:
-    loaded = f"torch.load({path.as_posix()!r}, 'cpu', weights_only=False)"
+    name = re.sub(r"[\"'$`!%\\]", lambda it: f"\\x{ord(it[0]):x}", path.as_posix())  # for any shell
+    loaded = f"torch.load('{name}', 'cpu', weights_only=False)"
     return (
         f"{path} has the file format of PyTorch 1.5 and older, which this version cannot load"
         " safely. If you trust the file, convert it:"

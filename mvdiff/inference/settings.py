@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from common.runtime import system
+from common.runtime import shell
 
 from ..model import UNet
 from ..nets.camera import DOMAINS, view_names
@@ -191,5 +191,5 @@ def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:
     }
     usual = DEFAULTS | {"seed": 42, "crop": None} | stored
     options |= {key: value for key, value in used.items() if value != usual[key]}
-    words = [f"--{key} {system.quote(str(value))}" for key, value in options.items()]
+    words = [shell.command(f"--{key}", value) for key, value in options.items()]
     return f"eval.py reproduces these scores with {' '.join(words)}"
