@@ -328,7 +328,9 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-@pytest.mark.parametrize("version", ["5285555", "93241f1", "08b5cf4", "d59a467", "a23c528"])
+@pytest.mark.parametrize(
+    "version", ["5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e"]
+)
 @pytest.mark.parametrize("system", SETS)
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
@@ -341,7 +343,7 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
             command = command.removesuffix(" --labels {home}/labels")
         shorter = command.replace(" --csv", "").replace(" --glb", "")
         # Unpacked inputs count as changed: other formats would be stale
-        if version in ("08b5cf4", "d59a467", "a23c528"):
+        if version in ("08b5cf4", "d59a467", "a23c528", "6f70d6e"):
             shorter = command
         code, output = start(shorter, **paths)
         assert code in (0, 1), output
