@@ -12,7 +12,7 @@ import numpy as np
 
 from .files.images import read_image
 from .files.outputs import Item, Outputs
-from .runtime import system
+from .runtime import shell
 
 MAX_POINTS = 40_000  # of a cloud: the browser loads those of every step
 HEIGHT = 400  # of a picture, at least
@@ -246,7 +246,7 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
     content = b"".join(Path(folder, name).read_bytes() for name in outputs.files_of(former))
     if any(os.fsencode(f"{tag}_VERTEX") in content for tag in scenes):
         outputs.remove(former)
-    print(f"the points in 3-D: tensorboard --logdir {system.quote(folder)}")
+    print(f"the points in 3-D: {shell.command('tensorboard', '--logdir', Path(folder))}")
 
 
 def _unrecorded_points(folder: Path) -> Iterator[str]:

@@ -77,7 +77,8 @@ def open_workspace(folder: Path) -> Path:
     if any(folder.iterdir()) and not earlier:
         raise ValueError(f"{folder} has other files in it: give --workspace a new or empty folder")
     (folder / MARK).touch()
-    return folder.relative_to(ROOT) if folder.is_relative_to(ROOT) else folder
+    relative = folder.relative_to(ROOT) if folder.is_relative_to(ROOT) else folder
+    return folder if str(relative).startswith("-") else relative  # not to be taken for an option
 
 
 # ------------------------------------------------------------------------------ page

@@ -8,8 +8,10 @@ import importlib
 from pathlib import Path
 
 from common.runtime import system
+from common.runtime.memory import free_ram
 
 WRITERS = ("lbm", "stereo", "moge", "pi3", "mvdiff", "rooms")
+_BYTES = 100  # per pixel, less than any renderer needs
 
 
 def image_size(text: str) -> tuple[int, int]:
@@ -22,6 +24,19 @@ def image_size(text: str) -> tuple[int, int]:
     if min(height, width) < 8:
         raise argparse.ArgumentTypeError(f"{text!r} is too small: at least 8 pixels a side")
     return height, width
+
+
+def _check_memory(args: argparse.Namespace) -> None:
+    """SystemExit if even one scene cannot fit into memory."""
+    needs = {"--size": _BYTES}
+    if getattr(args, "layout", args.kind) == "lbm":  # a clip is held whole
+        needs["--size or --frames"] = 3 * (args.frames or 0) * (args.scenes != 0)
+        needs["--size or --val_frames"] = 3 * (args.val_frames or 0) * (args.val_scenes != 0)
+    options = max(needs, key=lambda name: needs[name])
+    needed, free = needs[options] * args.size[0] * args.size[1], free_ram()
+    if needed > free:
+        sizes = f"at least {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        raise SystemExit(f"{args.kind}: a scene needs {sizes}: lower {options}")
 
 
 def main(argv=None) -> None:
@@ -45,7 +60,12 @@ def main(argv=None) -> None:
         module.arguments(sub)
         sub.set_defaults(write=module.write)
     args = parser.parse_args(argv)
-    args.write(args.out, args)
+    _check_memory(args)
+    try:
+        args.write(args.out, args)
+    except MemoryError:
+        remedy = "lower --size, --workers or the number of frames or points"
+        raise SystemExit(f"{args.kind}: out of memory: {remedy}") from None
 
 
 if __name__ == "__main__":

@@ -236,6 +236,7 @@ def read_polygons(path: Path) -> Mesh:
     else:
         import meshio
 
+        _check_counts(path)
         found = meshio.read(path)
         faces = [face for block in found.cells for face in block.data.tolist()]
         if max(map(len, faces), default=3) == 3:
@@ -246,6 +247,16 @@ def read_polygons(path: Path) -> Mesh:
     lines = [" ".join(["v", *map(str, row)]) for row in vertices]
     lines += [" ".join(["f", *(str(corner + 1) for corner in face)]) for face in faces]
     return parse_obj(path, "\n".join(lines))
+
+
+def _check_counts(path: Path) -> None:
+    """meshio allocates whatever the header of a PLY file claims."""
+    with open(path, "rb") as file:
+        header = file.read(2**16).partition(b"end_header")[0].decode("latin-1")
+    for kind, count in re.findall(r"^element\s+(vertex|face)\s+(\d+)", header, re.MULTILINE):
+        if int(count) > path.stat().st_size:
+            claim = f"{int(count):,} {'faces' if kind == 'face' else 'vertices'}"
+            raise ValueError(f"its header claims {claim}, more than it contains: export it again")
 
 
 def read_scene(path: Path) -> Mesh:

@@ -3,20 +3,28 @@
 import math
 import re
 from pathlib import Path
-
-import torch
+from typing import TYPE_CHECKING
 
 from . import system
+
+if TYPE_CHECKING:
+    import torch
 
 # What PyTorch says on Linux, on Windows and on Apple's GPUs, and OpenCV
 EXHAUSTED = ("allocate memory", "not enough memory", "backend out of memory", "Insufficient memory")
 
 
-def free_memory(device: torch.device | str = "cpu") -> float:
+def free_memory(device: "torch.device | str" = "cpu") -> float:
     """How many bytes this process may still take on a device; infinite where unknown."""
+    import torch  # slow, and synth needs only `free_ram`
+
     if torch.device(device).type == "cuda":
         free, _ = torch.cuda.mem_get_info(device)
         return free + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    return free_ram()
+
+
+def free_ram() -> float:
     available = numbers_in(Path("/proc/meminfo")).get("MemAvailable", math.inf) * 1024
     mapped = numbers_in(Path("/proc/self/status")).get("VmSize", 0) * 1024
     free = min(available, system.free_main_memory(), system.address_limit() - mapped)
@@ -30,6 +38,8 @@ def free_memory(device: torch.device | str = "cpu") -> float:
 
 def is_exhausted(error: Exception) -> bool:
     """Whether an error says that there was no memory left: each library has a kind of its own."""
+    import torch
+
     if isinstance(error, MemoryError | torch.OutOfMemoryError):
         return True
     return any(words in str(error) for words in EXHAUSTED)
