@@ -66,8 +66,8 @@ def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> Non
     """Print both counts of a converted set, in the unit of --val (singular)."""
     print(f"{out}: {trained} {unit}{'s' * (trained != 1)} for training, {held} held out")
     if val and held > 2 * val:
-        remedy = "to hold out fewer, make a smaller scene the last one and change --val"
-        print(f"WARNING: --val {val} holds out {held} {unit}s, as whole scenes: {remedy}")
+        reason = "scenes are held out whole, from the end"
+        print(f"WARNING: {out}: {held} {unit}s are held out, more than twice --val {val}: {reason}")
     elif val and not held:
         remedy = "known samples keep their side until you pass another --val"
         print(f"WARNING: {out}: nothing is held out despite --val {val}: {remedy}")

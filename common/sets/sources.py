@@ -1,10 +1,10 @@
 """What `tools/data.py convert` remembers of its sources: see docs/data-formats.md.
 
-    sources = Sources(outputs, [Source(...), ...], stored, options)    recognise them
-    sources.split(val, rule)                                           choose their sides
+    sources = Sources(outputs, root, [Source(...), ...], stored)    # recognises and names them
     sources.check(items)
+    sources.split(val, rule)
     with sources.converting():
-        ...                                  convert each source, unless `sources.is_current`
+        ...  # convert and `finish` each source, unless it `is_current`
 
 The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
 name is its state; the earlier ones tell which images have ever been on the training side.
@@ -44,7 +44,7 @@ class Entry:
     given: str = ""  # the name that the source would get if it were new
     paths: list[str] = field(default_factory=list)  # absolute, and from the converted set
     files: dict[str, list] = field(default_factory=dict)  # fingerprints
-    images: list[int] = field(default_factory=list)  # size and checksum, as one number
+    images: list[int] = field(default_factory=list)  # see `Source.image_id`
     side: str | None = None
     held: list[int] = field(default_factory=list)  # of BOTH: the held-out images, if known
     val: int | None = None  # --val when it was last converted
@@ -78,6 +78,11 @@ class Source:
     @property
     def side(self) -> str | None:
         return self.entry.side
+
+    def image_id(self, key: str) -> int | None:
+        """Equal for all copies of an image. None if there is no such image."""
+        size, _, value = self.entry.files.get(key, (0, 0, 0))
+        return size << 32 | value if size else None
 
     def job(self, *more: object) -> str:
         """For `Item.job`: a digest of all that the result depends on."""
@@ -174,6 +179,7 @@ class Sources:
             source.entry.name = entry.name
             source.entry.side = entry.side
             source.entry.held = entry.held
+            source.entry.val = entry.val
             source.entry.notes = dict(entry.notes)
 
     def _name(self, source: Source) -> str:
@@ -216,6 +222,16 @@ class Sources:
         for source in self.all:
             source.entry.side = source.side or (VAL if source.recording in held_out else TRAIN)
             source.entry.val = val
+        self.report_sides(self._moves())
+
+    def _moves(self) -> dict[tuple[str, str], list[str]]:
+        moves = defaultdict(list)
+        for source in self.all:
+            before = source.earlier or source.entry
+            is_cut_again = before.side == BOTH and before.images not in ([], source.entry.images)
+            if before.side and (before.side != source.side or is_cut_again):
+                moves[before.side, source.side].append(source.name)
+        return moves
 
     def earlier_vals(self) -> set[int]:
         """The values of --val that these sources were last converted with."""
@@ -228,18 +244,23 @@ class Sources:
             self.outputs.relocate(items[source])
         self.outputs.check(items.values())
 
-    def is_current(self, item: Item) -> bool:
-        """Whether an item needs no conversion."""
-        is_current = self.may_keep and self.outputs.progress(item) == "done"
+    def is_current(self, source: Source, item: Item) -> bool:
+        """Whether a source needs no conversion. Its notes then have what `finish` was given."""
+        is_current = self.may_keep and source.entry.notes.get("job") == item.job
+        is_current = is_current and self.outputs.progress(item) == "done"
         self.unchanged += is_current
         return is_current
+
+    def finish(self, source: Source, item: Item, **notes: Any) -> None:
+        """Record that a source is converted, and need not be converted again."""
+        source.entry.notes = {"job": item.job, **notes}
+        self.save(source)
 
     @contextmanager
     def converting(self) -> Iterator[None]:
         """Around the conversion. The record is written first, in case of an interruption."""
         folder = self.outputs.folder
         self._report_names()
-        self.report_sides()
         is_first = not self._record.exists()
         try:
             names = (source.name for source in self.all)
@@ -279,22 +300,17 @@ class Sources:
             entry.is_missing = True
             entry.val = None
 
-    def report_missing(self, fate: str) -> None:
+    def report_missing(self, fate: str = "the converted samples stay in the set") -> None:
         """Warn of sources that are gone, while their samples are in the set. fate: of these."""
         names = [entry.name for entry in self.missing if entry.name in self.stored]
         if names:
             print(f"WARNING: {self.outputs.folder}: source missing for {some_of(names)}: {fate}")
 
-    def report_sides(self) -> None:
-        """Warn of everything that weakens the validation."""
+    def report_sides(self, moves: Mapping[tuple[str, str], list[str]]) -> None:
+        """Warn of everything that weakens the validation. moves: see `warn_of_moves`."""
         folder = self.outputs.folder
-        moves = defaultdict(list)
         sides = defaultdict(set)
         for source in self.all:
-            before = source.earlier or source.entry
-            is_cut_again = before.side == BOTH and before.images not in ([], source.entry.images)
-            if before.side and (before.side != source.side or (is_cut_again and not before.held)):
-                moves[before.side, source.side].append(source.name)
             sides[source.recording or source.name].add(source.side)
         warn_of_moves(folder, moves)
         warn_of_one_recording(
@@ -318,8 +334,7 @@ def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
         progress_bar(files, source.given, unit="file", delay=1) if len(files) > 99 else files
     ):
         source.entry.files[key] = _fingerprint(files[key], earlier.get(key))
-    found = (source.entry.files[key] for key in source.images)
-    source.entry.images = [size << 32 | value for size, _, value in found if size]
+    source.entry.images = [image for image in map(source.image_id, source.images) if image]
 
 
 def _fingerprint(path: Path | str, earlier: list | None) -> list:

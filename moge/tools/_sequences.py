@@ -5,8 +5,11 @@ from pathlib import Path
 
 from common.files import storage
 from common.files.outputs import Item
+from common.sets.sources import Sources
 
 FILES = ("image.jpg", "depth.png", "meta.json")
+# Gets the sources, their instances and all their sequences, before a conversion counts as finished
+Listing = Callable[[Sources, list[str], list[str]], None]
 
 
 def sequence_item(

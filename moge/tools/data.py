@@ -16,14 +16,13 @@ Whole numbers are millimetres, others metres, unless --depth_scale or camera.jso
 0, 65535 and NaN mean unknown. Intrinsics are in pixels of the colour image, whose centres are whole
 numbers; where coefficients of distortion follow fx fy cx cy, as OpenCV orders them, images are
 undistorted. A wrong scale is detected by the sizes of rooms and streets, and by the steps between
-the values of a Kinect. If OUT contains a data set already, the frames are added to it;
-converting a folder again replaces its frames.
+the values of a Kinect. If OUT contains a data set already, the frames are added to it.
+Run it again after any change: folders keep their names and their side of the split.
 """
 
 import argparse
 import math
 import sys
-from collections.abc import Iterable
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -39,16 +38,17 @@ from common import config, dist
 from common.command_line import inside
 from common.draw import contact_sheet
 from common.files import storage
-from common.files.disk import write_whole
+from common.files.index import forget
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
 from common.sets import check_files, help_texts, survey, verdict
-from common.sets.held_out import split
+from common.sets.sources import has_record
 
 from ..draw import instance_row
 from ..formats import agreement
 from ..formats.instances import open_instances, refuse_class
 from ..readers import CONFIRM_CAMERA, names_in, read_index, read_instance
+from . import _lists
 from .folders import convert_folders
 from .scenes import convert_scenes, open_scenes
 
@@ -148,98 +148,36 @@ def convert(
     refuse_class(source, "convert")
     problems = []
     given = {name: options[name] for name in options if options[name] not in (None, 0, math.inf)}
+    if has_record(out):  # the source's files may have been repaired in place
+        forget(source)
     reader, known = open_scenes(source.resolve(), given)
     for name in given:
         if name not in known:
             raise ValueError(f"{source}: --{name} has no effect on data in this layout")
-    sequences = []
+    then = partial(_lists.split_sources, val=val)
     if reader:
-        names = convert_scenes(reader, out, stride, problems, overwrite)
-        sequences = [reader.name(item) for item in range(len(reader))]
+        names = convert_scenes(reader, out, stride, problems, overwrite, then, given)
     else:
-        names = convert_folders(source, out, stride, problems, overwrite, sequences, **given)
+        names = convert_folders(source, out, stride, problems, overwrite, None, then, **given)
     for line in problems:
         print(f"left out: {line}")
-    update_index(out, _with_kept(out, names, sequences), val)
     return names, problems
 
 
-def _with_kept(out: Path, names: list[str], sequences: list[str]) -> list[str]:
-    """All instances of a source, in the order of its sequences: the new ones, and the earlier ones
-    of each sequence that could not be converted again. A split must count both.
-    """
-    index = out / ".index.txt"
-    listed = names_in(storage.read_text(index), out) if index.exists() else []
-    place = {sequence: number for number, sequence in enumerate(sequences)}
-    failed = place.keys() - set(map(_sequence_of, names))
-    kept = [name for name in listed if _sequence_of(name) in failed]
-    kept = [name for name in kept if (out / name / "meta.json").exists()]
-    return sorted(names + kept, key=lambda name: place[_sequence_of(name)]) if kept else names
-
-
-def update_index(out: Path, names: list[str], val: int) -> None:
-    """List the instances of a conversion after those of other sequences, in place of what these
-    sequences had before. Without `val`, instances that the user has held out stay so.
-    """
-    before = {}
-    for index in (".index.txt", ".train.txt", ".val.txt"):
-        path = out / index
-        before[index] = names_in(storage.read_text(path), out) if path.exists() else []
-    train, held_out = split(names, val) if val else _split_as_before(out, names, before)
-    sequences = set(map(_sequence_of, names))
-    written = set(names)
-
-    def stays(name: str) -> bool:
-        if _sequence_of(name) not in sequences:
-            return (out / _sequence_of(name)).is_dir()
-        return name not in written and (out / name / "meta.json").exists()
-
-    for index, chosen in ((".index.txt", names), (".train.txt", train), (".val.txt", held_out)):
-        write_lines(out / index, [*filter(stays, before[index]), *chosen])
-    for sequence in sequences:
-        _splits(out).remove(Item(sequence))
-    for sequence in set(map(_sequence_of, held_out if val else [])):
-        with _splits(out).writing(Item(sequence, job="--val")):
-            pass
-    others = sum(map(stays, before[".index.txt"]))
-    if others:
-        print(f"added to the {others} other instances that {out} lists")
-
-
-def _split_as_before(
-    out: Path, names: list[str], before: dict[str, list[str]]
-) -> tuple[list[str], list[str]]:
-    """(training, validation), by the user's own lists. New frames go with their sequence."""
-    listed = set(map(_sequence_of, before[".val.txt"])) & set(map(_sequence_of, names))
-    by_option = {it for it in listed if _splits(out).progress(Item(it, job="--val")) == "done"}
-    if by_option:
-        print(f"WARNING: without --val, {min(by_option)} is no longer held out for validation")
-    trained = set(before[".train.txt"])
-    chosen = {name for name in names if _sequence_of(name) in listed - by_option} - trained
-    if chosen:
-        print(f"{len(chosen)} instances stay held out, as {out / '.val.txt'} lists their sequences")
-    return [name for name in names if name not in chosen], [it for it in names if it in chosen]
-
-
-def _splits(out: Path) -> Outputs:
-    """The record of the sequences that --val has held out, as opposed to the user."""
-    return Outputs(out, "convert --val")
-
-
-def _sequence_of(name: str) -> str:
-    return name.rpartition("/")[0]
-
-
 def write_index(root: Path, overwrite: bool = False) -> list[str]:
-    """List the instances below a folder in its .index.txt, unless that is the user's selection."""
+    """List the instances below a folder in its .index.txt, unless that is the user's selection.
+    New ones are added to its split.
+    """
     refuse_class(root, "index")
     files, _ = storage.walk(root)
     names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
     if not names:
         raise FileNotFoundError(f"{root}: no folder with a meta.json in it")
+    earlier = _lists.read_lists(root)
     outputs = Outputs(root, "index", (), overwrite or _lists_all(root, names), "folder")
     with outputs.writing(Item("index", [".index.txt"]), keep=True):
-        write_lines(root / ".index.txt", names)
+        _lists.write_lines(root / ".index.txt", names)
+    _lists.renew_split(root, names, earlier)
     return names
 
 
@@ -252,10 +190,6 @@ def _lists_all(root: Path, names: list[str]) -> bool:
     missing = set(names).difference(listed)
     times = ((root / name / "meta.json").stat().st_mtime for name in missing)
     return len(set(listed)) == len(listed) and min(times, default=math.inf) > path.stat().st_mtime
-
-
-def write_lines(path: Path, lines: Iterable[str]) -> None:
-    write_whole(path, ["".join(f"{line}\n" for line in lines).encode()])
 
 
 def add_convert_options(command: argparse.ArgumentParser) -> None:
@@ -332,6 +266,8 @@ def main() -> None:
 # ------------------------------------------------------------------------------ released names
 
 from common.files.disk import safe_join  # noqa: F401
+
+from ._lists import update_index, write_lines  # noqa: F401
 
 
 if __name__ == "__main__":

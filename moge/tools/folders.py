@@ -24,18 +24,26 @@ from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
 from common.files.png import TINIEST
-from common.files.storage import list_folders, read_json, tell_once
+from common.files.storage import list_files, list_folders, read_json, tell_once
+from common.files.unfinished import Journal
 from common.runtime.bars import progress_bar
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
 from common.sets.proof import Proof, note_left_out
 from common.sets.rgbd import is_metric
+from common.sets.sources import Source, Sources
 
 from ..draw import unproject
 from ..formats import agreement
 from ..readers import write_instance
+from ._lists import sides_in
 from ._proof import confirmed, prove
-from ._sequences import sequence_item
+from ._sequences import FILES, Listing, sequence_item
+
+_NO_FRAMES = (
+    "neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg in it or its folders; convert"
+    " COLMAP projects and phone captures with pi3/tools/data.py first"
+)
 
 
 def convert_folders(
@@ -45,6 +53,7 @@ def convert_folders(
     problems: list[str],
     overwrite: bool = False,
     sequences: list[str] | None = None,
+    then: Listing | None = None,
     **options: Any,
 ) -> list[str]:
     """Write the frames of a folder, or of each folder in it, as out/FOLDER/NAME. Returns their
@@ -60,50 +69,81 @@ def convert_folders(
     for folder in folders:
         with noting(faults):
             found[folder] = find_frames(folder)[::stride]
-    items = {folder: _item(folder, frames, out) for folder, frames in found.items() if frames}
+    found = {folder: frames for folder, frames in found.items() if frames}
     inputs = (file for frames in found.values() for _, *files in frames for file in files)
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
-    outputs.check(items.values())
-    for folder, item in items.items():
-        new, failed, left_out = [], [], []
-        with noting(failed):
-            writing = outputs.converting(item, left_out)
-            given = {"writing": writing, "proof": proof, **options}
-            new = convert_folder(folder, found[folder], out, left_out, **given)
+    if not found:
+        raise ValueError(faults[0] if faults else f"{source}: {_NO_FRAMES}")
+    given = {folder: _as_source(folder, frames, options) for folder, frames in found.items()}
+    sources = Sources(outputs, source, list(given.values()), sides_in(out))
+    items = {it: _item(it.path, found[it.path], out, it.name) for it in sources.all}
+    sources.check(items)
+    with sources.converting():
+        for it, item in items.items():
+            new, failed = _convert_source(sources, it, item, found[it.path], proof, options)
             names += new
-            if not is_metric(folder):
+            faults += failed
+            if new and not is_metric(it.path):
                 unit = "is right up to scale: no depth_unit"
-        failed = failed or left_out
-        if not new:
-            failed[0] = outputs.with_earlier(item, failed[0])
-        faults += failed
-    if faults and not names:
-        raise ValueError(faults[0])
-    problems += faults
-    if sequences is not None:
-        sequences += [it.resolve().name for it in folders if it in items or _was_converted(it, out)]
-    if not names:
-        raise ValueError(
-            f"{source}: neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg in it or its "
-            "folders; convert COLMAP projects and phone captures with pi3/tools/data.py first"
-        )
-    print(f"depth {unit}")
-    proof.report()
+        if not names:
+            raise ValueError(faults[0])
+        problems += faults
+        print(f"depth {unit}")
+        proof.report()
+        ours = [folder for folder in folders if folder in given or _was_converted(folder, out)]
+        order = [given[it].name if it in given else it.resolve().name for it in ours]
+        if sequences is not None:
+            sequences += order
+        if then:
+            then(sources, names, order)
     return names
 
 
-def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path) -> Item:
+def _as_source(folder: Path, frames: list[tuple[str, Path, Path]], options: dict) -> Source:
+    images = {name: image for name, image, _ in frames}
+    others = {f"depth/{name}": depth for name, _, depth in frames}
+    cameras = [f"intrinsics/{file}" for file in list_files(folder / "intrinsics")]
+    for name in ("camera.json", "intrinsics.txt", "scene.json", *cameras):
+        others[f"./{name}"] = folder / name
+    if options.get("intrinsics"):
+        others["./--intrinsics"] = options["intrinsics"]
+    rest = {key: value for key, value in options.items() if key != "intrinsics"}
+    return Source(folder.resolve().name, folder, images, others, rest)
+
+
+def _convert_source(
+    sources: Sources, source: Source, item: Item, frames: list, proof: Proof, options: dict
+) -> tuple[list[str], list[str]]:
+    """Convert a folder, unless it is unchanged. Returns its instances and its faults."""
+    outputs = sources.outputs
+    item = item._replace(job=source.job())
+    if sources.is_current(source, item):
+        return source.entry.notes["names"], source.entry.notes["faults"]
+    new, failed, left_out = [], [], []
+    with noting(failed):
+        given = {"writing": outputs.resuming(item, left_out), "proof": proof, **options}
+        new = convert_folder(
+            source.path, frames, outputs.folder, left_out, sequence=item.name, **given
+        )
+    failed = failed or left_out
+    if new:
+        sources.finish(source, item, names=new, faults=failed)
+    else:
+        failed[0] = outputs.with_earlier(item, failed[0])
+    return new, failed
+
+
+def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path, sequence: str) -> Item:
     def is_own(instance: Path) -> bool:
         return read_json(instance / "meta.json").get("source") == _source_of(folder)
 
-    names = [name for name, _, _ in frames]
-    return sequence_item(out, folder.resolve().name, names, folder, is_own)
+    return sequence_item(out, sequence, [name for name, _, _ in frames], folder, is_own)
 
 
 def _was_converted(folder: Path, out: Path) -> bool:
     """Whether `out` has instances of this folder, and not of another of the same name."""
     with suppress(OSError, ValueError):
-        return bool(list(_item(folder, [], out).unrecorded()))
+        return bool(list(_item(folder, [], out, folder.resolve().name).unrecorded()))
     return False
 
 
@@ -141,13 +181,15 @@ def convert_folder(
     camera: str | None = None,
     writing: AbstractContextManager | None = None,
     proof: Proof | None = None,
+    sequence: str | None = None,
 ) -> list[str]:
     """Write a folder's frames, with the options of the command line. Returns their names.
     writing: entered before the first file is written, when a frame has passed all checks. It may
-    yield a folder to use instead of `out`. proof: that of the whole conversion.
+    yield a folder to use instead of `out`, or a `Journal`. proof: that of the whole conversion.
+    sequence: the folder's name in `out`, if not its own.
     """
     source = _source_of(folder)
-    target = out / folder.resolve().name
+    sequence = sequence or folder.resolve().name
     lens = camera_of(folder, frames[0][0], intrinsics, False, frames[0][1], camera)
     depths = [depth for _, _, depth in frames]
     scale = units_of(folder, depths, lens, depth_scale, max_depth)
@@ -174,8 +216,14 @@ def convert_folder(
 
     names, nearest, farthest = [], math.inf, 0.0
     has_begun = False
+    journal = None
     with ExitStack() as stack:
         for name, image, depth in progress_bar(frames, folder.name, unit="frame"):
+            if journal and name in journal.finished:
+                low, high = journal.finished[name]
+                names.append(f"{sequence}/{name}")
+                nearest, farthest = min(nearest, low), max(farthest, high)
+                continue
             with proof.counting():
                 try:
                     jpeg, metres, K = read(name, image, depth)
@@ -183,16 +231,21 @@ def convert_folder(
                     faults.append(str(error))
                     continue
                 if writing and not has_begun:
-                    out = stack.enter_context(writing) or out
+                    place = stack.enter_context(writing) or out
+                    journal = place if isinstance(place, Journal) else None
+                    out = journal.folder if journal else place
                 has_begun = True
                 low, high = np.nanmin(metres, initial=np.inf), np.nanmax(metres, initial=0)
                 is_unusual = low < agreement.METRES[0] or high > agreement.METRES[1]
                 meta = {"source": source, "metric": is_metric(folder)}
                 meta |= confirmed(K, bool(depth_scale) and is_unusual, bool(camera_size))
-                write_instance(out / target.name / name, jpeg, metres, K, **meta)
+                target = out / sequence / name
+                write_instance(target, jpeg, metres, K, **meta)
                 with noting(faults):
-                    prove(proof, image, out / target.name / name, metres, K, not names)
-                    names.append(f"{target.name}/{name}")
+                    prove(proof, image, target, metres, K, not names)
+                    if journal:
+                        journal.add(name, [target / it for it in FILES], [float(low), float(high)])
+                    names.append(f"{sequence}/{name}")
                     nearest, farthest = min(nearest, low), max(farthest, high)
         if has_begun and not farthest:  # inside the block, so that earlier results stay
             unknown = proof.reasons() or "0, negative values and NaN mean unknown"

@@ -2,6 +2,8 @@
 TartanAir, ScanNet and CO3D. Their files are read in common/files/.
 """
 
+import json
+import zlib
 from collections.abc import Container
 from contextlib import suppress
 from inspect import signature
@@ -19,11 +21,13 @@ from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
+from common.sets.sources import Source, Sources, files_below
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
+from ._lists import sides_in
 from ._proof import confirmed, prove
-from ._sequences import sequence_item
+from ._sequences import FILES, Listing, sequence_item
 from .folders import convert_folder, jpeg_of
 
 
@@ -40,37 +44,44 @@ def open_scenes(source: Path, given: dict) -> tuple[Reader | None, Container[str
 
 
 def convert_scenes(
-    reader: Reader, out: Path, stride: int, problems: list[str], overwrite: bool = False
+    reader: Reader,
+    out: Path,
+    stride: int,
+    problems: list[str],
+    overwrite: bool = False,
+    then: Listing | None = None,
+    options: dict | None = None,
 ) -> list[str]:
-    """Write every `stride`-th frame as out/SEQUENCE/NUMBER. Returns the names; lists `problems`."""
+    """Write every `stride`-th frame as out/SEQUENCE/NUMBER. Returns the names; lists `problems`.
+    options: those of the reader. Without them, nothing counts as unchanged.
+    """
     outputs = Outputs(out, "convert", (), overwrite, "folder")  # no layout has its file names
-    outputs.check(_item(reader, item, out, stride) for item in range(len(reader)))
+    given = [_as_source(reader, row, out, (stride, options)) for row in range(len(reader))]
+    sources = Sources(outputs, reader.root, given, sides_in(out))
+    sources.may_keep &= options is not None
+    items = {it: _item(reader, row, out, stride, it) for row, it in enumerate(given)}
+    sources.check(items)
     names = []
     unknown = False
     failed: list[str] = []
     proof = Proof("frames")
-    for item in range(len(reader)):
-        new, left_out = [], []
-        with noting(failed):
-            with outputs.converting(_item(reader, item, out, stride), left_out) as folder:
-                numbers = reader.numbers(item)[::stride]
-                for number in progress_bar(numbers, reader.name(item), unit="frame"):
-                    name = f"{reader.name(item)}/{number:06d}"
-                    with noting(left_out, name), proof.counting():
-                        depth, K = _write_frame(reader, item, number, folder / name)
-                        prove(proof, reader.root, folder / name, depth, K, not new)
-                        unknown |= bool(np.isnan(depth).any())
-                        new.append(name)
-                if left_out and not new:  # earlier results give way only to new ones
-                    raise ValueError(left_out[0])
-            names += new
-            problems += left_out
-    problems += failed
-    if reader.left_out:
-        print(reader.left_out)
-    if not names:
-        raise ValueError(failed[0] if failed else f"{reader.root}: no frame could be read")
-    proof.report()
+    with sources.converting():
+        for row, (source, item) in enumerate(items.items()):
+            with noting(failed):
+                if not sources.is_current(source, item):
+                    notes = _write_sequence(reader, row, outputs, item, stride, proof)
+                    sources.finish(source, item, **notes)
+                names += source.entry.notes["names"]
+                problems += source.entry.notes["faults"]
+                unknown |= source.entry.notes["unknown"]
+        problems += failed
+        if reader.left_out:
+            print(reader.left_out)
+        if not names:
+            raise ValueError(failed[0] if failed else f"{reader.root}: no frame could be read")
+        proof.report()
+        if then:
+            then(sources, names, [source.name for source in given])
     keys = f"path: {out}"
     if all(in_metres(reader, item) for item in range(len(reader))):
         keys += ", depth_unit: 1"
@@ -80,7 +91,36 @@ def convert_scenes(
     return names
 
 
-def _item(reader: Reader, item: int, out: Path, stride: int) -> Item:
+def _as_source(reader: Reader, row: int, out: Path, options: tuple) -> Source:
+    """The index counts as well: CO3D's cameras are not in the sequence's folder."""
+    folder = reader.sequences[row]
+    indexed = zlib.crc32(json.dumps(reader.usable(row)).encode())
+    return Source(reader.name(row), folder, *files_below(folder, out), (options, indexed))
+
+
+def _write_sequence(
+    reader: Reader, row: int, outputs: Outputs, item: Item, stride: int, proof: Proof
+) -> dict:
+    """Returns its "names", its "faults", and whether any depth is "unknown"."""
+    unknown, left_out = {}, []
+    with outputs.resuming(item, left_out) as journal:
+        for number in progress_bar(reader.numbers(row)[::stride], item.name, unit="frame"):
+            name = f"{item.name}/{number:06d}"
+            if name in journal.finished:
+                unknown[name] = journal.finished[name]
+                continue
+            with noting(left_out, name), proof.counting():
+                folder = journal.folder / name
+                depth, K = _write_frame(reader, row, number, folder)
+                prove(proof, reader.root, folder, depth, K, not unknown)
+                unknown[name] = bool(np.isnan(depth).any())
+                journal.add(name, [folder / file for file in FILES], unknown[name])
+        if left_out and not unknown:  # earlier results give way only to new ones
+            raise ValueError(left_out[0])
+    return {"names": list(unknown), "faults": left_out, "unknown": any(unknown.values())}
+
+
+def _item(reader: Reader, item: int, out: Path, stride: int, source: Source) -> Item:
     def is_own(instance: Path) -> bool:
         """By the keys that only `_write_frame` writes, and by the image."""
         if list(read_json(instance / "meta.json")) != ["metric", "intrinsics"]:
@@ -89,7 +129,7 @@ def _item(reader: Reader, item: int, out: Path, stride: int) -> Item:
         return (instance / "image.jpg").read_bytes() == jpeg_of(frame.file, frame.image)
 
     frames = [f"{number:06d}" for number in reader.numbers(item)[::stride]]
-    return sequence_item(out, reader.name(item), frames, reader.sequences[item], is_own)
+    return sequence_item(out, source.name, frames, source.path, is_own)._replace(job=source.job())
 
 
 def _write_frame(

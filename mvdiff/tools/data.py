@@ -15,6 +15,7 @@ import argparse
 import json
 import sys
 import tempfile
+from collections import Counter
 from importlib.util import spec_from_file_location
 from itertools import chain, islice
 from pathlib import Path
@@ -33,7 +34,7 @@ from common.files import copies, index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
-from common.files.outputs import Item, Outputs, add_overwrite
+from common.files.outputs import Item, Outputs, add_overwrite, some_of
 from common.files.photographs import MAP_NAME
 from common.images import read_image, write_image
 from common.runtime import system, watch
@@ -43,6 +44,7 @@ from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.image_ids import IDS_FILE, save_ids
 from common.sets.sample_files import id_of
+from common.sets.sources import Source, Sources, files_below
 from common.sets.user_set import is_class
 
 from ..augment import compose
@@ -116,33 +118,79 @@ def convert(
     parts = (*FOLDERS, *COLOUR)  # of one object
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
     outputs = Outputs(out, "convert", folders, overwrite, "folder")
-    items = {folder: _object_item(folder, out, clockwise) for folder in folders}
-    outputs.check(items.values())
+    found = _as_sources(folders, out, (resolution, clockwise))
+    sources = Sources(outputs, source, found, dict.fromkeys(_objects_in(out), ""))
+    items = {it: _object_item(it, out, clockwise) for it in found}
+    sources.check(items)
     bad = []
-    for done, (folder, item) in enumerate(progress_bar(items.items(), "convert", unit="object")):
-        try:
-            with noting(bad), outputs.staging(item) as stage:
-                convert_object(folder, stage / item.name, resolution, clockwise)
-        except KeyboardInterrupt:
-            remedy = "run the same command again to complete it"
-            tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
-            raise
+    with sources.converting():
+        for done, (it, item) in enumerate(progress_bar(items.items(), "convert", unit="object")):
+            if sources.is_current(it, item):
+                continue
+            try:
+                with noting(bad):
+                    with outputs.staging(item) as stage:
+                        convert_object(it.path, stage / item.name, resolution, clockwise)
+                    sources.finish(it, item)
+            except KeyboardInterrupt:
+                remedy = "run the same command again to complete it"
+                tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
+                raise
+    _report_objects(sources)
     return bad
 
 
-def _object_item(folder: Path, out: Path, clockwise: bool) -> Item:
+def _as_sources(folders: list[Path], out: Path, options: tuple) -> list[Source]:
+    above = folders[0].absolute().parent
+    shared = [name for name in storage.list_folders(above) if name.lower() in FOLDERS]
+    masks = [f"{name}/{file}" for name in shared for file in storage.list_files(above / name)]
+    sources = []
+    for folder in folders:
+        images, others = files_below(folder, out)
+        others |= {f"../{mask}": above / mask for mask in masks}
+        name = Path(folder.name[:3], folder.name).as_posix()
+        sources.append(Source(name, folder, images, others, options))
+    return sources
+
+
+def _objects_in(out: Path) -> list[str]:
+    groups = storage.list_folders(out)
+    return [f"{group}/{name}" for group in groups for name in storage.list_folders(out / group)]
+
+
+def _report_objects(sources: Sources) -> None:
+    """It is training that splits the objects, by their order: warn of what affects that."""
+    out = sources.outputs.folder
+    names = _objects_in(out)
+    sources.report_missing()
+    count = f"{len(names)} object{'s' * (len(names) != 1)}"
+    print(f"{out}: {count}; training holds out the last val.objects, unless val.root is set")
+    first = min(sources.stored, default=None)
+    later = [name for name in names if name not in sources.stored and first and name > first]
+    if later:
+        risk = "which may replace held-out ones: to keep the validation set fixed, use val.root"
+        print(f"WARNING: {out}: added {some_of(later)} after earlier objects, {risk}")
+    images = {name: set(sources.entries[name].images) for name in names if name in sources.entries}
+    counts = Counter(chain.from_iterable(images.values()))
+    twins = [name for name in images if any(counts[image] > 1 for image in images[name])]
+    if twins:
+        risk = "training may hold out one of them and train on another"
+        print(f"WARNING: {out}: {some_of(twins)} were made from the same images: {risk}")
+
+
+def _object_item(source: Source, out: Path, clockwise: bool) -> Item:
     """The views of an object. Unrecorded ones are recognised by converting it again."""
-    name = Path(folder.name[:3], folder.name).as_posix()
+    name = source.name
     files = [f"{name}/rgb_000_{view}.png" for view in AZIMUTHS]
 
     def unrecorded() -> list[str]:
         front = read_image(out / name / "rgb_000_front.png")
         with tempfile.TemporaryDirectory() as again:
-            convert_object(folder, Path(again), len(front), clockwise)
+            convert_object(source.path, Path(again), len(front), clockwise)
             is_same = np.array_equal(read_image(Path(again, "rgb_000_front.png")), front)
         return files if is_same else []
 
-    return Item(name, files, (), unrecorded, folder)
+    return Item(name, files, (), unrecorded, source.path, source.job())
 
 
 def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool) -> None:

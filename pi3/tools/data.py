@@ -41,9 +41,11 @@ from common.runtime import system
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
+from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_split
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
+from common.sets.sources import Source, Sources, files_below
 from common.sets.user_set import is_class
 
 from ..augment import plan_crop
@@ -224,8 +226,9 @@ def find_captures(source: Path) -> dict[str, Path]:
     found = []
     waiting = [source]
     for _ in range(5):
-        found += [folder for folder in waiting if reader_of(folder)]
-        others = [folder for folder in waiting if folder not in found]
+        is_capture = {folder: bool(reader_of(folder)) for folder in waiting}
+        found += [folder for folder in waiting if is_capture[folder]]
+        others = [folder for folder in waiting if not is_capture[folder]]
         waiting = [folder / name for folder in others for name in storage.list_folders(folder)]
     if not found:
         raise ValueError(
@@ -266,54 +269,108 @@ def convert(
     single one, as out/val/NAME. Returns a line for each that cannot be used or lacks frames.
     """
     found = find_captures(source)
-    held_out = list(found)[-val:] if val and len(found) > 1 else []
-    if len(held_out) == len(found):
-        raise ValueError(f"--val {val}: there are only {len(found)} captures")
     outputs = Outputs(out, "convert", [*found.values(), images], overwrite, "folder")
-    items = {name: _sequence_item(name, folder) for name, folder in found.items()}
-    outputs.check(items.values())
+    given = [_as_source(*capture, out, images, (side, stride, form)) for capture in found.items()]
+    sources = Sources(outputs, source, given, _sides_in(out))
+    sources.check({it: _sequence_item(it.name, it.path) for it in given})
+    sources.split(val, lambda some: last_recordings(len(some), val, "captures"))
     options = form | ({"images": images} if images else {})
     problems, errors, findings = [], [], []
     proof = Proof("frames")
-    for name, folder in found.items():
-        place = Path("val", name) if name in held_out else Path(name)
-        target = out / place
-        covered, faults = [], []
-        try:
-            read_frame, frames = _open_capture(folder, options)
-            has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
-            with outputs.converting(items[name], faults) as stage:
-                if not has_unit:  # first, as an interruption keeps what is written
-                    _note_no_unit(stage / place)
-                for frame, what in progress_bar(list(frames.items())[::stride], name, unit="frame"):
-                    with noting(faults), proof.counting():
-                        given = _fitted(frame, read_frame(what), side)
-                        figures = write_frame(stage / place, frame, given, side)
-                        _prove(proof, folder, stage / place, frame, given, not covered)
-                        covered.append(figures)
-                if len(covered) < 2:
-                    reason = f"; the others: {faults[0]}" if faults else ""
-                    usable = f"{len(covered)} frames with a pose, an image and depth"
-                    raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
-                has_depth = any(share for share, _, _ in covered)
-                is_split = bool(val) and len(found) == 1 and len(covered) >= 8
-                val_folder = stage / "val" if is_split else None
-                _finish_sequence(stage / place, has_depth, has_unit, val_folder)
-        except (OSError, ValueError) as error:  # the others go on
-            if is_full(error):
-                raise
-            error.args = (outputs.with_earlier(items[name], str(error)),)
-            errors.append(error)
-            continue
-        if faults:
-            problems.append(f"{folder}: {len(faults)} frames left out, the first: {faults[0]}")
-        (finding,) = examine_each(RGBDFolder(target), [0])
-        findings.append(finding._replace(name=str(target), picture=None))
-        print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
-    if len(errors) == len(found):
-        raise errors[0]
+    with sources.converting():
+        for capture in given:
+            item = _sequence_item(capture.name, capture.path)._replace(
+                job=capture.job(capture.side)
+            )
+            if sources.is_current(capture, item):
+                problems += capture.entry.notes["problems"]
+                continue
+            try:
+                finding, lines = _convert_capture(
+                    capture, item, outputs, options, side, stride, proof
+                )
+            except (OSError, ValueError) as error:  # the others go on
+                if is_full(error):
+                    raise
+                error.args = (outputs.with_earlier(item, str(error)),)
+                errors.append(error)
+                continue
+            problems += lines
+            findings.append(finding)
+            if not finding.fault:  # otherwise the next conversion reports it again
+                sources.finish(capture, item, problems=lines)
+        if len(errors) == len(found):
+            raise errors[0]
     proof.report()
+    sources.report_missing()
+    sides = list(_sides_in(out).values())
+    report_split(
+        out, len(sides) - sides.count(VAL), len(sides) - sides.count(TRAIN), val, "sequence"
+    )
     return [*map(str, errors), *problems, *verdict.after_converting(findings)]
+
+
+def _as_source(name: str, folder: Path, out: Path, images: Path | None, options: tuple) -> Source:
+    photos, others = files_below(folder, out)
+    if images:
+        photos |= {f"--images/{key}": path for key, path in files_below(images, out)[0].items()}
+    return Source(name, folder, photos, others, options)
+
+
+def _sides_in(out: Path) -> dict[str, str]:
+    """{sequence: side} of a converted set."""
+    sides = {}
+    for folder, side in ((out, TRAIN), (out / "val", VAL)):
+        for name in storage.list_folders(folder):
+            if is_sequence(folder / name):
+                sides[name] = BOTH if name in sides else side
+    return sides
+
+
+def _convert_capture(
+    capture: Source,
+    item: Item,
+    outputs: Outputs,
+    options: dict,
+    side: int,
+    stride: int,
+    proof: Proof,
+) -> tuple[verdict.Finding, list[str]]:
+    """Write a sequence. Returns how well it fits together, and a line if frames were skipped."""
+    name, folder = capture.name, capture.path
+    place = Path("val", name) if capture.side == VAL else Path(name)
+    if capture.earlier:  # its files may have been repaired in place
+        index.forget(folder)
+    read_frame, frames = _open_capture(folder, options)
+    has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
+    covered, faults = [], []
+    with outputs.resuming(item, faults) as journal:
+        stage = journal.folder / place
+        if not has_unit:  # first, as an interruption keeps what is written
+            _note_no_unit(stage)
+        for frame, what in progress_bar(list(frames.items())[::stride], name, unit="frame"):
+            if frame in journal.finished:
+                covered.append(journal.finished[frame])
+                continue
+            with noting(faults), proof.counting():
+                given = _fitted(frame, read_frame(what), side)
+                figures = write_frame(stage, frame, given, side)
+                files = _prove(proof, folder, stage, frame, given, not covered)
+                journal.add(frame, files, [float(figure) for figure in figures])
+                covered.append(figures)
+        if len(covered) < 2:
+            reason = f"; the others: {faults[0]}" if faults else ""
+            usable = f"{len(covered)} frames with a pose, an image and depth"
+            raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
+        has_depth = any(share for share, _, _ in covered)
+        is_split = capture.side == BOTH and len(covered) >= 8
+        _finish_sequence(stage, has_depth, has_unit, journal.folder / "val" if is_split else None)
+    target = outputs.folder / place
+    index.forget(target)
+    (finding,) = examine_each(RGBDFolder(target), [0])
+    print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
+    lines = [f"{folder}: {len(faults)} frames left out, the first: {it}" for it in faults[:1]]
+    return finding._replace(name=str(target), picture=None), lines
 
 
 def _sequence_item(name: str, capture: Path) -> Item:
@@ -341,7 +398,7 @@ def _finish_sequence(target: Path, has_depth: bool, has_unit: bool, val: Path | 
             files = in_order((target / part).iterdir())
             for file in files[-(len(files) // 4) :]:
                 file.rename(val / target.name / part / file.name)
-        print(f"{unstaged(val)}: the last quarter of the frames, which may resemble the others")
+        print(f"{unstaged(val)}: the last quarter of the frames")
         if not has_unit:
             _note_no_unit(val / target.name)
 
@@ -409,11 +466,11 @@ def _fitted(name: str, frame: Frame, side: int) -> Frame:
 
 def _prove(
     proof: Proof, capture: Path, target: Path, name: str, given: Frame, is_first: bool
-) -> None:
-    """Call after `write_frame`."""
+) -> list[Path]:
+    """Call after `write_frame`. Returns the frame's files."""
     suffix = ".png" if (target / "depth" / f"{name}.png").exists() else ".npy"
     image, depth = f"color/{name}.jpg", f"depth/{name}{suffix}"
-    files = [image, depth, f"pose/{name}.txt", f"intrinsics/{name}.txt"]
+    files = [target / it for it in (image, depth, f"pose/{name}.txt", f"intrinsics/{name}.txt")]
 
     def read() -> None:
         found = read_files(target, image, depth, name)
@@ -423,8 +480,9 @@ def _prove(
         if _is_off_centre(found):
             tell_once(f"WARNING: {capture}: {_OFF_CENTRE}")
 
-    proof.read_back(f"{capture}, frame {name}", read, [target / it for it in files], is_first)
+    proof.read_back(f"{capture}, frame {name}", read, files, is_first)
     proof.count(given.depth > 0)
+    return files
 
 
 def _is_off_centre(frame: Frame) -> bool:
@@ -498,7 +556,10 @@ def main() -> None:
         return
     if args.command == "index":
         index.keep(args.root)
-        for name, reader in find_readers(args.root, {}).items():
+        if held_out := inside(args.root, "val"):
+            index.keep(held_out)
+        readers = find_readers(args.root, {})
+        for name, reader in (readers | _find_held_out(Path(args.root), readers, {})).items():
             print(f"{name}: {len(reader)} sequences")
         return
     form = folder_options(args)

@@ -1,0 +1,171 @@
+"""The lists of a converted set: .index.txt, and its split into .train.txt and .val.txt."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+from common.files import storage
+from common.files.disk import write_whole
+from common.files.outputs import Item, Outputs, some_of
+from common.sets.held_out import BOTH, TRAIN, VAL, first_held_out, is_other_val, report_split, split
+from common.sets.sources import Sources
+
+from ..readers import names_in
+
+_INDEX, _TRAIN, _VAL = ".index.txt", ".train.txt", ".val.txt"
+Lists = dict[str, list[str]]  # by the file's name
+
+
+def read_lists(out: Path) -> Lists:
+    paths = (out / name for name in (_INDEX, _TRAIN, _VAL))
+    return {it.name: names_in(storage.read_text(it), out) if it.exists() else [] for it in paths}
+
+
+def write_lines(path: Path, lines: Iterable[str]) -> None:
+    write_whole(path, ["".join(f"{line}\n" for line in lines).encode()])
+
+
+def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
+    """{sequence: side} of a converted set."""
+    lists = lists or read_lists(out)
+    trained, held = (set(map(_sequence_of, lists[name])) for name in (_TRAIN, _VAL))
+    sides = dict.fromkeys(sorted(trained), TRAIN)
+    sides |= {name: BOTH if name in trained else VAL for name in sorted(held)}
+    return {name: side for name, side in sides.items() if (out / name).is_dir()}
+
+
+def split_sources(sources: Sources, names: list[str], sequences: list[str], val: int) -> None:
+    """List the instances of a conversion. Known ones keep their side, unless `val` has changed.
+    sequences: all of the source, in order, including those that could not be converted.
+    """
+    out = sources.outputs.folder
+    before = read_lists(out)
+    names = _with_kept(out, names, sequences, before[_INDEX])
+    held = _held_out(sources, names, val, before) if val else _held_by_user(out, names, before)
+    after = _write_lists(out, names, held, before, by_option=bool(val))
+
+    moves = {(TRAIN, VAL): [name for name in before[_TRAIN] if name in held]}
+    freed = set(names) - held
+    moves[VAL, TRAIN] = [name for name in before[_VAL] if name in freed]
+    frames = defaultdict(list)
+    for name in sorted(held):
+        frames[_sequence_of(name)].append(name.rpartition("/")[2])
+    sides = sides_in(out, after)
+    for source in sources.all:
+        source.entry.side = sides.get(source.name, source.side)
+        images = map(source.image_id, frames[source.name] if source.side == BOTH else [])
+        source.entry.held = [image for image in images if image]
+        source.entry.val = val
+    sources.report_sides({move: moved for move, moved in moves.items() if moved})
+    sources.report_missing()
+    report_split(out, len(after[_TRAIN]), len(after[_VAL]), val, "instance")
+
+
+def _with_kept(out: Path, names: list[str], sequences: list[str], listed: list[str]) -> list[str]:
+    """All instances of a source, in the order of its sequences: the new ones, and the earlier ones
+    of each sequence that could not be converted again. A split must count both.
+    """
+    place = {sequence: number for number, sequence in enumerate(sequences)}
+    failed = place.keys() - set(map(_sequence_of, names))
+    kept = [name for name in listed if _sequence_of(name) in failed]
+    kept = [name for name in kept if (out / name / "meta.json").exists()]
+    return sorted(names + kept, key=lambda name: place[_sequence_of(name)]) if kept else names
+
+
+def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> set[str]:
+    """The instances to hold out with --val. New frames go with their sequence."""
+    trained, held = set(before[_TRAIN]), set(before[_VAL])
+    known = [name for name in names if name in trained or name in held]
+
+    def by_rule(some: list[str] = known) -> set[str]:
+        return set(some[first_held_out(some, val) :])
+
+    is_first = not any(source.side for source in sources.all)
+    if is_first or is_other_val(val, sources.earlier_vals(), held, len(held), by_rule):
+        return by_rule(names)
+    chosen = held.intersection(names)
+    for source in sources.all:  # frames that were renamed within it
+        images = set(source.entry.held)
+        chosen.update(
+            f"{source.name}/{it}" for it in source.images if source.image_id(it) in images
+        )
+    sides = {source.name: source.side for source in sources.all} | dict(sources.stored)
+    chosen.update(name for name in names if sides.get(_sequence_of(name)) == VAL)
+    return chosen.intersection(names) - (trained - held)
+
+
+def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
+    """The instances that stay held out without --val. New frames go with their sequence."""
+    listed = set(map(_sequence_of, before[_VAL])) & set(map(_sequence_of, names))
+    listed = {it for it in listed if _splits(out).progress(Item(it, job="--val")) != "done"}
+    chosen = {name for name in names if _sequence_of(name) in listed} - set(before[_TRAIN])
+    if chosen:
+        print(f"{len(chosen)} instances stay held out, as {out / _VAL} lists their sequences")
+    return chosen
+
+
+def _write_lists(
+    out: Path, names: list[str], held: set[str], before: Lists, by_option: bool
+) -> Lists:
+    """List instances after those of other sequences, in place of their own earlier lines."""
+    sequences = set(map(_sequence_of, names))
+    written = set(names)
+
+    def stays(name: str) -> bool:
+        if _sequence_of(name) not in sequences:
+            return (out / _sequence_of(name)).is_dir()
+        return name not in written and (out / name / "meta.json").exists()
+
+    new = {_INDEX: names, _TRAIN: [it for it in names if it not in held]}
+    new[_VAL] = [it for it in names if it in held]
+    after = {file: [*filter(stays, before[file]), *new[file]] for file in new}
+    for file, lines in after.items():
+        write_lines(out / file, lines)
+    for sequence in sequences:
+        _splits(out).remove(Item(sequence))
+    for sequence in set(map(_sequence_of, held if by_option else [])):
+        with _splits(out).writing(Item(sequence, job="--val")):
+            pass
+    if others := len(after[_INDEX]) - len(names):
+        print(f"added to the {others} other instances that {out} lists")
+    return after
+
+
+def _splits(out: Path) -> Outputs:
+    """The record of the sequences that --val has held out, as opposed to the user."""
+    return Outputs(out, "convert --val")
+
+
+def _sequence_of(name: str) -> str:
+    return name.rpartition("/")[0]
+
+
+def renew_split(root: Path, names: list[str], before: Lists) -> None:
+    """After `index` has found these instances: put the new ones into the split, if there is one."""
+    if not (root / _TRAIN).exists():
+        return
+    known = {name for lines in before.values() for name in lines}
+    new = [name for name in names if name not in known] if before[_INDEX] else []
+    sides = sides_in(root, before)
+    found = set(names)
+    for file in (_TRAIN, _VAL):
+        added = [it for it in new if (sides.get(_sequence_of(it)) == VAL) == (file == _VAL)]
+        kept = [it for it in before[file] if it in found or (root / it).exists()]
+        if added or kept != before[file]:
+            write_lines(root / file, kept + added)
+            print(f"{root / file}: {len(added)} added, {len(before[file]) - len(kept)} removed")
+    unused = sorted(found.difference(new, before[_TRAIN], before[_VAL]))
+    if unused:
+        print(f"WARNING: {root}: in neither {_TRAIN} nor {_VAL}, so not used: {some_of(unused)}")
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def update_index(out: Path, names: list[str], val: int) -> None:
+    """List these instances and split them anew. Without `val`, the user's own choice stays."""
+    before = read_lists(out)
+    held = set(split(names, val)[1]) if val else _held_by_user(out, names, before)
+    if not val and (freed := sorted(set(before[_VAL]).intersection(names) - held)):
+        print(f"WARNING: without --val, {some_of(freed)} is no longer held out for validation")
+    _write_lists(out, names, held, before, by_option=bool(val))
