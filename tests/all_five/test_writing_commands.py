@@ -413,6 +413,8 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
     images = [path for path in tmp_path.glob("[id]*/**/*") if path.suffix in (".png", ".jpg")]
     for image in images:
         image.touch()  # so that `prepare` has work to do
+        if re.search("data.py convert|rgbd", command):  # these compare the content
+            image.write_bytes(image.read_bytes() + b"\0")
     WATCHERS.append(interrupt)
     try:
         code, output = start(command, **paths)
