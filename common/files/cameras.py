@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from . import storage
+from .cached import until_changed
 from .calibration import NAMES, Section, ambiguous, by_name, by_size, is_left
 from .calibration import named_size, numbered, sections_in
 from .cells import matrix_of, read_numbers
@@ -55,13 +56,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
     """The camera in a text, YAML or JSON file: by names, as fx fy cx cy (k1 k2 ...), or as a
     matrix. Of several, the one of this name, or the one that fits this image: see `choose`.
     """
-    text = storage.read_text(path)
-    with blame(path):
-        sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
-        cameras = cameras_in(sections)
-        warning = check_lens(text, sections, cameras)
-    if not cameras:
-        cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
+    text, sections, cameras, warning = _parse(path)
     with blame(path):
         chosen = cameras[0]
         if len(cameras) > 1:
@@ -74,6 +69,19 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
     if len({matrix_key(other) for other in cameras}) > 1:
         tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")
     return camera
+
+
+@until_changed
+def _parse(path: str | Path) -> tuple[str, list[Section], list[Section], str]:
+    """The text of a file, its sections, its cameras, and a warning about their lens."""
+    text = storage.read_text(path)
+    with blame(path):
+        sections = sections_in(text) if re.search("[a-df-z]", text, re.IGNORECASE) else []
+        cameras = cameras_in(sections)
+        warning = check_lens(text, sections, cameras)
+    if not cameras:
+        cameras = [Section("", {"k": read_numbers(path, COUNTS).tolist()})]
+    return text, sections, cameras, warning
 
 
 def read_intrinsics(path: str | Path) -> np.ndarray:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 
 from .calibration import Section, entries_in
 
@@ -29,7 +30,7 @@ def check_lens(
     cameras. Returns a warning if it only mentions one, else "". `sections` is no longer used.
     """
     names = [f"{camera.name} " for camera in ([used] if used else cameras)] or [""]
-    mention = re.search(_MENTION, text, re.I | re.M)
+    mention = _mention_in(text)
     if not mention or all(map(_RECTIFIED.search, names)):
         return ""
     declared = _declared_models(text, cameras)
@@ -41,6 +42,17 @@ def check_lens(
     return f"it mentions '{mention[0]}' but is read as a pinhole; for a fisheye lens, {remedy}"
 
 
+@lru_cache(maxsize=16)  # a file may have an entry for each of thousands of images
+def _mention_in(text: str) -> re.Match[str] | None:
+    return re.search(_MENTION, text, re.I | re.M)
+
+
+@lru_cache(maxsize=16)
+def _proofs_in(text: str) -> list[tuple[str | None, re.Match[str]]]:
+    entries = [(place, re.fullmatch(_PROOF, entry, re.I)) for place, entry in entries_in(text)]
+    return [(place, found) for place, found in entries if found]
+
+
 def _model_of(name: str, declared: dict[str, str]) -> str:
     models = [model for place, model in declared.items() if name.startswith(place)]
     return models[-1] if models and not _RECTIFIED.search(name) else ""
@@ -50,9 +62,8 @@ def _declared_models(text: str, cameras: Sequence[Section]) -> dict[str, str]:
     """{the start of the names of some cameras: their model}."""
     is_rig = sum(not _RECTIFIED.search(camera.name) for camera in cameras) > 1
     declared = {}
-    for place, entry in entries_in(text):
-        found = re.fullmatch(_PROOF, entry, re.I)
-        if not found or (place is None and is_rig):
+    for place, found in _proofs_in(text):
+        if place is None and is_rig:
             continue
         place = place if place and cameras else ""
         if not any(f"{camera.name} ".startswith(place) for camera in cameras):

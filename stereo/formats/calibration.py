@@ -8,12 +8,14 @@ rectified images counts, P, and of several cameras the one whose images have the
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.calibration import Section, ambiguous, by_name, is_left
 from common.files.calibration import named_size, numbered, sections_in
 from common.files.cameras import normalised, pinhole, scale_camera
@@ -26,6 +28,8 @@ FORMS = (
     "expected the nine numbers of K and the baseline in metres, a calib.txt of Middlebury or "
     "KITTI, or a JSON file with fx and baseline"
 )
+# K, doffs, the baseline in metres, the calibrated image size, and a warning about the lens
+_Entry = tuple[np.ndarray, float, float, tuple[int, int] | None, str]
 
 
 def read_camera(
@@ -46,22 +50,77 @@ def read_camera(
     unusual. camera: the name of the left one, where a file has several for such images.
     """
     path = Path(path).expanduser()
-    original = text = storage.read_text(path)
-    entry = ""
+    entry = name if name in _read_file(path)[1] else ""
+    wanted = made_for or size
+    parsed = _entry_or_fault(path, entry, wanted and tuple(wanted), baseline, camera)
+    if isinstance(parsed, str):
+        raise ValueError(parsed)
+    K, doffs, metres, calibrated, warning = parsed
+    K = K.copy()
+    unusual = [warning]
+    if not K[:2, 2].any():
+        K[:2, 2] = np.nan
+        unusual.append("cx and cy are 0, never set: the middle of the images is taken")
+    if baseline is None:
+        unusual.append(check_baseline(path, metres))
+    made_for = made_for or calibrated
+    if size and made_for:
+        K = scale_camera(K, made_for, size)
+        doffs *= size[0] / made_for[0]
+        if abs(size[0] * made_for[1] / (size[1] * made_for[0]) - 1) >= 0.02:
+            sizes = f"images of {made_for[0]}x{made_for[1]}, and these have {size[0]}x{size[1]}"
+            depth = "the depth is right if they were stretched, and wrong if they were cropped"
+            unusual.append(f"it is for {sizes}: {depth}")
+    elif size and np.isfinite(K).all():
+        unusual.append(check_centre(path, K, size))
+    for line in filter(None, unusual):
+        say(f"WARNING: {path}: {line}")
+    found = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
+    found |= {"doffs": doffs, "baseline": metres}
+    return {name: float(value) for name, value in found.items() if np.isfinite(value)}
+
+
+# ------------------------------------------------------------------------------ files
+
+
+@until_changed
+def _read_file(path: Path) -> tuple[str, dict[str, Any]]:
+    """The text of a file, and its entries if it is valid JSON."""
+    text = storage.read_text(path)
+    with suppress(ValueError, RecursionError):
+        if text.lstrip()[:1] == "{":
+            return text, json.loads(text, object_hook=without_words)
+    return text, {}
+
+
+@until_changed
+def _entry_or_fault(path: Path, *choice: Any) -> _Entry | str:
+    """Faults are cached too: if no entry has a pair's name, finding that out takes them all."""
+    try:
+        return _read_entry(path, *choice)
+    except ValueError as error:
+        return str(error)
+
+
+def _read_entry(
+    path: Path, entry: str, size: tuple[int, int] | None, baseline: float | None, camera: str | None
+) -> _Entry:
+    """entry: a key of a JSON file, or "" for the whole file. The others: see `read_camera`."""
+    original, content = _read_file(path)
+    text = original
     with storage.blame(path, f"not a calibration; {FORMS}"):
         if text.lstrip()[:1] == "{":
-            content = json.loads(text, object_hook=without_words)
-            entry = name if name in content else ""
-            text = json.dumps(content.get(name, content), indent=0)
+            content = content or json.loads(text, object_hook=without_words)  # raises the error
+            text = json.dumps(content.get(entry, content), indent=0)
         sections = sections_in(text)
     with storage.blame(path):
         _check_lenses(original, entry, sections)
     with storage.blame(path, f"not a calibration; {FORMS}"):
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
-        cameras = choose(sections, made_for or size, camera)
+        cameras = choose(sections, size, camera)
     with storage.blame(path):
-        unusual = [_check_lenses(original, entry, sections, cameras[0])]
+        warning = _check_lenses(original, entry, sections, cameras[0])
     with storage.blame(path, f"not a calibration; {FORMS}"):
         K, doffs = camera_of(cameras[0])
         focal_lengths = {round(camera_of(each)[0][0, 0], 2) for each in cameras}
@@ -80,30 +139,7 @@ def read_camera(
         raise ValueError(f"{path}: the sign of P[0, 3] is positive, but {rule}: {remedy}")
     if not min(K[0, 0], K[1, 1], metres) > 0:
         raise ValueError(f"{path}: fx, fy and the baseline must be positive")
-
-    if not K[:2, 2].any():
-        K[:2, 2] = np.nan
-        unusual.append("cx and cy are 0, never set: the middle of the images is taken")
-    if baseline is None:
-        unusual.append(check_baseline(path, metres))
-    made_for = made_for or named_size(cameras[0])
-    if size and made_for:
-        K = scale_camera(K, made_for, size)
-        doffs *= size[0] / made_for[0]
-        if abs(size[0] * made_for[1] / (size[1] * made_for[0]) - 1) >= 0.02:
-            sizes = f"images of {made_for[0]}x{made_for[1]}, and these have {size[0]}x{size[1]}"
-            depth = "the depth is right if they were stretched, and wrong if they were cropped"
-            unusual.append(f"it is for {sizes}: {depth}")
-    elif size and np.isfinite(K).all():
-        unusual.append(check_centre(path, K, size))
-    for line in filter(None, unusual):
-        say(f"WARNING: {path}: {line}")
-    found = {"fx": K[0, 0], "fy": K[1, 1], "cx": K[0, 2], "cy": K[1, 2]}
-    found |= {"doffs": doffs, "baseline": metres}
-    return {name: float(value) for name, value in found.items() if np.isfinite(value)}
-
-
-# ------------------------------------------------------------------------------ files
+    return K, doffs, metres, named_size(cameras[0]), warning
 
 
 def without_words(content: dict[str, Any]) -> dict[str, Any]:
