@@ -23,6 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 from .runtime import system, versions, watch
+from .runtime.bars import heartbeat
 from .runtime.errors import Failure, reason_of, tell
 from .runtime.gpu import check_gpu, configure_allocator, named_device, set_tf32
 from .runtime.ranks import rank, world_size
@@ -41,7 +42,8 @@ def run(main: Callable[[], None]) -> None:
     try:
         if fault := versions.too_old():
             raise Failure(fault)
-        main()
+        with heartbeat():
+            main()
         finish()
     except Exception as error:
         is_mistake = tell(error)

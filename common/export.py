@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from .files.outputs import InTheWay, check_file, replacing
 from .runtime import system
+from .runtime.bars import phase
 
 OPSET = 18
 _IR_VERSION = 8  # all that this opset needs; onnxruntime 1.16 and 1.17 refuse PyTorch's 10
@@ -54,7 +55,7 @@ def export(
     axes = tuple(free.get(name, {}) for name in inputs)
     dynamic = tuple(dict.fromkeys(numbers, torch.export.Dim.DYNAMIC) for numbers in axes)
     # A free axis that the code fixes is an error here; torch.onnx.export alone would fix it, too.
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), phase("trace the network"):
         warnings.simplefilter("ignore")  # torch warns about itself
         program = torch.export.export(
             graph, tuple(inputs.values()), dynamic_shapes=dynamic, strict=False
@@ -71,14 +72,15 @@ def export(
         )
     logging.getLogger("onnxscript").setLevel(logging.ERROR)  # it names what it cannot compute now
     limits_of_size = {"input_size_limit": FOLDED, "output_size_limit": FOLDED}
-    package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
+    with phase("optimize the graph"):
+        package("onnxscript.optimizer").optimize(file.model, **limits_of_size)
     _drop_debug_notes(file.model)
     file.model.ir_version = _IR_VERSION
     for name, value in about.items():
         file.model.metadata_props[name] = json.dumps(value)
     weights = path.with_name(f"{path.name}.data")  # where PyTorch puts more than 1.5 GiB of them
     had_weights = weights.exists() and path.exists() and _names(path, weights)
-    with replacing(path) as new:
+    with replacing(path) as new, phase("write and test the file"):
         file.save(new)
         compare(new, checks, limits)
         has_weights = new.with_name(weights.name).exists()

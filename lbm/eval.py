@@ -171,7 +171,8 @@ def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
         track = tracker(longer, track.device)
     limit = cfg.val.videos if root == cfg.val.root else None  # the reference needs them all
     held_out.wait_for(root)
-    return score(track, root, cfg.val.dataset, limit=limit, drawn=drawn, channels=channels)
+    options = {"limit": limit, "bar": dist.is_main(), "drawn": drawn, "channels": channels}
+    return score(track, root, cfg.val.dataset, **options)
 
 
 def table(results: dict[str, dict]) -> str:

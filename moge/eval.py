@@ -365,7 +365,7 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
     for entry in sets:
         if entry["name"] != "reference":  # which needs them all, to tell small losses
             entry = entry | {"images": entry["images"][: cfg.val.images]}
-        rows = score({"model": method}, entry, device, write=draw, bar=sys.stderr.isatty())
+        rows = score({"model": method}, entry, device, write=draw)
         results[entry["name"]] = means(rows)
         results[entry["name"]].pop("seconds", None)
         samples |= {f"{row['set']}/{row['image']}": row for row in rows if "left_out" not in row}
@@ -635,15 +635,21 @@ def main() -> None:
                 stage = stack.enter_context(outputs.staging(item))
                 staged[outputs.folder / item.name] = stage / item.name
             write_image_results(args, about, sample, predictions, staged)
+        bar.update()
 
     rows = []
     for entry in sets:
         images = entry["images"][: args.limit]
-        part = 100 * dist.world_size()  # the file is renewed after so many
-        for first in range(0, len(images), part):
-            entry["images"] = images[first : first + part]
-            rows += score(methods, entry, device, args.oracle, args.fov_augmentation, write)
-            save(args, sets, rows)
+        world = dist.world_size()
+        part = world * max(100, len(images) // world // 20)  # the file is renewed after so many
+        arguments = device, args.oracle, args.fov_augmentation, write, False  # no bar of its own
+        mine = len(images[::world])
+        with progress_bar(None, entry["name"], mine, unit="image", disable=dist.rank() > 0) as bar:
+            for first in range(0, len(images), part):
+                entry["images"] = images[first : first + part]
+                rows += score(methods, entry, *arguments)
+                bar.update(len(images[: first + part : world]) - bar.n)  # those left out
+                save(args, sets, rows)
     scored = [row for row in rows if row["method"] == method and "left_out" not in row]
     if not any(name.endswith(".rel") for name in means(scored)):
         fault = "no image has readable depth"

@@ -107,7 +107,9 @@ def _read_supported(name: str | Path, allow: Iterable[str] = ()) -> tuple[dict[s
     return weights, about
 
 
-def load_model(name: str | Path, device="cpu", version: str | None = None) -> MoGe:
+def load_model(
+    name: str | Path, device: torch.device | str = "cpu", version: str | None = None
+) -> MoGe:
     """The network of a checkpoint, in eval mode. name: small, base, or see common/weights.py."""
     weights, about = _read_supported(name)
     with NoRandomInit():

@@ -85,7 +85,8 @@ def evaluate(
     root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
     mine = range(len(dataset))[:limit][dist.rank() :: dist.world_size()]
     rows = []
-    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=not bar):
+    is_hidden = not (bar and dist.is_main())
+    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=is_hidden):
         watch.at(start, "evaluate")
         samples = []
         for i in mine[start : start + batch_size]:
@@ -123,7 +124,8 @@ def validate(
     say: Callable[[str], None] = print,
 ) -> Result:
     """What a method reaches on the validation objects, with pictures of the first `drawn`."""
-    result = evaluate(generate, objects, device, cfg.seed, cfg.val.batch_size, drawn=drawn, say=say)
+    options = {"drawn": drawn, "say": say, "bar": "validate"}
+    result = evaluate(generate, objects, device, cfg.seed, cfg.val.batch_size, **options)
     samples = {row["object"]: row for row in result["objects"]}
     rows = _named_pictures(result)
     pictures = {number: row for number, (_, row) in enumerate(rows)}
@@ -159,7 +161,14 @@ def sample_others(
             if objects is None or (scores and name == "val" and guidance == cfg.val.guidance[0]):
                 continue
             limit = None if scores else cfg.val.drawn
-            options = (cfg.seed, cfg.val.batch_size, limit, cfg.val.drawn, log.text)
+            options = (
+                cfg.seed,
+                cfg.val.batch_size,
+                limit,
+                cfg.val.drawn,
+                log.text,
+                f"sample {name}",
+            )
             result = evaluate(generate, objects, device, *options)
             if scores:
                 mean = result["mean"]
@@ -390,8 +399,7 @@ def main() -> None:
     results = {}
     for name, generate in runs.items():
         options = (args.seed, args.batch, args.limit, args.pictures)
-        bar = name if dist.is_main() else ""
-        results[name] = evaluate(generate, dataset, device, *options, bar=bar, lpips=lpips)
+        results[name] = evaluate(generate, dataset, device, *options, bar=name, lpips=lpips)
         if not results[name]["objects"]:
             raise ValueError(f"{args.data}: not one object could be read")
         means = results[name]["mean"]

@@ -45,7 +45,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.inference import tell_unused
 from common.runtime import watch
-from common.runtime.bars import progress_bar
+from common.runtime.bars import phase, progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
@@ -203,7 +203,8 @@ def validate(
         keys = [[(min(position, count - 1), cfg.val.image_num, *size)] for position in positions]
         read = held_out_read(samples, [*sources])
         loader = held_out_loader(samples, read, keys, cfg.workers)
-        for position, batch in zip(positions, loader, strict=True):
+        bar = progress_bar(positions, f"validate {name}", unit="sample", disable=not dist.is_main())
+        for position, batch in zip(bar, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]
             sequence = batch["sequence"][0]
@@ -322,7 +323,8 @@ def read_views(
     """
     views, maps = [], []
     labels = 0
-    for number in frames:
+    shown = {"delay": 1, "leave": False, "disable": not dist.is_main()}
+    for number in progress_bar(frames, "read", unit="frame", **shown):
         frame = reader.read(item, number)
         labels += np.count_nonzero(in_metres(np.asarray(frame.depth), reader.depth_scale))
         depth = reader.depth(np.asarray(frame.depth))
@@ -371,7 +373,8 @@ def find_scene(
         parts = {"depths": truth["depth"], "rays": truth["intrinsics"], "poses": truth["poses"]}
         known = [value if name in args.conditions else None for name, value in parts.items()]
         given = known_views(shapes, truth["images"].shape[2:0:-1], *known)
-    out = predict_scene(model, truth["images"], dtype, given)
+    with phase(f"predict {len(frames)} views"):
+        out = predict_scene(model, truth["images"], dtype, given)
     if not getattr(args, "benchmark", None) and not np.isfinite(out["camera_poses"]).all():
         raise ValueError("the network's output is not finite: check the weights, or try --amp off")
     truth["refined"] = settings.refines(settings.of_model(model), args, len(frames))
@@ -436,7 +439,8 @@ def score_sequence(
         scores["frames"] = len(frames)
         for part in parts:
             try:
-                scores |= scores_of(part, out, truth, args, is_metric)
+                with phase(f"score {part}"):
+                    scores |= scores_of(part, out, truth, args, is_metric)
             except ValueError as error:
                 tqdm.write(f"{reader.name(item)}: no score for {part}: {error}")
         if "trajectory" in parts and "rpe_rot_deg" in scores and "ate" not in scores:
@@ -596,7 +600,8 @@ def main() -> None:
             stem = name.replace("/", "_")
             drawings[item] = sheet_item(args.pictures, f"{stem}_depth.png", f"{stem}_map.png")
         outputs.check(drawings.values())
-    model = load_model(args.checkpoint, "cpu" if dtype else device)
+    with phase("load the weights"):
+        model = load_model(args.checkpoint, "cpu" if dtype else device)
     if dtype:
         model = round_weights(model, dtype, bool(args.conditions)).to(device)
     tell_weights(file_of(args.checkpoint))
@@ -643,7 +648,8 @@ def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]
     """({name: score(item)} of all items, which the ranks share, a line for each that fails)."""
     rows, problems = {}, []
     mine = list(items)[dist.rank() :: dist.world_size()]
-    for number, name in enumerate(progress_bar(mine, "evaluate", disable=not dist.is_main())):
+    bar = progress_bar(mine, "evaluate", unit="sequence", disable=not dist.is_main())
+    for number, name in enumerate(bar):
         watch.at(number, f"evaluate {name}")
         with noting(problems, name):
             rows[name] = score(items[name])

@@ -26,6 +26,7 @@ from common.draw import write_points
 from common.files.faults import in_one_line
 from common.files.outputs import Item, Outputs, add_overwrite, naming_earlier, unstaged
 from common.inference import interruptible, progress, tell_unused, unused_amp
+from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
@@ -166,7 +167,8 @@ def _open_model(
         model = OnnxPi3(args.onnx, args.device)
         pixel_limit = model.pixel_limit
     else:
-        model = load_model(args.checkpoint, "cpu" if dtype else device)
+        with phase("load the weights"):
+            model = load_model(args.checkpoint, "cpu" if dtype else device)
         if dtype:
             model = round_weights(model, dtype, bool(args.conditions)).to(device)
         tell_weights(file_of(args.checkpoint))
@@ -322,9 +324,11 @@ def _write(
     out: dict[str, np.ndarray],
     model: Pi3 | OnnxPi3,
 ) -> None:
-    keep = usable(out, args.conf, settings.chosen(model.inference_settings, args)["edge"])
-    for name, mask in scene.opaque.items():
-        keep[scene.names.index(name)] &= mask
+    with phase("find edges"):
+        keep = usable(out, args.conf, settings.chosen(model.inference_settings, args)["edge"])
+    for view, name in enumerate(scene.names):
+        if name in scene.opaque:
+            keep[view] &= scene.opaque[name]
     about = {"names": np.array(scene.names), "keep": keep}
     if scene.times:
         about["times"] = np.array(scene.times)

@@ -154,7 +154,8 @@ def validate(
         # All of the reference, as small losses matter there
         count = None if source.name == "reference" else cfg.val.pairs
         root = None if is_class(source.path) else source.path
-        scored = score(run, source.pairs[:count], source.mask, limit, write=draw, root=root)
+        pairs = source.pairs[:count]
+        scored = score(run, pairs, source.mask, limit, bar=dist.is_main(), write=draw, root=root)
         for reason in scored["unreadable"].values():
             say(f"WARNING: validation pair left out: {reason}")
         for row in scored["per_pair"]:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from .. import dist
 from ..runtime import system, watch
+from ..runtime.bars import phase
 from .disk import tell_once, write_whole
 from .lines import Lines, home
 from .packed import packed_at
@@ -56,7 +57,8 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
         timer.start()
         try:
             began = time.time_ns()
-            lines, watched = find()
+            with phase(f"list {root}"):
+                lines, watched = find()
             folder.mkdir(parents=True, exist_ok=True)  # before the times of the folders are taken
             header = json.dumps({"code": code} | _state_of(root, watched, began))
             write_whole(path, (f"{line}\n".encode() for line in chain([header], lines)))

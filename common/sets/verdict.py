@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..runtime.bars import phase
+
 BAD = 0.5  # labels fit badly if less than this share of the points agrees with them,
 GOOD = 0.8  # and well from this share on
 POINTS = 25  # labelled points that a share needs to count as evidence
@@ -84,7 +86,8 @@ def sample(count: int, examine: Examine, scenes: int = SCENES, run: int = 1) -> 
         starts = [int(rng.choice(part)) for part in np.array_split(remaining, size) if len(part)]
         remaining = np.delete(remaining, np.searchsorted(remaining, starts))
         items = [item for start in starts for item in range(start, min(start + run, count))]
-        findings |= zip(items, examine(items), strict=True)
+        with phase("check the data"):
+            findings |= zip(items, examine(items), strict=True)
         if not len(remaining) or not any(finding.fault for finding in findings.values()):
             break
     return findings

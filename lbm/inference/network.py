@@ -8,6 +8,7 @@ import torch
 
 from common import config, dist
 from common.options import settings
+from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.zoo.messages import REFINE_DEFAULT, tell_weights
 
@@ -62,7 +63,8 @@ def open_model(
     if args.config:
         cfg = config.parse(["--config", args.config], "", DEFAULTS, shared=SHARED)
         shape = cfg.model | {"msda": "auto"}
-    model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
+    with phase("load the weights"):
+        model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
     if dtype:
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))

@@ -5,6 +5,7 @@ The comparison is in common/scoring/refinement_ablation.py.
 
 from functools import partial
 
+from common import dist
 from common.config import Config
 from common.options.settings import Settings
 from common.scoring.history import Result
@@ -25,8 +26,9 @@ def refinement_of(model: LBM, root: str, cfg: Config) -> Refinement:
 def _score(model: LBM, root: str, cfg: Config, settings: Settings) -> list[Result]:
     network = model.for_inference(settings.get("memory_size") or MEMORY)
     limit = min(cfg.val.videos or _VIDEOS, _VIDEOS)
+    options = {"limit": limit, "bar": dist.is_main(), "channels": model.in_channels}
     results = []
     for refined in (False, True):
         track = tracker(network, model.device, refined=refined)
-        results.append(score(track, root, cfg.val.dataset, limit=limit, channels=model.in_channels))
+        results.append(score(track, root, cfg.val.dataset, **options))
     return results

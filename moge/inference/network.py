@@ -6,6 +6,7 @@ from pathlib import Path
 import torch
 
 from common import config, dist
+from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.zoo.messages import tell_weights
 from common.zoo.pretrained import included
@@ -35,7 +36,8 @@ def open_model(
 ) -> MoGe:
     """The network that these options mean. dtype: it will only run in this one."""
     args.checkpoint = args.checkpoint or included(Path(__file__).parents[1])
-    model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
+    with phase("load the weights"):
+        model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
     if dtype:
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))

@@ -8,6 +8,7 @@ import torch
 
 from common import config, dist
 from common.options.settings import fill_in
+from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.zoo.messages import NAMES, tell_weights
 
@@ -41,7 +42,8 @@ def open_networks(
     """
     if args.variant:
         print("--variant has no effect: files named .fp16 are found without it")
-    networks = load_model(args.checkpoint, args.unet, "cpu")
+    with phase("load the weights"):
+        networks = load_model(args.checkpoint, args.unet, "cpu")
     tell_weights(folder_of(args.unet or args.checkpoint))
     dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
     if rounded and dtype:

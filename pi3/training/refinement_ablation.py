@@ -11,10 +11,12 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from common import dist
 from common.config import Config
 from common.files.faults import noting
 from common.options.settings import Settings
 from common.runtime import watch
+from common.runtime.bars import progress_bar
 from common.scoring.history import Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
@@ -58,7 +60,8 @@ def _score(state: TrainState, readers: list[Reader], settings: Settings) -> list
         state.log.text(f"WARNING: validation sample left out: {fault}")
 
     alone, refined = {}, {}
-    for number, (name, (reader, item, frames, truth)) in enumerate(samples.items()):
+    bar = progress_bar(samples.items(), "score the refinement", disable=not dist.is_main())
+    for number, (name, (reader, item, frames, truth)) in enumerate(bar):
         watch.at(number, "score the refinement")
         with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
             out = predict_scene(model, truth["images"], state.dtype)

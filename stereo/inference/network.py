@@ -10,6 +10,7 @@ from tqdm import tqdm
 
 from common import config, dist
 from common.options import settings
+from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.runtime.memory import free_memory
 from common.sets.batches import stack, to_device
@@ -66,7 +67,8 @@ def load_with_range(
     """`load_model` with the range of --max_disp. Warns if the weights were trained for less; where
     that range is the benchmark's, its result gets a note instead.
     """
-    model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
+    with phase("load the weights"):
+        model = load_model(name, device, **({"max_disp": max_disp} if max_disp else {}))
     trained = getattr(model, "trained_max_disp", model.max_disp)
     if model.max_disp <= trained:
         return model

@@ -1,10 +1,14 @@
 """Progress bars are for terminals. A log file gets plain lines."""
 
 import re
+import threading
+from unittest import mock
 
+import pytest
 import runs
 
-from common.runtime import bars
+from common import dist
+from common.runtime import bars, watch
 from common.runtime.bars import progress_bar
 
 
@@ -40,6 +44,65 @@ def test_no_script_makes_a_bar_of_its_own():
     """The training's own bar is made only on a terminal."""
     folders = ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth", "bench", "demo")
     sources = [path for name in folders for path in (runs.ROOT / name).rglob("*.py")]
-    makes_bar = re.compile(r"\b(tqdm|trange)\((?!disable=True\))|partial\(tqdm")
+    makes_bar = re.compile(r"\b(tqdm|trange)\((?!disable=True\))|partial\(tqdm|\(tqdm\):")
     found = {path.name for path in sources if makes_bar.search(path.read_text())}
     assert found == {"bars.py", "log.py"}
+
+
+@pytest.fixture
+def hurried(monkeypatch):
+    """Returns a function that runs one round of the background thread, 30 seconds later."""
+    clock = mock.Mock(return_value=0.0)
+    monkeypatch.setattr(bars, "monotonic", clock)
+    monkeypatch.setattr(bars, "_state", bars._state | {"line": 0.0, "step": watch.mark["step"]})
+    monkeypatch.setattr(bars, "_start_thread", lambda: None)
+
+    def wait(seconds=30):
+        clock.return_value += seconds
+        bars._tick()
+
+    with bars._ticking:  # holds up the real thread
+        yield wait
+
+
+def test_a_long_item_leaves_a_line_every_30_seconds(hurried, capsys):
+    for item in progress_bar("ab", "evaluate", unit="scene"):
+        with bars.phase(f"score {item}"):
+            hurried(29)
+            hurried(1)
+    first, second = capsys.readouterr().err.splitlines()
+    assert first == "evaluate: 0 of 2 scenes; score a, 00:30 elapsed"
+    assert re.fullmatch(r"evaluate: 1 of 2 scenes, \S+ left; score b, 01:00 elapsed", second)
+    hurried()
+    assert capsys.readouterr().err == ""
+
+
+def test_a_command_is_never_silent_unless_it_makes_steps(hurried, capsys, monkeypatch):
+    def main():
+        hurried()
+        monkeypatch.setitem(watch.mark, "step", watch.mark["step"] + 1)
+        hurried()
+        hurried()
+
+    dist.run(main)
+    hurried()
+    lines = ["still working, 00:30 elapsed", "still working, 01:30 elapsed"]
+    assert capsys.readouterr().err.splitlines() == lines
+
+
+def test_a_terminal_shows_a_long_phase_and_erases_it(hurried, capsys, monkeypatch):
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True, raising=False)
+    with bars.phase("export"):
+        hurried(1)
+        assert capsys.readouterr().err == ""
+        hurried(5)
+        assert re.search(r"export: \d\d:\d\d\r", capsys.readouterr().err)
+    assert not (erased := capsys.readouterr().err).strip() and " " * len("export: 00:00") in erased
+
+
+def test_the_thread_prints_while_the_main_one_is_busy(monkeypatch):
+    printed = threading.Event()
+    monkeypatch.setattr(bars, "_SILENCE", 0)
+    monkeypatch.setattr(bars.tqdm, "write", lambda *_: printed.set())
+    with bars.phase("export"):
+        assert printed.wait(60)
