@@ -240,4 +240,7 @@ def load_resnet18(model: LBM, path: str | Path) -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import import_on_demand
 from common.zoo.pretrained import start_lines  # noqa: F401
+
+import_on_demand(globals(), KubricDataset=".dataset")

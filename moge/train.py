@@ -346,6 +346,7 @@ def _draw(state: TrainState, shown: list[dict], step: int) -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import forward_patches
 from common.state import begins_trained  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from common.zoo.lora import add_lora  # noqa: F401
@@ -356,6 +357,8 @@ from .loss import preserving_losses, protecting_losses  # noqa: F401
 from .training import official_configs as official, old_runs as earlier  # noqa: F401
 from .training.preserve import choose_preserved  # noqa: F401
 from .training.preserve import losses_in_use, open_teacher, preserved_heads  # noqa: F401
+
+forward_patches(__name__, preserve)
 
 
 def open_validation(dataset, held_out, cfg, state: TrainState, checkpoints: Checkpoints):

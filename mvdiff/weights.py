@@ -537,11 +537,13 @@ def write_json(path: Path, value: dict) -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import import_on_demand
 from common.zoo.lora import add_lora  # noqa: F401
 from common.zoo.pretrained import start_lines
 from .nets.camera import DOMAINS  # noqa: F401
 from .nets.published import FIXED, RENAMED  # noqa: F401
 
+import_on_demand(globals(), Logger="common.log", data="common.data")
 
 PUBLISHED = WEIGHT_FILES
 

@@ -107,7 +107,11 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import forward_patches
+from .inference import network as _network
 from .weights import load_model  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

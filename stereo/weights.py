@@ -250,5 +250,8 @@ def _fetch_branch(name: str, kind: str) -> str:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import import_on_demand
 from common.zoo.lora import add_lora  # noqa: F401
 from common.zoo.pretrained import start_lines  # noqa: F401
+
+import_on_demand(globals(), Logger="common.log")

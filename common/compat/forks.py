@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from .resume import backups
+from .resume import backups as aside  # a released name
 from . import config, dist
 from .commands import began_with
 from .resume.decision import Decision, Start, decide

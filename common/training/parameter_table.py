@@ -60,6 +60,10 @@ def _peak_rate(group: dict[str, Any], rate: Rate | None, steps: int) -> float:
 # ------------------------------------------------------------------------------ released names
 
 from ..resume.saved import Saved  # noqa: F401
+from ..runtime.patches import forward_patches
+from ..zoo import origins as _origins
 from ..zoo.lora import add_lora  # noqa: F401
 from ..zoo.origins import COPY, NEW, WIDENED, Origins  # noqa: F401
 from ..zoo.origins import new_parameters, start_lora, train_whole  # noqa: F401
+
+forward_patches(__name__, _origins)

@@ -36,7 +36,7 @@ def parse(
     options = parser(doc)
     add = options.add_argument
     add("-i", "--input", "--ckpt", required=True, help="weights, named as for infer.py")
-    add("-o", "--output", "--export", required=True, help=output)
+    add("-o", "--output", "--export", "--o", required=True, help=output)
     add("--lora", type=Path, metavar="FILE", help="merge these LoRA factors into the weights")
     add("--lora_only", action="store_true", help="write only the LoRA factors, a .safetensors file")
     add_overwrite(options)

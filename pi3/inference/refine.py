@@ -245,11 +245,15 @@ def bends(
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import forward_patches
 from ..baselines import motion  # noqa: F401
 from ..nets.geometry import transform, unproject  # noqa: F401
+from . import bundle as _bundle
 from .bundle import DEPTH_ERROR, DEPTH_PIXELS, FOCAL_ERROR, PIXEL_ERROR, SCALE_ERROR  # noqa: F401
 from .bundle import derivatives, fit, logarithms, move, place_view  # noqa: F401
 from .bundle import places_of_points, project  # noqa: F401
+
+forward_patches(__name__, _bundle)
 
 
 def is_wanted(asked: bool | None, checkpoint: str, views: int) -> bool:

@@ -5,9 +5,10 @@ arguments that they took. tests/released/signatures.py wrote the lists.
 import json
 import sys
 from importlib import import_module
+from unittest import mock
 
 import pytest
-from runs import ROOT
+from runs import ROOT, script
 
 HERE = ROOT / "tests" / "released"
 sys.path.append(str(HERE))
@@ -71,6 +72,48 @@ def test_names_take_the_same_arguments(version):
         if before is not None:
             faults += [f"{name}: {fault}" for fault in changes(before, arguments(today))]
     assert faults == RESTORED.get(version, [])
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "home"),
+    [
+        ("common.forks", "aside", "common.run"),
+        ("lbm.weights", "KubricDataset", "lbm.dataset"),
+        ("stereo.weights", "Logger", "common.log"),
+        ("mvdiff.weights", "Logger", "common.log"),
+        ("mvdiff.weights", "data", "common"),
+        ("mvdiff.build", "Logger", "common.log"),
+        ("mvdiff.build", "data", "common"),
+        ("mvdiff.settings", "Logger", "common.log"),
+        ("mvdiff.settings", "MultiViewDataset", "mvdiff.dataset"),
+    ],
+)
+def test_names_that_a_module_once_imported(module, name, home):
+    assert getattr(import_module(module), name) is getattr(import_module(home), name)
+    assert not hasattr(import_module(module), "never_there")
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "user"),
+    [
+        ("moge.train", "protecting_losses", "moge.training.preserve"),
+        ("moge.train", "open_teacher", "moge.training.preserve"),
+        ("mvdiff.readers", "frame_object", "mvdiff.inference.inputs"),
+        ("pi3.refine", "PIXEL_ERROR", "pi3.inference.bundle"),
+        ("common.parts", "add_lora", "common.zoo.origins"),
+        ("stereo.export", "load_model", "stereo.inference.network"),
+    ],
+)
+def test_patches_through_the_paths_of_0_11(module, name, user):
+    original = getattr(import_module(user), name)
+    with mock.patch.object(import_module(module), name) as replacement:
+        assert getattr(import_module(user), name) is replacement
+    assert getattr(import_module(user), name) is original
+
+
+def test_convert_still_takes_the_abbreviation_of_output(tmp_path):
+    script("moge/tools/convert.py", "-i", "small", "--o", tmp_path / "model.pt")
+    assert (tmp_path / "model.pt").is_file()
 
 
 @pytest.mark.parametrize(
