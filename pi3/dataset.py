@@ -31,6 +31,7 @@ from common.options.precedence import yield_to
 from common.sets import extra_keys, user_code
 from common.sets.dataloader import EpochDataset
 from common.sets.opened import Opened, RunData, user_set_of
+from common.sets.sample_files import SampleFiles
 from common.sets.survey import kept_rows
 from common.training import replay
 
@@ -451,19 +452,31 @@ def with_held_out(sets: RunData, held_out: dict[str, Mixture]) -> RunData:
 def _sets_of(dataset: Mixture) -> list[Opened]:
     names = dict(enumerate(dataset.names or ())) if isinstance(dataset, Mixture) else {}
     readers = enumerate(dataset.readers)
-    return [_opened(f"data.{names.get(i, i)}.root", reader) for i, reader in readers]
+    return [opened_sequences(f"data.{names.get(i, i)}.root", reader) for i, reader in readers]
 
 
 def _scored_sets(cfg, held_out: dict[str, Mixture]) -> list[Opened]:
     sets = []
     for name, samples in held_out.items():
         key = "test_root" if cfg.data.get(name, {}).get("test_root") else "root, held out"
-        sets += [_opened(f"data.{name}.{key}", reader) for reader in samples.readers]
+        sets += [opened_sequences(f"data.{name}.{key}", reader) for reader in samples.readers]
     return sets
 
 
-def _opened(option: str, reader: Reader) -> Opened:
-    return Opened(option, reader, partial(_names_with_lengths, reader), partial(_paths_of, reader))
+def opened_sequences(option: str, reader: Reader) -> Opened:
+    """A set of sequences, as `RunData` lists it."""
+    images = lambda: ((path, files[0]) for path, files in _frames_of(reader))
+    labels = lambda: (file for _, files in _frames_of(reader) for file in files)
+    lengths = reader.indexed_lengths()  # None for a user's class
+    files = SampleFiles(sum(lengths), images, labels) if lengths else None
+    names = partial(_names_with_lengths, reader)
+    return Opened(option, reader, names, partial(_paths_of, reader), files=files)
+
+
+def _frames_of(reader: Reader) -> Iterator[tuple[str, list[str]]]:
+    """Each frame's sequence and files."""
+    for item, path in enumerate(_paths_of(reader)):
+        yield from ((path, files) for files in reader.frame_files(item))
 
 
 def _paths_of(reader: Reader) -> Iterator[str]:

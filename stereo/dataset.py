@@ -358,15 +358,15 @@ def with_held_out(sets: RunData, held_out: list[StereoSet]) -> RunData:
 
 def _sets_of(dataset: StereoDataset) -> list[Opened]:
     sources = getattr(dataset, "sets", ())  # a caller's own data set may have only `read`
-    return [_opened(f"data.datasets.{i}", source) for i, source in enumerate(sources)]
+    return [opened_pairs(f"data.datasets.{i}", it.pairs) for i, it in enumerate(sources)]
 
 
 def _scored_sets(sources: list[StereoSet]) -> list[Opened]:
-    return [_opened(f"val.datasets.{i}", source) for i, source in enumerate(sources)]
+    return [opened_pairs(f"val.datasets.{i}", it.pairs) for i, it in enumerate(sources)]
 
 
-def _opened(option: str, source: StereoSet) -> Opened:
-    pairs = source.pairs
+def opened_pairs(option: str, pairs: Sequence[Pair]) -> Opened:
+    """A set of pairs, as `RunData` lists it."""
     paths = partial(left_images, pairs)
     images = lambda: ((path, path) for path in paths())
     labels = lambda: (path for pair in pairs for path in (pair.left, pair.right, pair.disparity))
