@@ -28,6 +28,7 @@ from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
 from common.sets import verdict
+from common.sets.overlap import warn_if_trained
 from common.zoo.messages import NAMES
 
 from . import baselines
@@ -230,6 +231,7 @@ def main() -> None:
         text = check(args.data, args.dataset, "" if benchmark else "--no_check scores them anyway")
         if dist.is_main():
             print(f"{args.data}: {text}")
+    warn_if_trained(args.checkpoint, lambda: [held_out.opened_videos(args.data, args.dataset)])
     chosen = choose_settings(args, MEMORY_SIZE[args.dataset])
     dtype = dist.autocast_dtype(args.amp, device)
     model = open_model(args, device, args.memory_size, dtype)

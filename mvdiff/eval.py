@@ -36,12 +36,13 @@ from common.runtime import watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
+from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
 
 from . import baselines
 from .augment import compose
-from .dataset import MultiViewDataset
+from .dataset import MultiViewDataset, opened_objects
 from .draw import draw_object
 from .inference import settings
 from .inference.inputs import frame_object
@@ -381,6 +382,7 @@ def main() -> None:
         line = dataset.check(override="" if benchmark else "--no_check scores them anyway")
         if dist.is_main():
             print(line)
+    warn_if_trained(args.unet or args.checkpoint, lambda: [opened_objects("--data", dataset)])
     runs = {}
     if args.baselines:
         runs["input in every view"] = baselines.repeat_input

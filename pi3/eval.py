@@ -49,6 +49,7 @@ from common.runtime.bars import phase, progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
+from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
 from common.zoo.messages import NAMES, tell_weights
@@ -56,6 +57,7 @@ from common.zoo.pretrained import included
 
 from . import baselines, metrics
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
+from .dataset import opened_sequences
 from .draw import both_depths, top_down
 from .formats import agreement, protocol
 from .formats.folder import AXES, DIRECTIONS
@@ -592,6 +594,7 @@ def main() -> None:
     else:
         reader = open_checked(args)
         chosen = choose_frames(reader, args, unopened, args.limit)
+    warn_if_trained(args.checkpoint, lambda: [opened_sequences("--data", reader)])
     items = {reader.name(item): item for item in list(chosen)[: args.limit]}
     if args.pictures:
         outputs = Outputs(args.pictures, "eval.py", [args.data], args.overwrite, "--pictures")

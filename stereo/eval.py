@@ -33,13 +33,14 @@ from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
 from common.sets import check_files
+from common.sets.overlap import warn_if_trained
 from common.sets.proof import Proof, note_left_out
 from common.sets.user_set import is_class
 from common.validation import chosen
 from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
-from .dataset import StereoSet
+from .dataset import StereoSet, opened_pairs
 from .draw import draw_disparity, draw_error
 from .formats.disparity_range import limit_of
 from .formats.layouts import FORMATS, Pair
@@ -303,6 +304,7 @@ def main() -> None:
         _, _, warnings = check_pairs(pairs, "" if is_published else "--no_check scores it anyway")
         if warnings and dist.is_main():
             print("\n".join(warnings))
+    warn_if_trained(args.checkpoint, lambda: [opened_pairs("--data", pairs)])
     methods = {}
     if args.baselines:
         methods["best constant"] = baselines.constant
