@@ -35,6 +35,7 @@ from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
 from common.zoo.origins import WIDENED, Parts, origins_of, start_lora
 from common.zoo.pretrained import fitting
+from common.zoo.private_paths import without_paths
 from common.zoo.provenance import Provenance, as_metadata
 
 from .draw import to_uint8
@@ -415,16 +416,16 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         (out / part).mkdir(parents=True, exist_ok=True)
         source = part_folder(roots[part], part)
         file = part_file(roots[part], part)
+        write_json(out / part / "config.json", without_paths(read_json(source / "config.json")))
         if not source.samefile(out / part):  # a run may start from itself
-            _copy(source / "config.json", out / part)
             _copy(file, out / part)
-        _add_format(out / part / file.name)
+        _mend_metadata(out / part / file.name)
     write_json(out / "vae" / "config.json", _complete_vae(read_json(out / "vae" / "config.json")))
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}
     schedule = ours | read_config(roots["scheduler"], "scheduler")  # others' defaults differ
     schedule["_class_name"] = "DDIMScheduler"
     schedule["prediction_type"] = frozen.diffusion.prediction_type
-    write_json(out / "scheduler" / "scheduler_config.json", schedule)
+    write_json(out / "scheduler" / "scheduler_config.json", without_paths(schedule))
     side = frozen.image_encoder.image_size
     preprocessor = {
         "image_processor_type": "CLIPImageProcessor",
@@ -450,13 +451,14 @@ def _copy(file: Path, folder: Path) -> None:
         shutil.copyfile(file, new)
 
 
-def _add_format(file: Path) -> None:
-    """transformers 4.31 fails on a .safetensors file that does not name its framework."""
+def _mend_metadata(file: Path) -> None:
+    """Remove local paths, and name the framework, without which transformers 4.31 fails."""
     if file.suffix != ".safetensors":
         return
     metadata = read_metadata(file)
-    if "format" not in metadata:
-        save_safetensors(load_safetensors(file), file, metadata | {"format": "pt"})
+    mended = {"format": "pt"} | without_paths(metadata)
+    if mended != metadata:
+        save_safetensors(load_safetensors(file), file, mended)
 
 
 def complete_config(unet_config: dict) -> dict:
@@ -476,7 +478,7 @@ def complete_config(unet_config: dict) -> dict:
         "class_embed_type": "projection",
     }
     others = {key: value for key, value in unet_config.items() if key not in parameters}
-    return others | arguments | names
+    return without_paths(others) | arguments | names
 
 
 def _complete_vae(vae_config: dict) -> dict:

@@ -18,7 +18,7 @@ from ..runtime.shell import command
 from ..weights import read_tensors, read_weights
 from . import card, hub, licences, lora, provenance
 from .find import find_best, find_checkpoint, find_weights
-from .private_paths import without_paths
+from .private_paths import LOADED_FROM, without_paths
 
 _SETTINGS = ("config", "model_config", "inference")
 
@@ -189,7 +189,9 @@ def write_factors(
                 norms[layer] = weights[f"{layer}.weight"].float().norm().item()
     if not factors:
         raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
-    config = {"norms": norms} | ({"model": about["config"]} if new else {})
+    config: dict = {"norms": norms}
+    if new:
+        config["model"] = {key: it for key, it in about["config"].items() if key != LOADED_FROM}
     metadata = {"config": json.dumps(config)} | provenance.as_metadata(origin or {})
     save_safetensors(new | factors, path, metadata)
     content = f"{len(factors) // 2} layers" + (f" and {len(whole)} new tensors" if new else "")

@@ -5,7 +5,7 @@ from typing import Any
 
 from ..files.disk import tell_once
 
-_LOADED_FROM = "_name_or_path"  # diffusers and transformers record it, and nothing needs it
+LOADED_FROM = "_name_or_path"  # diffusers and transformers record it, and nothing needs it
 _ABSOLUTE = re.compile(r"~?[/\\].|[A-Za-z]:[/\\]")
 _REMOVED = "REMOVED_LOCAL_PATH"  # without the key, a network would silently take its default
 
@@ -13,7 +13,7 @@ _REMOVED = "REMOVED_LOCAL_PATH"  # without the key, a network would silently tak
 def without_paths(settings: Any, key: str = "") -> Any:
     """A copy of nested settings without absolute paths, and without the source of a model."""
     if isinstance(settings, dict):
-        names = [name for name in settings if name != _LOADED_FROM]
+        names = [name for name in settings if name != LOADED_FROM]
         return {name: without_paths(settings[name], name) for name in names}
     if isinstance(settings, list | tuple):
         return type(settings)(without_paths(item, key) for item in settings)

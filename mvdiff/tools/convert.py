@@ -72,7 +72,7 @@ def main() -> None:
     args.provenance = convert.provenance_of(args, folder_of)
     unet = UNet(**unet_arguments(unet_config))
     fit_weights(unet, weights, origin=args.input)
-    unet_config = without_paths(complete_config(unet_config))
+    unet_config = complete_config(unet_config)
     if is_file:
         unet_config["prediction_type"] = frozen.diffusion.prediction_type
         about = {"config": unet_config, "inference": inference}
@@ -80,6 +80,7 @@ def main() -> None:
         _write_file(args.output, unet, about)
         print(f"{args.output}: the UNet alone, {len(weights)} tensors: name it with --unet")
         return
+    unet_config = without_paths(unet_config)
     with outputs.staging(item) as stage:
         start_pipeline(stage, roots, frozen, unet_config)
         write_part(stage, "unet", unet_config, unet, inference, args.provenance)

@@ -375,6 +375,26 @@ def test_stored_arguments_keep_a_path_only_in_a_single_file(name, tmp_path):
     assert read_weights(tmp_path / "file.pt")[1]["config"] == config
 
 
+def test_paths_that_other_trainers_recorded_are_dropped(tmp_path):
+    theirs, out = tmp_path / "theirs", tmp_path / "out"
+    convert("mvdiff", "small", theirs)
+    recorded = {"_name_or_path": "alice/runs", "vision_config": {"_name_or_path": "alice/clip"}}
+    for file in theirs.glob("*/*config.json"):
+        file.write_text(json.dumps(read_json(file) | recorded | {"cache": "/home/alice"}))
+    file = theirs / "vae/diffusion_pytorch_model.safetensors"
+    tensors = {key: value.clone() for key, value in load_file(file).items()}
+    save_file(tensors, file, {"format": "pt", "source": "/home/alice/vae.ckpt"})
+    convert("mvdiff", theirs, out / "mvdiff")
+    convert("mvdiff", theirs, out / "unet.safetensors")
+
+    convert("stereo", "small", f"{tmp_path}/stereo/")
+    with open(tmp_path / "stereo/cfg.yaml", "a") as file:
+        file.write("save_dir: alice/runs\nvalid_iters: 7\n")
+    convert("stereo", tmp_path / "stereo", f"{out}/stereo/")
+    assert yaml.safe_load((out / "stereo/cfg.yaml").read_text())["valid_iters"] == 7
+    assert [it for it in out.rglob("*") if it.is_file() and b"alice" in it.read_bytes()] == []
+
+
 @pytest.fixture
 def theirs(tmp_path) -> Path:
     """The folder of weights that descend from `small`, which is under MIT."""
