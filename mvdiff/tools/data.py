@@ -37,7 +37,7 @@ from common.files.npy import write_arrays
 from common.files.outputs import Item, Outputs, add_overwrite, some_of
 from common.files.photographs import MAP_NAME
 from common.images import read_image, write_image
-from common.runtime import system, watch
+from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.runtime.gpu import set_tf32
 from common.sets import check_files, help_texts, survey
@@ -352,7 +352,8 @@ def write_cache(root: str, options: list[str]) -> list[str]:
         copies.save(cache.folder, origin, failed=set(dataset.names).difference(ids))
         entries = f"{counts['written']:.0f} entries written, {counts['kept']:.0f} kept"
         replay = " --data.replay 0" if cfg.data.replay else ""  # which needs images
-        print(f"{entries} in {cache.folder}; train with --data.cache {system.quote(root)}{replay}")
+        option = shell.command("--data.cache", Path(root))
+        print(f"{entries} in {cache.folder}; train with {option}{replay}")
     return [line for lines in dist.gather(bad) for line in lines]
 
 

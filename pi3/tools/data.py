@@ -37,7 +37,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
 from common.images import write_image
-from common.runtime import system
+from common.runtime import shell
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
@@ -102,7 +102,7 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     except ValueError:
         known = "neither TartanAir, ScanNet, CO3Dv2, WAI nor VGGT-Omega, nor sequences with color/"
         raise FileNotFoundError(f"{root}: no such folder, or {known}, depth/ and pose/") from None
-    command = f"python pi3/tools/data.py convert {system.quote(root)} OUT"
+    command = shell.command("python", "pi3/tools/data.py", "convert", Path(root), "OUT")
     raise FileNotFoundError(f"{capture} is a capture: {command} makes a sequence of it")
 
 
@@ -568,7 +568,7 @@ def main() -> None:
         problems = convert(args.source, args.out, *given)
         for line in problems:
             print(line)
-        print(f"next: python pi3/tools/data.py check {system.quote(args.out)}")
+        print("next:", shell.command("python", "pi3/tools/data.py", "check", Path(args.out)))
         if problems:
             sys.exit(1)
         return
