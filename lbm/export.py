@@ -25,6 +25,7 @@ from common.export import OnnxFile, check_out, export
 from common.options import settings
 from common.zoo.messages import NAMES, tell_weights
 
+from .inference.network import check_memory_size
 from .model import LBM, MEMORY, at_frame, at_queries, closeness, encode
 from .nets.backbone import sample_tokens
 from .nets.cells import rescale
@@ -176,7 +177,9 @@ def main() -> None:
     print(settings.describe({"memory_size": MEMORY}, model.inference_settings, vars(args)))
     if model.inference_settings.get("refine"):
         print("OpenCV's refinement is not part of the file: give --refine to infer.py --onnx")
-    model = model.with_memory_size(args.memory_size or model.default_memory_size)
+    memory_size = args.memory_size or model.default_memory_size
+    check_memory_size(model, memory_size)
+    model = model.with_memory_size(memory_size)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold
     export_model(model, args.out, str(args.checkpoint))

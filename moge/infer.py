@@ -90,8 +90,12 @@ class _Work:
     resized: str = ""  # words about that
     is_shown: bool = False  # in TensorBoard
 
-    def noting(self):
-        return noting(self.faults, remedy=f"lower --resize for {self.path}, for example to 1000")
+    def noting(self, num_tokens: int | None = None):
+        """num_tokens: the option's value, for a step that runs the network."""
+        remedy = f"lower --resize for {self.path}, for example to 1000"
+        if num_tokens:
+            remedy = f"lower --num_tokens from {num_tokens}, or else {remedy}"
+        return noting(self.faults, remedy=remedy)
 
 
 def main() -> None:
@@ -343,7 +347,7 @@ def _predict(args: argparse.Namespace, model: MoGe, options: dict, work: _Work) 
     if work.faults:
         return work
     image = work.arrays["image"]
-    with work.noting():
+    with work.noting(args.num_tokens):
         if args.panorama:
             work.arrays["out"] = infer_panorama(model, image, **options)
         else:
@@ -385,7 +389,7 @@ def _run_video(args: argparse.Namespace, infer: partial, most: float, work: _Wor
     results, item = work.outputs[-1]
     resize = partial(shrink, longest=args.resize, most=most)
     has_frames = any(folder.glob(FRAMES)) or (folder / _UNFINISHED).exists()
-    with work.noting(), results.staging(item) as stage:
+    with work.noting(args.num_tokens), results.staging(item) as stage:
         new = stage / work.name
         write = partial(write_video, new, work.path, infer, resize, args.fov_x, args.maps)
         if not args.maps:

@@ -10,6 +10,7 @@ from common import config, dist
 from common.options import settings
 from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
+from common.runtime.memory import free_memory
 from common.zoo.messages import REFINE_DEFAULT, tell_weights
 
 from ..command_line import SHARED
@@ -72,4 +73,15 @@ def open_model(
         tell_kernel("auto", device)
     if args.vis_threshold is not None:
         model.transformer.visibility_threshold = args.vis_threshold
+    check_memory_size(model, memory_size)
     return model.for_inference(memory_size)
+
+
+def check_memory_size(model: LBM, memory_size: int) -> None:
+    """ValueError if not even the time embeddings of a memory of so many frames fit."""
+    layers = model.transformer.layers
+    width = model.backbone.frame_pos_embedding.shape[1]
+    needed, free = 2 * len(layers) * memory_size * width * 4, free_memory(model.device)
+    if needed > free:
+        sizes = f"needs at least {needed / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free"
+        raise ValueError(f"a memory of {memory_size} frames {sizes}: lower --memory_size")

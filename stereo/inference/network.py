@@ -123,10 +123,14 @@ def fitting_scale(
     height, width = size
     while memory_of(model, (height * fitting, width * fitting)) > free and max(size) * fitting > 64:
         fitting *= 0.95
+    there = f"more memory than the {free / 2**30:.1f} GB that are free"
+    is_raised = model.max_disp > getattr(model, "trained_max_disp", model.max_disp)
+    if is_raised and memory_of(model, (height * fitting, width * fitting)) > 2 * free:
+        raise ValueError(f"{model.max_disp} disparities need {there}: lower --max_disp")
     if scale and fitting < scale:
         pixels = f"{width}x{height} pixels at a scale of {scale:g}"
-        there = f"more memory than the {free / 2**30:.1f} GB that are free"
-        raise ValueError(f"{pixels} need {there}: --scale {fitting:.2f} fits")
+        other = ", or lower --max_disp" if is_raised else ""
+        raise ValueError(f"{pixels} need {there}: --scale {fitting:.2f} fits{other}")
     return fitting
 
 

@@ -1,6 +1,7 @@
 """A size that cannot fit into memory is refused in one line, which names the option at fault."""
 
 import pytest
+from runs import script
 
 from synth.__main__ import main as synth
 from synth.meshes import read_mesh
@@ -27,3 +28,19 @@ def test_a_ply_header_that_claims_too_much(form, tmp_path):
     (tmp_path / "a.ply").write_text(f"{header}end_header\n0 0 0\n")
     with pytest.raises(ValueError, match=r"a\.ply: its header claims 4,000,000,000 vertices"):
         read_mesh(tmp_path / "a.ply")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "lbm/infer.py demo/clip --memory_size 1000000000000",
+        "lbm/export.py --memory_size 1000000000000",
+        "moge/infer.py demo/cup.jpg --num_tokens 100000000000000",
+        "stereo/infer.py demo/left.jpg demo/right.jpg --max_disp 3200000000000",
+        "stereo/infer.py demo/left.jpg demo/right.jpg --scale 1 --max_disp 3200000000000",
+    ],
+)
+def test_a_script_names_the_option(words, tmp_path):
+    output = script(*words.split(), "--checkpoint", "small", "--out", tmp_path / "a.onnx", code=2)
+    error = output.splitlines()[-1]
+    assert error.startswith("error: ") and f"lower {words.split()[-2]}" in error
