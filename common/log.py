@@ -30,6 +30,7 @@ from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
 from .runtime import system
+from .runtime.bars import is_terminal
 from .runtime.errors import reason_of
 
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
@@ -164,7 +165,7 @@ class Logger:
             fault = f"cannot append to {self.folder / 'log.txt'} ({error})"
             raise OSError(f"{fault}: choose a workspace on another disk") from None
         self.open_board((self.folder / "config.yaml").read_text(encoding="utf-8"), hparams)
-        if sys.stderr.isatty():
+        if is_terminal():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
         steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} samples"

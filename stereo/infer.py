@@ -363,8 +363,12 @@ def write_results(
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime.patches import forward_patches
 from common.zoo.messages import NAMES  # noqa: F401
+from .inference import network as _network
 from .weights import load_model  # noqa: F401
+
+forward_patches(__name__, _network)
 
 
 if __name__ == "__main__":

@@ -28,11 +28,16 @@ _state: dict[str, Any] = {"began": None, "line": 0.0, "step": None, "thread": No
 _ticking = threading.Lock()
 
 
+def is_terminal() -> bool:
+    """Whether bars go to a terminal. A program's own `sys.stderr` may lack `isatty`."""
+    return hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
+
+
 def progress_bar(
     items: Iterable[Any] | None, title: str, total: int | None = None, **options: Any
 ) -> tqdm:
     """A tqdm, with its options. A file or a pipe gets a plain line every 30 seconds instead."""
-    if sys.stderr.isatty():
+    if is_terminal():
         return _Bar(items, title, total, **{"leave": None} | options)  # only the outermost stays
     options |= {"file": _Lines(), "position": 0, "leave": False, "smoothing": 0}
     options |= {"delay": _LOG_EVERY, "mininterval": _LOG_EVERY, "miniters": 0}
@@ -48,7 +53,7 @@ def progress_bar(
 def phase(title: str) -> tqdm:
     """A `with` block for work that cannot be counted. The first rank shows how long it takes."""
     # With the cursor at the start of the line, whatever the block prints replaces the text
-    text = "{desc}: {elapsed}\r" if sys.stderr.isatty() else "{desc}"
+    text = "{desc}: {elapsed}\r" if is_terminal() else "{desc}"
     return progress_bar(None, title, bar_format=text, delay=5, leave=False, disable=not _is_first())
 
 
@@ -111,7 +116,7 @@ def _keep_ticking() -> None:
 
 def _tick() -> None:
     bars = [bar for bar in _bars.values() if not bar.disable and bar.stream is sys.stderr]
-    if bars and sys.stderr.isatty():
+    if bars and is_terminal():
         _redraw(bars)
     else:
         _break_silence(bars)

@@ -3,6 +3,7 @@
 import re
 import threading
 from unittest import mock
+from types import SimpleNamespace
 
 import pytest
 import runs
@@ -106,3 +107,11 @@ def test_the_thread_prints_while_the_main_one_is_busy(monkeypatch):
     monkeypatch.setattr(bars.tqdm, "write", lambda *_: printed.set())
     with bars.phase("export"):
         assert printed.wait(60)
+
+
+def test_a_tee_needs_no_isatty(monkeypatch):
+    written = []
+    monkeypatch.setattr("sys.stderr", SimpleNamespace(write=written.append, flush=lambda: None))
+    with bars.phase("open"):
+        assert list(progress_bar(range(3), "count")) == [0, 1, 2]
+    assert not "".join(written)
