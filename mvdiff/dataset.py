@@ -21,6 +21,7 @@ from torch.utils.data import Subset
 
 from common import data, dist
 from common.files import storage
+from common.files import copies
 from common.files.packed import address_of
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset
@@ -296,11 +297,7 @@ def open_data(
         return dataset, None, None
 
     cache = open_cache(cfg.data.cache, cfg, frozen) if cfg.data.cache else None
-    names, val_names = split_objects(cfg, cache)
-    if cache:  # a root that is only the default says nothing about the cache, unless it is read
-        is_read = cfg.val.train_objects or (val_names and not cfg.val.root)
-        root = cfg.data.root if is_read or cfg.last_given("data.root") else None
-        dist.first(partial(check_cache, cache, root, names))
+    names, val_names = _split_cached(cfg, cache) if cache else split_objects(cfg)
     dataset = open_objects(cfg, clip_size, cfg.data.root, names, cache)
     held_out = others = None
     if val_names:
@@ -356,6 +353,16 @@ def split_objects(cfg, cache: Cache | None = None) -> tuple[Subset, Sequence[str
             raise ValueError(f"{cfg.data.root}: {fault}. Poses of one mesh stay on one side")
     stop = min(stop, cfg.data.max_objects or stop)
     return _FirstNames(names, range(stop)), val_names
+
+
+def _split_cached(cfg, cache: Cache) -> tuple[Subset, Sequence[str]]:
+    """`split_objects`, which also checks the cache against `data.root`, if that is set or read."""
+    is_read = cfg.val.train_objects or (cfg.val.objects and not cfg.val.root)
+    root = cfg.data.root if is_read or cfg.last_given("data.root") else None
+    copies.check(cache.folder, Path(root) if root else None)
+    names, val_names = split_objects(cfg, cache)
+    dist.first(partial(check_cache, cache, root, names))
+    return names, val_names
 
 
 class _FirstNames(Subset):

@@ -15,16 +15,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from .. import dist
-from ..runtime import system, watch
+from ..runtime import ranks, watch
 from ..runtime.shell import command
 from .disk import LEFTOVERS, blame, write_whole
 from .fingerprints import MAX_FILES, fingerprints
 from .lines import home
-from .outputs import RECORDS
+from .outputs import RECORDS, source_paths
 from .packed import RECORD, address_of, packed_at
 
 _FILE = f"{RECORDS}/copy/sources.json"  # {"sources": snapshots}; a pack has these in shards.json
+_KEYS = ("paths", "pattern", "command", "cwd", "files")  # of a snapshot
 _PROJECT = Path(__file__).resolve().parents[2]
 
 Snapshot = dict[str, Any]
@@ -40,10 +40,8 @@ def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[objec
     words: the command that renews the copy, as in ["lbm", "prepare", "SOURCE", "--out", "COPY"].
     PARENT stands for the folder above the copy, and NEW for an unused one beside it.
     """
-    paths = [os.path.realpath(source)]
-    with suppress(ValueError):  # on another drive
-        paths.insert(0, os.path.relpath(paths[0], copy.resolve()))
-    new = {"paths": [system.with_slashes(path) for path in paths], "pattern": pattern}
+    absolute, relative = source_paths(source, copy)
+    new: Snapshot = {"paths": [relative, absolute], "pattern": pattern}
     new |= {"command": [str(word) for word in words], "cwd": os.getcwd(), "files": None}
     earlier = {}
     with suppress(OSError, ValueError):  # `check` reports a damaged record
@@ -58,6 +56,11 @@ def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[objec
     return new
 
 
+def portable(new: Snapshot) -> Snapshot:
+    """A snapshot for a copy that may be published: it has no absolute paths."""
+    return new | {"paths": new["paths"][:1], "cwd": ""}
+
+
 def save(copy: Path, new: Snapshot, failed: Collection[str] = (), add: bool = False) -> None:
     """Record what a finished copy was made from.
 
@@ -69,8 +72,8 @@ def save(copy: Path, new: Snapshot, failed: Collection[str] = (), add: bool = Fa
     with suppress(OSError, ValueError):
         for old in _load(copy):
             files = old["files"] or {}
-            if _has_same_source(old, new) and new["files"]:
-                for name in files:
+            if _has_same_source(old, new):
+                for name in files if new["files"] else ():
                     if failed.intersection(name.removesuffix(".npy").split("/")):
                         new["files"][name] = files[name]
             elif add and files and files.keys().isdisjoint(new["files"] or ()):
@@ -86,7 +89,7 @@ def check(path: Path, source: Path | None = None) -> None:
     nothing is written to the data. source: where the user says that the source is now.
     """
     key = os.path.abspath(path)
-    if key in checked or not dist.is_main():
+    if key in checked or ranks.rank() != 0:
         return
     checked.add(key)
     packed, inner = packed_at(path)
@@ -215,7 +218,7 @@ def _renewal(copy: Path, source: Path, old: Snapshot) -> str:
 
     def current(word: str) -> object:
         key, equals, value = word.rpartition("=")
-        there = os.path.join(old.get("cwd", ""), value)
+        there = os.path.join(old["cwd"], value)
         is_elsewhere = value and os.path.exists(there) and not os.path.exists(value)
         return places.get(word, key + equals + there if is_elsewhere else word)
 
@@ -238,7 +241,8 @@ def _load(copy: Path) -> list[Snapshot]:
     if not os.path.exists(path):
         return []
     with blame(path, "damaged"):
-        return json.loads(path.read_bytes()).get("sources", [])
+        sources = json.loads(path.read_bytes()).get("sources", [])
+        return [{key: old[key] for key in _KEYS} for old in sources]
 
 
 def tell(line: str) -> None:

@@ -45,7 +45,7 @@ from tqdm import tqdm
 
 from ..runtime import system
 from .disk import DiskFull, is_full, safe_join, write_whole
-from .fingerprints import checksum, is_unchanged
+from .fingerprints import checksum, image_id, is_unchanged
 from .unfinished import Journal
 
 RECORDS = ".written"
@@ -76,6 +76,7 @@ class Item(NamedTuple):
     # {optional file, or folder of such: digest of what it is computed from}. An earlier file that
     # is not written again stays if its recorded digest starts with this one; with "", always.
     origins: Mapping[str, str] = {}
+    content: str = ""  # recognises `source` under another path: see `content_of`
 
 
 class Outputs:
@@ -379,8 +380,10 @@ class Outputs:
                 raise InTheWay(f"{path} {fault}: {remedy}, or replace it with --overwrite")
         record = self._read(item)
         before = record.get("source") if own or not record.get("files") else None
-        if before and not self.overwrite and not _is_same_source(before, self._source_of(item)):
-            path = self.folder / min(own, default=item.name)
+        contents = record.get("content", ""), item.content
+        is_other = before and not _is_same_source(before, self._source_of(item), *contents)
+        if before and is_other and not self.overwrite:
+            path = self.folder / min(own, key=lambda it: (it[0] == ".", it), default=item.name)
             fault = f"was made from {before[0]}, not from {item.source}"
             raise OtherSource(f"{path} {fault}: {remedy}, or replace it with --overwrite")
         stale = own.difference(in_the_way)
@@ -456,13 +459,20 @@ class Outputs:
     ) -> None:
         record = {"command": self.command, "item": item.name, "source": self._source_of(item)}
         record |= {"job": item.job, "done": done, "patterns": list(patterns), "files": files}
-        record |= {"origins": dict(item.origins), "faults": faults}
+        record |= {"origins": dict(item.origins), "faults": faults, "content": item.content}
         write_whole(self._record_of(item), [json.dumps(record).encode()])
 
 
 def add_overwrite(parser: ArgumentParser) -> None:
     words = "also replace files that this command did not write; never an input"
     parser.add_argument("--overwrite", action="store_true", help=words)
+
+
+def content_of(path: str | Path) -> str:
+    """For `Item.content`: the `image_id` of an image or a video; "" if it cannot be read."""
+    with suppress(OSError):
+        return "{} {}".format(*image_id(path))
+    return ""
 
 
 def source_paths(source: str | Path, folder: Path) -> list[str]:
@@ -547,10 +557,14 @@ def _move_files(source: Path, target: Path) -> None:
                 shutil.copyfile(Path(folder, name), to / name)
 
 
-def _is_same_source(before: list[str], now: list[str] | None) -> bool:
+def _is_same_source(
+    before: list[str], now: list[str] | None, content_before: str, content_now: str
+) -> bool:
     """Whether a source is the recorded one, perhaps moved with the output folder or alone."""
     if now is None or before[0] == now[0] or before[1] == now[1]:
         return True
+    if content_before and content_now:
+        return content_before == content_now
     return not os.path.exists(before[0]) and before[0].split("/")[-2:] == now[0].split("/")[-2:]
 
 

@@ -1,7 +1,7 @@
 """Reading a data set that is packed into a few large files, for disks and stores that are slow with
 small ones.
 
-    shards.json         how many files and bytes there are; written last
+    shards.json         counts of files and bytes, their digest and their source; written last
     files.txt           a line for each file, sorted: PATH, SHARD, FIRST BYTE, LENGTH, with tabs
     00000.tar ...       the files, about 1 GB in each
 

@@ -3,12 +3,15 @@
 `open_root` is called once for each data set; the functions here then take any path below it.
 """
 
+import hashlib
 import io
 import json
 import os
 import posixpath
 import re
+import sys
 import tarfile
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +21,8 @@ import numpy as np
 
 from ..runtime import watch
 from ..runtime.bars import progress_bar
-from .disk import blame, decode_text, read_file, tell_once
+from . import copies
+from .disk import LEFTOVERS, blame, decode_text, read_file, tell_once
 from .mapping import load_numpy
 from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
@@ -27,9 +31,6 @@ _T = TypeVar("_T")
 PATIENCE = 60  # seconds that a training waits for data that has disappeared
 _gone: set[str | Path] = set()  # roots that it has waited for in vain
 SHARD_BYTES = 10**9
-# What Windows and network drives leave among people's files; and Macs, beside names with ._
-LEFTOVERS = {"Thumbs.db", "ehthumbs.db", "desktop.ini", ".DS_Store"}
-LEFTOVERS |= {"__MACOSX", "@eaDir", "#recycle", "$RECYCLE.BIN", "System Volume Information"}
 CLASS_PATH = re.compile(r"(?P<file>.+\.py)(:(?P<name>[^:/\\]*|\w+\(.*\)))?")
 
 
@@ -40,12 +41,14 @@ def is_class(path: str | Path | None) -> bool:
 
 def open_root(root: str | Path) -> Path:
     """The root of a data set: a folder, or what `pack` made of one, or a folder in that, here or at
-    an address such as s3://bucket/name. Join paths to it as to any folder.
+    an address such as s3://bucket/name. Join paths to it as to any folder. Warns if it is an
+    outdated copy.
     """
     path = Path(root)
     is_address = "://" in address_of(path)
     if is_address or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
         open_packed(path)
+    copies.check(path)
     return path
 
 
@@ -170,13 +173,18 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
     outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
     item = Item("shards", [FILES, RECORD], [5 * "[0-9]" + ".tar"])
     outputs.check([item])
+    tool = Path(sys.argv[0]).absolute().parent.parent.name
+    origin = copies.snapshot(out, root, ".*", [tool, "pack", "SOURCE", "NEW"])
     with outputs.writing(item):
-        _write_shards(root, files, out)
+        record = _write_shards(root, files, out) | {"sources": [copies.portable(origin)]}
+        (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
     outputs.release(item)  # scripts that upload a packed set expect files only
     print(f"train with {out} instead of {root}, or where you copy that folder to")
 
 
-def _write_shards(root: Path, files: list[str], out: Path) -> None:
+def _write_shards(root: Path, files: list[str], out: Path) -> dict:
+    """Returns the counts, and a digest of names and contents, which makes the version unique."""
+    digest = hashlib.sha256()
     lines = []
     total = 0
     shards = 0
@@ -195,11 +203,11 @@ def _write_shards(root: Path, files: list[str], out: Path) -> None:
                 first = shard.offset - -(-len(data) // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE
                 lines.append(f"{path}\t{name}\t{first}\t{len(data)}\n")
                 total += len(data)
+                digest.update(f"{lines[-1]}{zlib.crc32(data)}\n".encode())
                 if shard.offset >= SHARD_BYTES:
                     break
     (out / FILES).write_text("".join(sorted(lines)), encoding="utf-8", newline="\n")
-    record = {"files": len(lines), "bytes": total, "shards": shards}
-    (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
+    return {"files": len(lines), "bytes": total, "shards": shards, "digest": digest.hexdigest()}
 
 
 def add_command(add_parser: Callable) -> None:

@@ -4,11 +4,13 @@ The IDs are an ordinary file of the copy, so they are packed with it.
 """
 
 import json
-from collections.abc import Iterable
+import os
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from ..files import storage
 from ..files.disk import tell_once, write_whole
+from ..files.outputs import Item, Outputs
 from .sample_files import Image, ImageId, id_of
 
 IDS_FILE = ".image_ids.json"
@@ -35,3 +37,19 @@ def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
         write_whole(copy / IDS_FILE, [json.dumps(known, sort_keys=True).encode()])
     except OSError as error:
         tell_once(f"WARNING: {copy}: cannot record which images it was made from: {error}")
+
+
+def follow_move(
+    outputs: Outputs,
+    item: Item,
+    images: Iterable[tuple[str, Image | None]],
+    ids: Mapping[str, ImageId],
+) -> None:
+    """Accept an item's source under a new path, if the old one is gone and one of its (sample,
+    image) has the stored ID.
+    """
+    before = outputs.recorded_source(item)
+    if not before or os.path.exists(before[0]):
+        return
+    if any(image and name in ids and id_of(image) == ids[name] for name, image in images):
+        outputs.relocate(item)

@@ -13,7 +13,7 @@ from torch import Tensor
 from common.draw import sheet
 from common.files.disk import blame
 from common.files.faults import in_one_line
-from common.files.outputs import Item, Outputs, unstaged
+from common.files.outputs import Item, Outputs, content_of, unstaged
 from common.files.video import Mp4Writer
 from common.images import write_image
 from common.inference import progress
@@ -230,7 +230,8 @@ def _title(video: Video, number: int) -> str:
 def _labels_item(video: Video) -> Item:
     name = video.path.resolve().stem
     frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
-    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path)
+    content = content_of(video.path / video.names[0] if video.names else video.path)
+    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
 
 
 def _unrecorded(out: Path) -> list[str]:

@@ -10,7 +10,7 @@ import numpy as np
 from common.files import copies, storage
 from common.files.outputs import Item, Outputs
 from common.files.packed import packed_at
-from common.sets.image_ids import save_ids
+from common.sets.image_ids import follow_move, load_ids, save_ids
 
 from ..formats.prepared import ARRAYS, first_frame, first_images
 from ..readers import find_tracks, load_npy, read_npz
@@ -22,6 +22,15 @@ _ANY_FORM = r"([^/]+)/(\1\.np[yz]|frames/[^./][^/]*|frames\.npy|frames\.jpg\.npz
 def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Outputs:
     inputs = (path for name in names for path in originals(root / name, _is_same(root, out)))
     return Outputs(out, "prepare", inputs, overwrite)
+
+
+def check(root: Path, outputs: Outputs, items: list[Item]) -> None:
+    """`Outputs.check`, which accepts a root that has been moved or renamed."""
+    ids = load_ids(outputs.folder)
+    known = [item for item in items if item.name in ids]
+    for item, image in zip(known, first_images(root, (it.name for it in known)), strict=True):
+        follow_move(outputs, item, [(item.name, image)], ids)
+    outputs.check(items)
 
 
 def snapshot(root: Path, out: Path, quality: int) -> copies.Snapshot:

@@ -127,7 +127,7 @@ def prepare(
     root = Path(root)
     outputs = _prepared.open_outputs(root, Path(out or root), names, overwrite)
     items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
-    outputs.check(items)
+    _prepared.check(root, outputs, items)
     in_place = outputs.folder.resolve() == root.resolve()
     origin = _prepared.snapshot(root, outputs.folder, quality)
     bad = []

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from common.draw import sheet
-from common.files.outputs import Item
+from common.files.outputs import Item, content_of
 from common.files.ply import masked
 from common.images import write_image, write_ply
 
@@ -80,7 +80,7 @@ def _unrecorded(out: Path, name: str) -> list[str]:
     return [f"{name}/{file}" for file in files]
 
 
-def labels_item(args: Namespace, name: str, job: str) -> Item:
+def labels_item(args: Namespace, name: str, job: str, image: Path | None = None) -> Item:
     """An image's files in --labels, and those that `convert` would take for them."""
     files = [f"color/{name}.jpg", f"depth/{name}.npy", f"intrinsics/{name}.txt"]
     others = [f"color/{name}.{kind}" for kind in ("png", "jpeg")]
@@ -95,7 +95,8 @@ def labels_item(args: Namespace, name: str, job: str) -> Item:
         ratio = (labels / result)[labels > 0]
         return files if np.ptp(ratio) < 1e-3 * ratio.mean() else []
 
-    return Item(name, files + others, (), unrecorded, job=job)
+    content = content_of(image) if image else ""
+    return Item(name, files + others, (), unrecorded, image, job, content=content)
 
 
 def write_geometry(

@@ -39,8 +39,8 @@ def pattern_of(root: str | Path) -> str:
 
 
 def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
-    """ValueError if the cached objects are provably not those of `root`; a warning if they are
-    outdated. A root that is not on this machine proves nothing.
+    """ValueError if the cached objects are provably not those of `root`, and a warning if that
+    is only likely. A root that is not on this machine proves nothing.
     """
     if root and is_class(root):
         sources = copies.sources_of(cache.folder)
@@ -48,7 +48,6 @@ def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
             copies.tell(f"WARNING: {cache.root} was made from {sources[-1]}, not {root}: {REMEDY}")
     elif root and ("://" not in address_of(root) or packed_at(root)[0]):
         _check_objects(cache, storage.open_root(root), names)
-    copies.check(cache.folder, Path(root) if root else None)
 
 
 def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ from scipy.spatial import cKDTree  # pyright: ignore[reportAttributeAccessIssue]
 from common.draw import colorize, sheet
 from common.files.disk import blame
 from common.files.images import read_png16
-from common.files.outputs import Item, Outputs
+from common.files.outputs import Item, Outputs, content_of
 from common.files.ply import masked
 from common.files.png import encode_kitti, write_png16
 from common.images import write_image, write_ply
@@ -51,7 +51,7 @@ def check_outputs(
     if args.labels:
         labels = Outputs(args.labels, "stereo/infer.py", inputs, args.overwrite, "--labels")
         labels.former_jobs = [job]
-        items = [_labels_item(args, item.name, item.job) for item in items]
+        items = [_labels_item(args, pair, it.job) for pair, it in zip(pairs, items, strict=True)]
         labels.check(items)
         for pair, item in zip(pairs, items, strict=True):
             written[pair].insert(0, (labels, item))
@@ -169,7 +169,8 @@ def _is_kitti(path: Path) -> bool:
     return values.dtype == np.uint16 and values.ndim == 2
 
 
-def _labels_item(args: Namespace, name: str, job: str) -> Item:
+def _labels_item(args: Namespace, pair: Pair, job: str) -> Item:
+    name = pair.name
     files = [f"{part}/{name}.png" for part in ("left/rgb", "right/rgb", "left/disparity")]
 
     def unrecorded() -> list[str]:
@@ -186,4 +187,4 @@ def _labels_item(args: Namespace, name: str, job: str) -> Item:
     # Training would pair these with the new files
     others = [f"{side}/rgb/{name}.jpg" for side in ("left", "right")]
     others.append(f"right/disparity/{name}.png")
-    return Item(name, files + others, (), unrecorded, job=job)
+    return Item(name, files + others, (), unrecorded, pair.left, job, content=content_of(pair.left))
