@@ -244,7 +244,7 @@ def _check_outputs(args: argparse.Namespace, inputs: list[_Work]) -> None:
         labels = Outputs(args.labels, "moge/infer.py", files, args.overwrite, "--labels")
         labels.former_jobs = former_jobs
         images = [work for work in inputs if not work.is_video]
-        items = {work: labels_item(args, work.name, jobs[work]) for work in images}
+        items = {work: labels_item(args, work.name, jobs[work], work.path) for work in images}
         scene = args.labels / "scene.json"
         is_own = lambda: [scene.name] * (scene.read_text(encoding="utf-8") == _NO_UNIT)
         labels.check([Item(scene.name, [scene.name], (), is_own), *items.values()])

@@ -142,16 +142,17 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
         return None
     added = stamps.keys() - recorded.keys()
     removed = recorded.keys() - stamps.keys()
+    fault = f"{copy} is an outdated copy of {source}"
     if source.samefile(copy):  # new samples are read from their originals; old ones need none
         samples = {name.partition("/")[0] for name in recorded}
         added = {name for name in added if name.partition("/")[0] in samples}
         removed = set()
+        fault = f"{copy} contains outdated copies, which are read instead of the originals"
     kinds = {"changed": _changed(source, stamps, recorded), "added": added, "removed": removed}
     changes = [_describe(names, kind) for kind, names in kinds.items() if names]
     if changes:
-        use = "Create a new copy, and use that" if "NEW" in old["command"] else "Update it"
-        fault = f"{copy} is an outdated copy of {source}: {', '.join(changes)}"
-        tell(f"WARNING: {fault}. {use}: {_renewal(copy, source, old)}")
+        use = "Create a new copy, and use that" if "NEW" in old["command"] else "To update"
+        tell(f"WARNING: {fault}: {', '.join(changes)}. {use}: {_renewal(copy, source, old)}")
     return source
 
 

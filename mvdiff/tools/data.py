@@ -42,7 +42,7 @@ from common.runtime.bars import progress_bar
 from common.runtime.gpu import set_tf32
 from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
-from common.sets.image_ids import IDS_FILE, save_ids
+from common.sets.image_ids import IDS_FILE, follow_move, load_ids, save_ids
 from common.sets.sample_files import id_of
 from common.sets.sources import Source, Sources, files_below
 from common.sets.user_set import is_class
@@ -273,6 +273,8 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
         raise ValueError(f"--out {out} is a folder with renderings: choose another")
     outputs = Outputs(out, "prepare", Path(source.root).glob("*"), overwrite)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
+    images = zip(dataset.names, first_images(source, dataset.names), strict=True)
+    follow_move(outputs, item, images, load_ids(out))
     outputs.check([item])
     words = ["mvdiff", "prepare", "SOURCE", "--out", "COPY", "--resolution", dataset.resolution]
     words += ["--num_views", dataset.num_views, *["--crop", "center"] * bool(dataset.crop)]

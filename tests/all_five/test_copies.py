@@ -104,8 +104,8 @@ def test_the_warning_is_in_the_log_once(home, ranks):
     words += " data.frames=2 data.check=false data.augment=false"
     words = ["lbm/train.py", *words.split(), "--data", root, "--workspace", home / "run"]
     output = run(*words, ranks=ranks) if ranks else script(*words)
-    assert output.count("outdated copy") == 1
-    assert (home / "run/log.txt").read_text().count("outdated copy") == 1
+    assert output.count("outdated copies") == 1
+    assert (home / "run/log.txt").read_text().count("outdated copies") == 1
 
 
 def test_in_place_originals_may_be_added_and_deleted(home):
