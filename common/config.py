@@ -532,8 +532,9 @@ def value_of(text: str, default, key: str = ""):
         return names.value_of(key, text)
     if is_list and text not in ("", "~", "null") and not text.startswith("["):
         text = f"[{text}]"
+    has_names = names.takes_list(key) or "datasets" in key
     try:
-        value = read_yaml(text, lambda below: f"{key}.{below}" if key else "")
+        value = read_yaml(text, (lambda below: f"{key}.{below}") if has_names else None)
     except (yaml.YAMLError, ValueError):
         if re.fullmatch(r"\[[^{}]*\*[^{}]*\]", text) and not isinstance(default, str):
             # Patterns, whose leading * is an alias to YAML

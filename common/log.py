@@ -29,7 +29,7 @@ from . import config, data, dist, forks  # pyright: ignore - forks.py is in comp
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
-from .runtime import system
+from .runtime import shell, system
 from .runtime.bars import is_terminal
 from .runtime.errors import reason_of
 
@@ -299,7 +299,7 @@ class Logger:
             if self._spent["training"]:
                 parts = [f"{name} {tqdm.format_interval(s)}" for name, s in self._spent.items()]
                 self.text(f"time since this start: {', '.join(parts)}")
-            self.text(f"curves and images: tensorboard --logdir {system.quote(self.folder)}")
+            self.text(f"curves and images: {shell.command('tensorboard', '--logdir', self.folder)}")
 
     def has_only_zero_loss(self) -> bool:
         """Whether metrics.jsonl has losses, and all of them and their gradients are 0."""

@@ -37,7 +37,7 @@ from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.results import check_results
 from common.images import write_image
 from common.log import Logger
-from common.runtime import watch
+from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
@@ -394,7 +394,7 @@ def _options_of(entry: dict, limit: int | None, device: torch.device) -> str:
     if is_class(entry["path"]):
         changed.pop("split", None)
     if changed.keys() <= {"split", "width", "height", "depth_unit"}:
-        words = [f"--{key} {value}" for key, value in changed.items()]
+        words = [shell.command(f"--{key}", value) for key, value in changed.items()]
     else:
         words = [f"a --config file whose set has {json.dumps(changed)}"]
     if limit and limit < len(entry["images"]):
@@ -603,7 +603,8 @@ def main() -> None:
     else:
         entries = [typed_keys(args) | {"path": args.data}]
         if args.config:
-            entries = [{"name": name} | entry for name, entry in config.read(args.config).items()]
+            named = config.read(args.config, lambda key: f"val.datasets.{key}")
+            entries = [{"name": name} | entry for name, entry in named.items()]
         way_out = "" if args.no_check else "--no_check scores it anyway"
         sets = [open_set(entry, way_out, published=False) for entry in entries]
         if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():

@@ -28,7 +28,8 @@ from common import config, dist
 from common.files import storage
 from common.files.outputs import add_overwrite
 from common.files.results import check_results
-from common.runtime import watch
+from common.files.tables import names_as_text
+from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Result
@@ -185,7 +186,7 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
         if source.mask != "all":
             options.append(f"--mask {source.mask}")
         for key, value in getattr(source, "eval_options", {}).items():  # a subclass may lack them
-            options.append(f"--{key} {value}")
+            options.append(shell.command(f"--{key}", value))
         commands[source.name] = " ".join(options)
     options = " and ".join(f"{command} for {name}" for name, command in commands.items())
     if len(set(commands.values())) == 1:
@@ -364,9 +365,9 @@ def main() -> None:
         print(args.out)
     if args.exclude:
         bad = [row["pair"] for row in last["per_pair"] if not row["bp2"] <= args.exclude_above]
-        lines = [f"{name}\n" for name in [*bad, *last["unreadable"]]]
+        text = names_as_text(args.exclude, [*bad, *last["unreadable"]])
         with outputs.staging(item) as stage:
-            (stage / item.name).write_text("".join(lines), encoding="utf-8")
+            (stage / item.name).write_text(text, encoding="utf-8")
         print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
         print(f"left out: {reason}")

@@ -309,7 +309,8 @@ def _predict(
         return work
     left, right = work.views
     coarse_to_fine = bool(args.hiera) and not args.onnx
-    with noting(work.faults, work.pair.name, "lower --scale"):
+    remedy = "lower --max_disp or --scale" if args.max_disp else "lower --scale"
+    with noting(work.faults, work.pair.name, remedy):
         scale = args.scale or 1.0
         if not args.onnx:
             size = left.shape[:2]

@@ -9,6 +9,7 @@ import yaml
 
 OptionOf = Callable[[str], str]  # the option that a dotted key of a YAML text sets
 
+_STRING = "tag:yaml.org,2002:str"
 _NULL = ("", "~", "null", "Null", "NULL")
 _OFF = ("off", "false", "no")
 # These also take a list of names
@@ -43,14 +44,14 @@ def value_of(key: str, text: str) -> str | bool | None:
 
 
 def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
-    """Tag the paths and names in a composed YAML text as strings."""
+    """Tag the paths and names in a composed YAML text as strings, and so its top-level keys."""
     seen: set[yaml.Node] = set()
 
     def visit(node: yaml.Node, key: str) -> yaml.Node:
         if isinstance(node, yaml.ScalarNode):
             option = option_of(key)
             if takes_name(option) and value_of(option, node.value):
-                return yaml.ScalarNode("tag:yaml.org,2002:str", node.value)  # aliases keep theirs
+                return yaml.ScalarNode(_STRING, node.value)  # aliases keep theirs
         elif node not in seen:
             seen.add(node)
             if isinstance(node, yaml.SequenceNode):
@@ -60,6 +61,9 @@ def keep_as_written(root: yaml.Node, option_of: OptionOf) -> None:
         return node
 
     visit(root, "")
+    for name, _ in root.value if isinstance(root, yaml.MappingNode) else ():
+        if isinstance(name, yaml.ScalarNode) and name.value != "<<":
+            name.tag = _STRING
 
 
 def _below(key: str, part: int | yaml.Node) -> str:

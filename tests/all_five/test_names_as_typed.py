@@ -3,7 +3,7 @@
 import importlib
 
 import pytest
-from runs import ROOT
+from runs import ROOT, script
 
 from common import config
 from common.resume import decision
@@ -62,6 +62,13 @@ def test_in_lists_sections_and_under_other_names(tmp_path):
     assert (cfg.seed, cfg.init, cfg.workspace, cfg.data.datasets) == (10, "1_0", "1_1", [expected])
     (tmp_path / "a.json").write_text('{"workspace": 2024}')
     assert parse("pi3", "--config", tmp_path / "a.json").workspace == "2024"
+
+
+def test_in_the_config_of_moge_s_evaluation(tmp_path):
+    (tmp_path / "sets.yaml").write_text("2024_01: {path: 2024_02}")
+    words = ["--checkpoint", "small", "--config", "sets.yaml"]
+    assert "2024_02" in script(ROOT / "moge/eval.py", *words, code=2, cwd=tmp_path)
+    assert list(config.read(tmp_path / "sets.yaml", str)) == ["2024_01"]
 
 
 def test_words_with_a_meaning():

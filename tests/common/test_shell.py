@@ -1,5 +1,7 @@
 """Suggested commands survive being pasted."""
 
+import ast
+import re
 import shlex
 import subprocess
 import sys
@@ -7,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from runs import ROOT
 
 from common.files import pickled
 from common.runtime.shell import command
@@ -43,3 +46,28 @@ def test_the_hint_at_a_missing_index_can_be_pasted(tmp_path, monkeypatch):
     Path("-my set").mkdir()
     with pytest.raises(FileNotFoundError, match=r"data\.py index '\./-my set' writes one"):
         read_index("./-my set")
+
+
+# The start of a command, up to a value; or an option that a message suggests, up to a path
+_COMMAND = re.compile(r"\b(python \S+\.py|tensorboard|ffmpeg|hf|torchrun --\S+)( [-\w/.=]+)* \{")
+_PATH = r"\{[\w.]*(path|folder|root|file|out|parent)\}"
+_OPTION = re.compile(r"\b(add|set|use|pass|with|try) `?(--[\w.]+ |[\w.]+=)" + _PATH)
+
+
+def unquoted(source: str) -> list[str]:
+    """The places in a source file that build a command without `command`."""
+    found = re.findall(r"\b(?:system\.(?:quote|command_line)|shlex\.(?:quote|join))\(", source)
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.JoinedStr):
+            text = ast.unparse(node)
+            found += [text] if _COMMAND.search(text) or _OPTION.search(text) else []
+    return found
+
+
+def test_all_suggested_commands_go_through_one_function():
+    for line in ("f'python a.py index {root}'", "f'add --workspace {folder}'", "system.quote(a)"):
+        assert unquoted(line)
+    for folder in ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth"):
+        for path in (ROOT / folder).rglob("*.py"):
+            if path.name not in ("shell.py", "system.py"):
+                assert not unquoted(path.read_text(encoding="utf-8")), path
