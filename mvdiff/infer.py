@@ -237,5 +237,12 @@ def _write(
         tqdm.write(f"WARNING: {folder / 'mesh.ply'} is not made from these views, and stays")
 
 
+# ------------------------------------------------------------------------------ released names
+
+from common.runtime.patches import import_on_demand
+
+import_on_demand(globals(), data="common.data")
+
+
 if __name__ == "__main__":
     dist.run(main)

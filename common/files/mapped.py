@@ -61,4 +61,6 @@ def read_metadata(path: str | Path) -> dict[str, str]:
 
 # ------------------------------------------------------------------------------ released names
 
+from ..runtime import system  # noqa: F401
+from .disk import tell_once  # noqa: F401
 from .mapping import T, load_bytes, load_numpy  # noqa: F401

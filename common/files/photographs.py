@@ -97,5 +97,8 @@ def relative_paths(paths: list[Path]) -> list[str]:
 
 # ------------------------------------------------------------------------------ released names
 
+from ..runtime.patches import import_on_demand
 from .images import read_rgba  # noqa: F401
 from .video import read_video  # noqa: F401
+
+import_on_demand(globals(), dist="common.dist")

@@ -196,3 +196,10 @@ def write_factors(
     save_safetensors(new | factors, path, metadata)
     content = f"{len(factors) // 2} layers" + (f" and {len(whole)} new tensors" if new else "")
     print(f"{path}: LoRA factors of {content}, {path.stat().st_size / 1000:.0f} kB")
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..runtime.patches import import_on_demand
+
+import_on_demand(globals(), command_line="common.command_line")

@@ -79,3 +79,8 @@ def describe(name: str | Path) -> str:
         return str(path)
     ending = ", its last checkpoint" if found[1] == "latest" else ""
     return f"{run}, step {int(path.stem.removesuffix('_ema'))}{ending}"
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..runtime import system  # noqa: F401

@@ -265,6 +265,8 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.files.disk import write_whole  # noqa: F401
+from common.sets.held_out import split  # noqa: F401
 from common.files.disk import safe_join  # noqa: F401
 
 from ._lists import update_index, write_lines  # noqa: F401

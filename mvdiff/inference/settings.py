@@ -197,6 +197,7 @@ def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime import system  # noqa: F401
 from common.runtime.patches import import_on_demand
 
 import_on_demand(globals(), Logger="common.log", MultiViewDataset="..dataset")

@@ -123,3 +123,10 @@ def chosen(stored: dict[str, Any], args: Namespace) -> dict[str, Any]:
 def refines(stored: dict[str, Any], args: Namespace, views: int) -> bool:
     """Whether to refine so many views. Beyond MOST_VIEWS it takes --refine."""
     return chosen(stored, args)["refine"] and (bool(args.refine) or views <= MOST_VIEWS)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.runtime.patches import import_on_demand
+
+import_on_demand(globals(), Mixture="..dataset", Reader="..readers")

@@ -332,6 +332,8 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.sets.held_out import split  # noqa: F401
+
 
 def check_new(out: Path) -> None:
     """For programs of released versions: FileExistsError where a folder holds pairs."""
