@@ -207,6 +207,26 @@ def fit(
     return cameras, points, lowest
 
 
+def focal_uncertainty(
+    cameras: Cameras, points: np.ndarray, sights: Sights, is_fixed: np.ndarray
+) -> np.ndarray:
+    """Relative standard deviations (C,) of the focal lengths that `fit` has found, from the matches
+    alone: neither the network's focal length nor its depth counts. is_fixed: (C,), known lenses.
+
+    This assumes independent errors of PIXEL_ERROR. Distortion and rolling shutter add to it.
+    """
+    sights = sights.of(np.argsort(sights.point, kind="stable"))
+    errors = errors_of(cameras, points, sights)
+    weights = np.zeros_like(errors)
+    weights[:, :2] = 1 / (1 + np.square(errors[:, :2]).sum(1, keepdims=True))
+    equations = _NormalEquations(cameras, points, sights, errors, weights)
+    information, _, _ = equations.reduce(1e-9)  # the damping fixes the scene's frame and scale
+    free = np.r_[np.ones(7 * len(cameras.scale), bool), ~is_fixed]
+    variances = np.zeros(len(free))
+    variances[free] = np.linalg.inv(information[np.ix_(free, free)]).diagonal()
+    return np.sqrt(np.abs(variances[-len(is_fixed) :]))  # rounding can flip the sign of a huge one
+
+
 class _NormalEquations:
     """The linear system of one step of `fit`, for sights that are sorted by point.
 
@@ -249,15 +269,20 @@ class _NormalEquations:
         self.H[np.diag_indices_from(self.H)] += weights
         self.slope += weights * errors
 
-    def solve(self, damping: float) -> tuple[np.ndarray, np.ndarray]:
-        """The changes of the cameras and of the points, by the Schur complement H - W' V^-1 W."""
+    def reduce(self, damping: float) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """The Schur complement H - W' V^-1 W; and its factors, root (P, 3, 3) and root W."""
         V = self.V * (1 + damping * np.eye(3)) + 1e-9 * np.eye(3)
         root = np.linalg.inv(np.linalg.cholesky(V))  # V^-1 = root' root
         blocks = root.repeat(self.lengths, 0) @ self.W
-        slope = (root @ self.slope_of_points).ravel()
-        Y = self._matrix(blocks, self.view, self.lengths)
         reduced = self.H - self.tie @ self._gram(blocks) @ self.tie.T
         reduced[np.diag_indices_from(reduced)] += damping * self.H.diagonal() + 1e-9
+        return reduced, root, blocks
+
+    def solve(self, damping: float) -> tuple[np.ndarray, np.ndarray]:
+        """The changes of the cameras and of the points."""
+        reduced, root, blocks = self.reduce(damping)
+        slope = (root @ self.slope_of_points).ravel()
+        Y = self._matrix(blocks, self.view, self.lengths)
         change = np.linalg.solve(reduced, self.tie @ (slope @ Y) - self.slope)
         slope += Y @ (change @ self.tie)
         shift = np.zeros((self.count, 3))

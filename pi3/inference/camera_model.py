@@ -9,7 +9,7 @@ import numpy as np
 from tqdm import tqdm
 
 from .bundle import DEPTH_ERROR, FOCAL_ERROR, OTHER_FOCAL_ERROR, PIXEL_ERROR, Cameras, Sights
-from .bundle import errors_of, fit, join_views, places_of_points
+from .bundle import errors_of, fit, focal_uncertainty, join_views, places_of_points
 from .lenses import aspect_of, medians, plain_lenses
 
 # Beyond this ratio of fx and fy, neither is reliable. `base` predicts up to 1.25 for images of
@@ -25,6 +25,9 @@ _STRETCH = 1.3  # a ratio of fx and fy that is tried
 # Another model is reported if it leaves less than this share of the cost. On three real scenes
 # without zoom or stretch, each in three shapes, it left 0.93 or more in all but one case.
 _BETTER = 0.9
+# A larger relative standard deviation of a focal length is reported. In 49 sets of 4 to 20 real
+# frames, the unreported ones were at most 8 % off, and the reported ones up to 42 %.
+_UNCERTAIN = 0.03
 _MISMATCH = 0.05  # with true intrinsics, in fx / fy or as a share of a side, that is reported
 _SAMPLE = 150  # sights for each view, about, on which other models are tried
 _SEEN = 12  # sights that a view needs for its focal length to count
@@ -124,6 +127,26 @@ def _with_stretch(cameras: Cameras, points: np.ndarray, sights: Sights, power: f
     stretch = _STRETCH ** np.array([power, -power])
     cameras = cameras._replace(stretch=stretch, focal_error=OTHER_FOCAL_ERROR)
     return fit(cameras, points, sights, 1.0, 15, cameras.focal)[2]
+
+
+def undetermined(
+    cameras: Cameras, points: np.ndarray, sights: Sights, is_known: np.ndarray
+) -> list[str]:
+    """A warning if the matches leave a focal length uncertain. is_known: (N,), given lenses."""
+    camera = np.zeros(len(is_known), int) if cameras.camera is None else cameras.camera
+    is_fixed = np.isin(np.arange(camera.max() + 1), camera[is_known])
+    deviations = focal_uncertainty(cameras, points, sights, is_fixed)
+    deviations = deviations[np.unique(camera[sights.view])]  # unmatched views are not refined
+    count = np.count_nonzero(deviations > _UNCERTAIN)
+    if not count:
+        return []
+    fault = "the images do not determine the focal length"
+    if len(deviations) > 1:
+        fault += f" of {count} of {len(deviations)} cameras"
+    worst = f"{100 * deviations.max():.0f} %" if deviations.max() < 1 else "over 100 %"
+    size = f"standard deviation {worst}; the error can be several times larger"
+    remedy = f"add overlapping views from other directions, or {_GIVE_INTRINSICS}"
+    return [f"WARNING: {fault} ({size}): {remedy}"]
 
 
 def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:

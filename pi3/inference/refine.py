@@ -49,7 +49,8 @@ def refine(
     is where the images have too little in common.
     whole: the shape of the images that the network saw uncropped; by default the first one's.
     intrinsics: (3, 3) for each view's point map, None where unknown; these are kept.
-    warn: gets a line where the camera model does not fit; None saves the time of finding out.
+    warn: gets a line where the camera model does not fit, or the images do not determine a focal
+    length; None saves the time of finding out.
 
     Views with equal `camera_ids` share a focal length; by default those of one image size do. Their
     pixels are square and their principal point is the centre, unless the network predicts otherwise
@@ -116,6 +117,9 @@ def refine(
         else:
             lines = camera_model.drifts(lenses, camera)
         for line in lines:
+            warn(line)
+    if warn:
+        for line in camera_model.undetermined(cameras, places, sights, is_known):
             warn(line)
 
     poses[:, :3, :3] = cameras.rotation
