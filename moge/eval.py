@@ -42,6 +42,8 @@ from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.sets.opened import Opened, RunData
+from common.sets.overlap import warn_if_trained
+from common.sets.sample_files import SampleFiles
 from common.sets.user_set import is_class
 from common.state import TrainState
 from common.training import replay
@@ -59,7 +61,7 @@ from .inference.network import add_model_options, model_options, open_model
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .nets.geometry import depth_to_points
-from .readers import read_index, read_instance, unit_of
+from .readers import depth_file, read_index, read_instance, unit_of
 from .weights import file_of, tell_tokens
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -175,7 +177,12 @@ def _opened(option: str, entry: dict) -> Opened:
     root = Path(entry["path"])
     names = lambda: [name for _, name in entry["images"]]
     paths = lambda: (f"{root}/{name}" for name in names())
-    return Opened(option, instances_of(entry), names, paths)
+    images = lambda: ((path, f"{path}/image.jpg") for path in paths())
+    parts = "image.jpg", depth_file(entry["depth"]), "meta.json"
+    labels = lambda: (f"{path}/{part}" for path in paths() for part in parts)
+    instances = instances_of(entry)
+    files = None if instances.user_set else SampleFiles(len(entry["images"]), images, labels)
+    return Opened(option, instances, names, paths, files=files)
 
 
 def open_benchmark(benchmark: Benchmark) -> list[dict]:
@@ -613,6 +620,7 @@ def main() -> None:
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
     folders = [entry["path"] for entry in sets]
     check_results(args.out, *folders, args.config, args.baseline, file_of(args.checkpoint))
+    warn_if_trained(args.checkpoint, lambda: [_opened(entry["name"], entry) for entry in sets])
 
     methods = {}
     if args.baselines:

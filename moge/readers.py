@@ -53,6 +53,11 @@ def names_in(index: str, root: Path) -> list[str]:
     return names
 
 
+def depth_file(depth: str) -> str:
+    """The file that the option `depth` means: its ending may be omitted."""
+    return depth if Path(depth).suffix else f"{depth}.png"
+
+
 def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bool = False) -> dict:
     """An instance: "image" (h, w, 3) uint8 RGB, "depth" (h', w') float32, "intrinsics" (3, 3)
     float32, "metric" and "confirmed" where meta.json has them, and where asked for "segmentation"
@@ -61,7 +66,7 @@ def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bo
     depth: name of the depth map, a PNG of `write_depth`, or see common/files/depth.py.
     """
     folder = Path(folder)
-    name = depth if Path(depth).suffix else f"{depth}.png"
+    name = depth_file(depth)
     if not storage.is_file(folder / name):
         for other in storage.list_files(folder):
             if other.startswith("depth."):
