@@ -26,6 +26,7 @@ from .disk import LEFTOVERS, blame, decode_text, read_file, tell_once
 from .mapping import load_numpy
 from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
+from .unfinished import warn_if_unfinished
 
 _T = TypeVar("_T")
 PATIENCE = 60  # seconds that a training waits for data that has disappeared
@@ -42,13 +43,14 @@ def is_class(path: str | Path | None) -> bool:
 def open_root(root: str | Path) -> Path:
     """The root of a data set: a folder, or what `pack` made of one, or a folder in that, here or at
     an address such as s3://bucket/name. Join paths to it as to any folder. Warns if it is an
-    outdated copy.
+    outdated copy, or an unfinished conversion.
     """
     path = Path(root)
     is_address = "://" in address_of(path)
     if is_address or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
         open_packed(path)
     copies.check(path)
+    warn_if_unfinished(path)
     return path
 
 

@@ -73,6 +73,12 @@ def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> Non
         print(f"WARNING: {out}: nothing is held out despite --val {val}: {remedy}")
 
 
+def report_recordings(out: Path, sides: Mapping[str, str], val: int, unit: str) -> None:
+    """`report_split` for {video or sequence: side}."""
+    trained = sum(side != VAL for side in sides.values())
+    report_split(out, trained, sum(side != TRAIN for side in sides.values()), val, unit)
+
+
 # ------------------------------------------------------------------------------ released names
 
 

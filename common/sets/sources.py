@@ -33,7 +33,9 @@ from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one
 
 _RECORD = f"{RECORDS}/sources.jsonl"
 _IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
-_LABEL = re.compile("depth|mask|confidence|normal|seg|label|instance", re.IGNORECASE)
+_LABEL = re.compile(
+    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
+)
 
 
 @dataclass

@@ -1,6 +1,7 @@
 """Which files of its output folder `data.py convert` replaces: the clips of each video."""
 
 import io
+import os
 import pickletools
 import re
 from collections.abc import Iterator, Sequence
@@ -12,7 +13,10 @@ import numpy as np
 
 from common.files import storage
 from common.files.outputs import InTheWay, Item, Outputs
+from common.files.unfinished import Journal
 from common.images import read_image
+from common.sets.held_out import BOTH, TRAIN, VAL
+from common.sets.sources import Source, Sources, files_below
 
 from ..formats import video_file
 from ..readers import elements, read_npz
@@ -22,27 +26,52 @@ from . import _prepared
 class Converted:
     """The clips in OUT/kubric, and what `prepare` has made of them. Checks all videos at once."""
 
-    def __init__(self, out: Path, videos: list[Path], frames: int, stride: int, overwrite: bool):
+    def __init__(
+        self,
+        out: Path,
+        videos: list[Path],
+        frames: int,
+        stride: int,
+        overwrite: bool,
+        root: Path | None = None,
+    ):
         self.root = out / "kubric"
         self.frames = frames
         self.stride = stride
         self.outputs = Outputs(out, "convert", videos, overwrite, "folder")
         self.copies = Outputs(self.root, "prepare", videos, overwrite, "folder")
-        self.earlier: dict[str, list[str]] = {}  # the clips there, by their video's name
-        for clip in storage.list_folders(self.root):
-            if found := re.fullmatch(r"(.*)_\d{4,}", clip):
-                self.earlier.setdefault(found[1], []).append(clip)
-        self.outputs.check(map(self._item, videos))
+        self.earlier = _clips_in(out)
+        self.source_of = {video: _as_source(video, out, (frames, stride)) for video in videos}
+        root = root or Path(os.path.commonpath(videos or [out]))
+        self.sources = Sources(self.outputs, root, list(self.source_of.values()), sides_in(out))
+        self.sources.check({source: self._item(video) for video, source in self.source_of.items()})
         self.copies.check(item for video in videos for item in self._copies(video))
+
+    def name_of(self, video: Path) -> str:
+        """A video's name in the converted set."""
+        return self.source_of[video].name if video in self.source_of else video.name
+
+    def job_of(self, video: Path) -> Item:
+        """A video's item without its files, which is all that `Sources` needs."""
+        source = self.source_of.get(video)
+        return Item(
+            self.name_of(video), source=video, job=source.job(source.side) if source else ""
+        )
+
+    @contextmanager
+    def resuming(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Journal]:
+        """Replace the clips of a video by those that the block writes into the journal's folder.
+        starts: their first frames, unless these are multiples of the stride.
+        """
+        with self.outputs.resuming(self._item(video, starts)) as journal:
+            yield journal
+            self._remove_copies(video)
 
     @contextmanager
     def staging(self, video: Path, starts: Sequence[int] = ()) -> Iterator[Path]:
-        """Replace the clips of a video by those that the block writes into the yielded folder.
-        starts: their first frames, unless these are multiples of the stride.
-        """
-        with self.outputs.converting(self._item(video, starts)) as stage:
-            yield stage / "kubric"
-            self._remove_copies(video)
+        """For programs of released versions: `resuming`, which yields the folder of the clips."""
+        with self.resuming(video, starts) as journal:
+            yield journal.folder / "kubric"
 
     def with_earlier(self, video: Path, fault: str) -> str:
         return self.outputs.with_earlier(self._item(video), fault)
@@ -70,29 +99,55 @@ class Converted:
         with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
             length = len(read_npz(video / "tracks.npz")["frames"])
         starts = sorted({*range(0, length - self.frames + 1, self.stride), *moved})
-        clips = [f"{video.name}_{start:04d}" for start in starts]
+        clips = [f"{self.name_of(video)}_{start:04d}" for start in starts]
         names = [f"{number:03d}.png" for number in range(self.frames)]
         files = [file for clip in clips for file in _files_of(clip, names)]
         there = self._files_there(video)
-        return Item(video.name, files + there, (), partial(self._unrecorded, video, there), video)
+        unrecorded = partial(self._unrecorded, video, there)
+        return self.job_of(video)._replace(files=files + there, unrecorded=unrecorded)
 
     def _files_there(self, video: Path) -> list[str]:
-        clips = self.earlier.get(video.name, [])
+        clips = self.earlier.get(self.name_of(video), [])
         frames = {clip: storage.list_files(self.root / clip / "frames") for clip in clips}
         return [file for clip in clips for file in _files_of(clip, frames[clip])]
 
     def _unrecorded(self, video: Path, files: list[str]) -> list[str]:
         """The clips under a video's name, if the first one begins with its frame of that number."""
-        clip = self.earlier[video.name][0]
+        clip = self.earlier[self.name_of(video)][0]
         name = read_npz(video / "tracks.npz")["frames"][int(clip.rpartition("_")[2])]
         first = read_image(self.root / clip / "frames" / "000.png")
         return files if np.array_equal(first, read_image(video / "frames" / str(name))) else []
 
     def _copies(self, video: Path) -> Iterator[Item]:
-        for clip in self.earlier.get(video.name, []):
+        for clip in self.earlier.get(self.name_of(video), []):
             files = [f"{clip}/{name}" for name in (f"{clip}.npz", *_prepared.ARRAYS)]
             folder = self.root / clip
             yield Item(clip, files, (), partial(_prepared.unrecorded, folder, folder))
+
+
+def _as_source(video: Path, out: Path, options: tuple[int, int]) -> Source:
+    images, others = files_below(video / "frames", out)
+    return Source(video.name, video, images | others, {"/tracks": video / "tracks.npz"}, options)
+
+
+def _clips_in(out: Path) -> dict[str, list[str]]:
+    """The clips of a converted set, by their video's name."""
+    clips: dict[str, list[str]] = {}
+    for clip in storage.list_folders(out / "kubric"):
+        if found := re.fullmatch(r"(.*)_\d{4,}", clip):
+            clips.setdefault(found[1], []).append(clip)
+    return clips
+
+
+def sides_in(out: Path) -> dict[str, str]:
+    """{video: side} of a converted set."""
+    sides = dict.fromkeys(_clips_in(out), TRAIN)
+    path = out / "tapvid_davis.pkl"
+    for name in _read_names(path)[0] if path.exists() else []:
+        if name not in sides:
+            start = name.removesuffix("_end")
+            sides |= {start: BOTH} if sides.get(start) == TRAIN else {name: VAL}
+    return sides
 
 
 def _files_of(clip: str, frames: list[str]) -> list[str]:
@@ -111,7 +166,7 @@ def other_videos(
     if not is_own and not overwrite:
         remedy = "choose another folder, or add to it with --overwrite"
         raise InTheWay(f"{path} was not written by convert: {remedy}")
-    replaced = {video.name + end for video in videos for end in ("", "_end")}
+    replaced = {converted.name_of(video) + end for video in videos for end in ("", "_end")}
     return {name: name in converted.earlier for name in names if name not in replaced}
 
 

@@ -36,9 +36,11 @@ from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
+from common.files.unfinished import Journal
 from common.images import write_image
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
+from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recordings
 from common.sets.proof import Proof, compare, note_left_out
 from common.sets.user_set import is_class
 
@@ -181,80 +183,127 @@ def convert(
         folders = [source]
     if not folders:
         raise FileNotFoundError(f"{source}: no tracks.npz in it or the folders under it")
-    if val and len(folders) > 1 and val >= len(folders):
-        raise ValueError(f"--val {val}: there are only {len(folders)} videos")
-    path = out / "tapvid_davis.pkl"
-    is_single = len(folders) == 1
-    converted = _clips.Converted(out, folders, frames, stride, overwrite)
-    others = _clips.other_videos(path, folders, converted, overwrite)
+    converted = _clips.Converted(out, folders, frames, stride, overwrite, source)
+    others = _clips.other_videos(out / "tapvid_davis.pkl", folders, converted, overwrite)
+    sources = converted.sources
+    sources.split(val, lambda some: last_recordings(len(some), val, "videos"))
     has_held_out = bool(val) or not all(others.values())
-    clips, faults, failed, findings = [], [], {}, []
     proof = Proof("clips")
+    with sources.converting():
+        clips, faults = _convert_videos(converted, others, has_held_out, proof)
+    if others and has_held_out:
+        path = out / "tapvid_davis.pkl"
+        print(f"{path} has held-out videos only: those that are trained on are left out")
+    proof.report()
+    sources.report_missing()
+    report_recordings(out, _clips.sides_in(out), val, "video")
+    return clips, faults
+
+
+def _convert_videos(
+    converted: _clips.Converted, others: dict[str, bool], has_held_out: bool, proof: Proof
+) -> tuple[list[str], list[str]]:
+    """Write the clips of new and changed videos, and the TAP-Vid file. others: `other_videos`."""
+    sources = converted.sources
+    path = converted.outputs.folder / "tapvid_davis.pkl"
+    entries = {}
+    if path.exists():
+        with open(path, "rb") as file:
+            entries = video_file.index(path, file) or {}
+    current = {it for it in sources.all if sources.is_current(it, converted.job_of(it.path))}
+    scored = {it for it in sources.all if it.side != TRAIN or not has_held_out}  # in the file
+    reused = {it: it.entry.notes.get("entry") for it in current & scored}
+    reused = {source: name for source, name in reused.items() if name in entries}
+    results = {source: source.entry.notes for source in current}
+    failed, findings, stored = {}, [], {}
 
     def videos() -> Iterator[bytes]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
-        for number, folder in enumerate(progress_bar(folders, "convert", unit="video")):
+        for source in progress_bar(sources.all, "convert", unit="video"):
+            folder = source.path
+            if source in reused:
+                with open(path, "rb") as file:
+                    yield from video_file.copied(file, entries[reused[source]])
+                continue
+            if source in current and source not in scored:
+                continue
             try:
                 video, tracks, visible, _ = whole = _open_own(folder)
             except (OSError, ValueError) as error:  # the others go on
-                failed[folder] = converted.with_earlier(folder, str(error))
-                if len(failed) == len(folders):
-                    error.args = (failed[folder],)
+                failed[source] = converted.with_earlier(folder, str(error))
+                if len(failed) == len(sources.all):
+                    error.args = (failed[source],)
                     raise
                 continue
             findings.append(verdict.guard(str(folder), agreement.check, video, tracks, visible))
-            trained = len(video)  # so many frames, from the first one
-            if val and is_single:
-                trained = len(video) * 2 // 3
-            elif number >= len(folders) - val:
-                trained = 0
-            shown = visible[:trained].any(1)
-            starts = _starts(shown, frames, stride)
-            if trained and not starts:
-                fault = f"{folder}: no training clip of {frames} frames: {_why_none(shown, frames)}"
-                if folder.name in converted.earlier and not overwrite:
-                    failed[folder] = converted.with_earlier(folder, fault)
+            trained = {VAL: 0, BOTH: len(video) * 2 // 3}.get(source.side or "", len(video))
+            starts = _starts(visible[:trained].any(1), converted.frames, converted.stride)
+            if source not in current:
+                try:
+                    results[source] = _write_video(converted, folder, whole, trained, starts, proof)
+                except ValueError as error:
+                    failed[source] = converted.with_earlier(folder, str(error))
                     continue
-                faults.append(fault)
-            try:
-                with converted.staging(folder, starts) as stage:
-                    names = _write_clips(folder, stage, whole, starts, frames, proof)
-            except ValueError as error:
-                failed[folder] = converted.with_earlier(folder, str(error))
-                continue
-            clips.extend(names)
-            inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
-            _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
-            if starts and not (visible & inside)[:trained].any():
-                remedy = "check that tracks are pixels, and that `visible` does not mean hidden"
-                faults.append(f"{folder}: all visible points lie outside the images: {remedy}")
+                source.entry.notes = {}
+                if not findings[-1].fault:  # otherwise the next conversion reports it again
+                    sources.finish(source, converted.job_of(folder), **results[source])
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
-                clip_starts = {
-                    out / "kubric" / it: at for it, at in zip(names, starts, strict=True)
-                }
-                yield from _scored_video(folder.name, whole, first, clip_starts, frames)
+                stored[source] = f"{source.name}_end" if first else source.name
+                places = (converted.root / clip for clip in results[source]["clips"])
+                clip_starts = dict(zip(places, starts, strict=True))
+                yield from _scored_video(source.name, whole, first, clip_starts, converted.frames)
 
-    dropped = {folder.name + end for folder in folders for end in ("", "_end")}
+    dropped = {source.name + end for source in sources.all for end in ("", "_end")}
     if has_held_out:
         dropped.update(name for name, is_trained in others.items() if is_trained)
 
     def of_failed() -> Iterator[bytes | memoryview]:
         """What the earlier file has of the videos that have failed."""
-        names = {folder.name + end for folder in failed for end in ("", "_end")}
+        names = {source.name + end for source in failed for end in ("", "_end")}
         if has_held_out:
             names -= converted.earlier.keys()  # they are trained on
         if names:
             yield from kept(path, dropped.union(others) - names)
 
-    parts = videos()
-    first = next(parts, b"")  # an error now leaves nothing behind
-    video_file.write(path, chain(kept(path, dropped), [first], parts, of_failed()))
-    if others and has_held_out:
-        print(f"{path} has held-out videos only: those that are trained on are left out")
-    if clips:
-        proof.report()
+    is_unchanged = len(current) == len(sources.all) and len(reused) == len(scored)
+    if not (is_unchanged and entries and dropped.intersection(entries) == set(reused.values())):
+        parts = videos()
+        first = next(parts, b"")  # an error now leaves nothing behind
+        video_file.write(path, chain(kept(path, dropped), [first], parts, of_failed()))
+    for source, name in stored.items():
+        source.entry.notes["entry"] = name
+    done = [results[source] for source in sources.all if source in results]
+    clips = [clip for result in done for clip in result["clips"]]
+    faults = [fault for result in done for fault in result["faults"]]
     return clips, [*failed.values(), *faults, *verdict.after_converting(findings)]
+
+
+def _write_video(
+    converted: _clips.Converted,
+    folder: Path,
+    whole: tuple,
+    trained: int,
+    starts: list[int],
+    proof: Proof,
+) -> dict[str, list[str]]:
+    """Write the clips of a video's first `trained` frames. Returns the "clips" and the "faults"."""
+    video, tracks, visible, _ = whole
+    frames, name = converted.frames, converted.name_of(folder)
+    faults = []
+    if trained and not starts:
+        reason = _why_none(visible[:trained].any(1), frames)
+        faults.append(f"{folder}: no training clip of {frames} frames: {reason}")
+        if name in converted.earlier and not converted.outputs.overwrite:
+            raise ValueError(faults[0])
+    with converted.resuming(folder, starts) as journal:
+        clips = _write_clips(folder, name, journal, whole, starts, frames, proof)
+    inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
+    _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
+    if starts and not (visible & inside)[:trained].any():
+        remedy = "check that tracks are pixels, and that `visible` does not mean hidden"
+        faults.append(f"{folder}: all visible points lie outside the images: {remedy}")
+    return {"clips": clips, "faults": faults}
 
 
 def _scored_video(
@@ -295,18 +344,29 @@ def _why_none(shown: np.ndarray, frames: int) -> str:
 
 
 def _write_clips(
-    video: Path, out: Path, whole: tuple, starts: list[int], frames: int, proof: Proof
+    video: Path,
+    name: str,
+    journal: Journal,
+    whole: tuple,
+    starts: list[int],
+    frames: int,
+    proof: Proof,
 ) -> list[str]:
     """Write clips of `whole`, as `_open_own` returns it, and read some back. Returns the names."""
+    out = journal.folder / "kubric"
     names = []
     pngs = {}  # by frame number: overlapping clips share them
     for start in progress_bar(starts, video.name, unit="clip", leave=False):
-        names.append(f"{video.name}_{start:04d}")
+        names.append(f"{name}_{start:04d}")
+        if names[-1] in journal.finished:
+            continue
         clip = [part[start : start + frames] for part in whole]
         pngs = {t: pngs.get(t) or whole[0].png(t) for t in range(start, start + frames)}
         write_sequence(out / names[-1], list(pngs.values()), *clip[1:])
         read = partial(_compare_clip, out, names[-1], *clip)
         proof.read_back(video, read, (), is_first=len(names) == 1)
+        images = (out / names[-1] / "frames" / f"{t:03d}.png" for t in range(frames))
+        journal.add(names[-1], [out / names[-1] / f"{names[-1]}.npy", *images])
     return names
 
 

@@ -41,7 +41,7 @@ from common.runtime import shell
 from common.runtime.bars import progress_bar
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
-from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_split
+from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recordings
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
@@ -303,10 +303,7 @@ def convert(
             raise errors[0]
     proof.report()
     sources.report_missing()
-    sides = list(_sides_in(out).values())
-    report_split(
-        out, len(sides) - sides.count(VAL), len(sides) - sides.count(TRAIN), val, "sequence"
-    )
+    report_recordings(out, _sides_in(out), val, "sequence")
     return [*map(str, errors), *problems, *verdict.after_converting(findings)]
 
 

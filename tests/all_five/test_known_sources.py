@@ -1,0 +1,323 @@
+"""`tools/data.py convert` remembers its sources, and continues after an interruption."""
+
+import os
+import shutil
+import signal
+import zlib
+from importlib import import_module
+from pathlib import Path
+
+import cv2
+import numpy as np
+import pytest
+import runs
+
+from common.files import storage
+from common.files.disk import tell_once
+from common.files.unfinished import Journal
+from common.images import write_image
+from common.sets import verdict
+from lbm.tools import _clips
+from moge.tools import _lists
+from pi3.tools import data as pi3_tool
+
+SPLITTING = ["lbm", "stereo", "moge", "pi3"]
+ALL = [*SPLITTING, "mvdiff"]
+OPTIONS = {"lbm": ["--frames", 2, "--stride", 1], "mvdiff": ["--resolution", 8]}
+
+
+def write_source(system: str, folder: Path, count: int = 4, label: float = 2.0) -> None:
+    """A recording whose images depend on its folder's name. The label is the same everywhere."""
+    rng = np.random.default_rng(zlib.crc32(folder.name.encode()))
+    names = [f"{number:04d}" for number in range(8 if system == "mvdiff" else count)]
+    for number, name in enumerate(names):
+        image = rng.integers(0, 200, (24, 32, 3), np.uint8)
+        if system == "mvdiff":
+            alpha = np.pad(np.full((12, 16), 255, np.uint8), ((6, 6), (8, 8)))
+            folder.mkdir(parents=True, exist_ok=True)
+            cv2.imwrite(str(folder / f"{name}.png"), np.dstack([image, alpha]))
+            continue
+        for part in {"lbm": ["frames"], "stereo": ["left", "right"]}.get(system, ["color"]):
+            write_image(folder / part / f"{name}.png", image)
+        if system in ("moge", "pi3"):
+            (folder / "pose").mkdir(exist_ok=True)
+            np.savetxt(folder / f"pose/{name}.txt", np.eye(4) + 0.01 * number * np.eye(4, k=3))
+            (folder / "intrinsics.txt").write_text("30 30 15.5 11.5\n")
+    relabel(system, folder, label)
+
+
+def relabel(system: str, folder: Path, label: float) -> None:
+    images = sorted(folder.glob("[fcl]*/*.png"))
+    if system == "lbm":
+        visible = np.ones((len(images), 2), bool)
+        tracks = np.full((len(images), 2, 2), label)
+        np.savez(
+            folder / "tracks", frames=[it.name for it in images], tracks=tracks, visible=visible
+        )
+    elif system == "mvdiff":
+        (folder / "notes.txt").write_text(str(label))
+    for image in images if system != "lbm" else []:
+        part = folder / ("disparity" if system == "stereo" else "depth")
+        part.mkdir(exist_ok=True)
+        np.save(part / image.stem, np.full((24, 32), label, np.float32))
+
+
+class Project:
+    """The folders in/ and out/ of one system."""
+
+    def __init__(self, system: str, home: Path, capsys) -> None:
+        self.system, self.source, self.out = system, home / "in", home / "out"
+        self.capsys = capsys
+
+    def add(self, *names: str, count: int = 4) -> None:
+        for name in names:
+            write_source(self.system, self.source / name, count)
+
+    def convert(self, val: int = 1) -> str:
+        """The output. val: in recordings of four frames."""
+        words = ["convert", self.source, self.out, *OPTIONS.get(self.system, [])]
+        if self.system != "mvdiff":
+            words += ["--val", val * (4 if self.system in ("stereo", "moge") else 1)]
+        self.capsys.readouterr()
+        assert runs.call(import_module(f"{self.system}.tools.data").main, *words) in (0, None)
+        return self.capsys.readouterr().out
+
+    def held_out(self) -> list[str]:
+        if self.system == "stereo":
+            names = (self.out / "val/names.txt").read_text().split()[1::2]
+            return sorted({name.partition("/")[0] for name in names})
+        read = {"lbm": _clips.sides_in, "moge": _lists.sides_in, "pi3": pi3_tool._sides_in}
+        return sorted(it for it, side in read[self.system](self.out).items() if side != "train")
+
+    def samples(self) -> dict[str, tuple[int, bytes]]:
+        """{file: (inode, content)}. A file that is converted again gets a new inode."""
+        files = [path for path in self.out.rglob("*") if path.suffix in (".png", ".jpg", ".npy")]
+        names = {path.relative_to(self.out).as_posix(): path for path in files}
+        names = {name: path for name, path in names.items() if not name.startswith(".")}
+        return {name: (path.stat().st_ino, path.read_bytes()) for name, path in names.items()}
+
+    def contents(self) -> dict[str, bytes]:
+        return {name: content for name, (_, content) in self.samples().items()}
+
+
+@pytest.fixture
+def project(system, tmp_path, capsys, monkeypatch) -> Project:
+    """The images are noise, so they are not compared with the labels."""
+    monkeypatch.setattr(verdict, "sample", lambda *_: {})
+    monkeypatch.setattr(verdict, "guard", lambda *_: verdict.Finding(""))
+    monkeypatch.setattr(pi3_tool, "examine_each", lambda *_: [verdict.Finding("")])
+    return Project(system, tmp_path, capsys)
+
+
+@pytest.mark.parametrize("system", ALL)
+def test_a_renamed_or_copied_tree_is_not_converted_again(project):
+    project.add("b", "c", "d")
+    assert "WARNING" not in project.convert()
+    before = project.samples()
+    (project.source / "d").rename(project.source / "a")
+    (project.source / "b").rename(project.source / "d")
+    output = project.convert()
+    assert "WARNING" not in output and "renamed sources keep their names" in output
+    moved = shutil.copytree(
+        project.source, project.source.with_name("x"), copy_function=shutil.copy
+    )
+    shutil.rmtree(project.source)
+    project.source = moved
+    assert "WARNING" not in project.convert() and project.samples() == before
+
+
+@pytest.mark.parametrize("system", SPLITTING)
+def test_added_and_relabelled_sources_move_nothing(project):
+    project.add("b", "c")
+    project.convert()
+    before = project.samples()
+    project.add("a", "z")
+    (project.source / "c").rename(project.source / "aa")
+    relabel(project.system, project.source / "aa", 3.0)
+    output = project.convert()
+    assert "WARNING" not in output and project.held_out() in (["c"], ["aa"])
+    assert ("12 " if project.system in ("stereo", "moge") else "3 ") in output.split(
+        "for training"
+    )[0][-14:]
+    after = project.samples()
+    is_held = lambda name: name.startswith(("val/", "c/"))
+    assert all(after[name] == before[name] for name in before if not is_held(name))
+    if project.system == "lbm":
+        video = import_module("lbm.readers").load_pickle(project.out / "tapvid_davis.pkl")["c"]
+        assert np.allclose(video["points"] * (32, 24), 3.5)
+    else:
+        assert any(after[name][1] != before[name][1] for name in before if is_held(name))
+
+
+@pytest.mark.parametrize("system", SPLITTING)
+def test_another_val_acts_and_names_what_moves(project):
+    project.add("a", "b", "c")
+    project.convert()
+    output = project.convert(val=2)
+    assert project.held_out() == ["b", "c"]
+    assert "moved from training to validation because --val has changed: b" in output
+    assert "once were, also training images" in project.convert(val=2)
+    assert "moved from validation to training because --val has changed: b" in project.convert()
+
+
+@pytest.mark.parametrize("system", ALL)
+def test_a_missing_source_is_reported_and_returns_to_its_side(project):
+    project.add("a", "b", "c")
+    project.convert()
+    before = project.contents()
+    away = (project.source / "a").rename(project.source.with_name("away"))
+    assert "source missing for a" in project.convert()
+    away.rename(project.source / "z")
+    assert "WARNING" not in project.convert() and project.contents() == before
+
+
+@pytest.mark.parametrize("system", ALL)
+def test_a_copy_of_a_held_out_source_is_a_warning(project):
+    project.add("a", "b")
+    project.convert()
+    shutil.copytree(project.source / "b", project.source / "c")
+    assert ("same images" if project.system == "mvdiff" else "training images") in project.convert()
+
+
+@pytest.mark.parametrize("system", ALL)
+def test_a_new_source_may_take_the_former_name_of_another(project):
+    project.add("a", "b")
+    project.convert()
+    before = project.samples()
+    (project.source / "a").rename(project.source / "c")
+    project.add("new")
+    (project.source / "new").rename(project.source / "a")
+    project.convert()
+    assert before.items() < project.samples().items()
+
+
+@pytest.mark.parametrize("system", SPLITTING)
+def test_one_recording_on_both_sides_is_a_warning_and_stays_so(project):
+    project.add("b", count=8)
+    assert "come from one recording" in project.convert()
+    before = project.samples()
+    project.add("a", "c")
+    assert "come from one recording" in project.convert()
+    assert project.held_out() == ["b"] and before.items() < project.samples().items()
+
+
+@pytest.mark.parametrize("system", ["stereo", "moge"])
+def test_a_large_last_scene_is_a_warning(project):
+    project.add("a", count=2)
+    project.add("b", count=9)
+    output = project.convert()
+    assert "for training, 9 held out" in output and "more than twice --val 4" in output
+
+
+@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize(("val", "held_out"), [(1, ["c"]), (2, ["c", "z"])])
+def test_a_set_without_a_record_of_sources_keeps_its_split(project, val, held_out):
+    project.add("b", "c")
+    project.convert()
+    (project.out / ".written/sources.jsonl").unlink()
+    project.add("a", "z")
+    project.convert(val)
+    assert project.held_out() == held_out
+
+
+@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("stop", ["SIGINT", "SIGKILL"])
+def test_an_interrupted_conversion_continues(project, is_first, stop, monkeypatch):
+    if stop == "SIGKILL" and not hasattr(os, "fork"):
+        stop = "SIGINT"
+    project.add("a", "b", "c")
+    if not is_first:
+        project.convert()
+        for name in "abc":
+            relabel(project.system, project.source / name, 3.0)
+    owner, name = Journal, "add"
+    if project.system == "mvdiff":
+        owner, name = import_module("mvdiff.tools.data"), "convert_object"
+    real, calls, limit = getattr(owner, name), [], [2 if project.system == "mvdiff" else 5]
+
+    def counted(*arguments):
+        if len(calls) == limit[0]:
+            if stop == "SIGKILL":
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise KeyboardInterrupt
+        calls.append(real(*arguments))
+
+    monkeypatch.setattr(owner, name, counted)
+    if stop == "SIGINT":
+        with pytest.raises(KeyboardInterrupt):
+            project.convert()
+    elif child := os.fork():
+        assert os.waitpid(child, 0)[1] == signal.SIGKILL
+    else:
+        try:
+            project.convert()
+        finally:
+            os._exit(1)
+    assert "is incomplete" in opened(project)
+
+    calls.clear()
+    limit[0] = -1
+    project.convert()
+    remaining = {"lbm": 1, "mvdiff": 1, "moge": 8}  # moge checks a folder's first frame again
+    assert len(calls) == remaining.get(project.system, 7) and not opened(project)
+    resumed = project.contents()
+    shutil.rmtree(project.out)
+    project.convert()
+    assert project.contents() == resumed
+
+
+def opened(project: Project) -> str:
+    """What is printed when the set is opened."""
+    tell_once.cache_clear()
+    project.capsys.readouterr()
+    storage.open_root(project.out / "val")
+    return project.capsys.readouterr().out
+
+
+@pytest.mark.parametrize("system", ["stereo"])
+def test_a_second_source_of_pairs_gets_advice_that_works(project):
+    project.add("a", "b")
+    project.convert()
+    before = project.samples()
+    first, project.source = project.source, project.source.with_name("second")
+    project.add("c", "d")
+    with pytest.raises(ValueError, match="move them into subfolders of one folder"):
+        project.convert()
+    first.rename(project.source / "first")
+    project.convert()
+    assert before.items() < project.samples().items()
+
+
+@pytest.mark.parametrize("system", ["moge"])
+def test_index_renews_the_split(project):
+    project.add("a", "b", "c")
+    project.convert()
+    (project.out / "a").rename(project.out / "new")
+    shutil.copytree(project.out / "c/0000", project.out / "c/more")
+    (project.out / ".train.txt").write_text("a/0000\nb/0000\nb/0001\nb/0002\n")
+    runs.call(import_module("moge.tools.data").main, "index", project.out, "--overwrite")
+    lists = _lists.read_lists(project.out)
+    assert lists[".train.txt"] == [f"b/000{n}" for n in range(3)] + [
+        f"new/000{n}" for n in range(4)
+    ]
+    assert lists[".val.txt"][-1] == "c/more"
+    assert "so not used: b/0003" in project.capsys.readouterr().out
+
+
+@pytest.mark.parametrize("system", ["pi3"])
+def test_poses_that_are_repaired_in_place_are_found(project):
+    project.add("a", "b")
+    pose = project.source / "a/pose/0001.txt"
+    good = pose.read_text()
+    np.savetxt(pose, np.full((4, 4), np.nan))
+    project.convert()
+    pose.write_text(good)
+    project.convert()
+    assert len(list(project.out.glob("a/pose/*"))) == 4
+
+    pose = project.out / "val/b/pose/000001.txt"
+    for text, count in (("nan nan nan nan\n" * 4, 3), (good, 4)):
+        pose.write_text(text)
+        runs.call(pi3_tool.main, "index", project.out)
+        assert len(pi3_tool.RGBDFolder(project.out / "val").numbers(0)) == count
