@@ -12,7 +12,7 @@ from common import config
 from common.checkpoint import Checkpoints
 from common.images import read_image
 from common.log import Logger
-from common.scoring.history import Measure, Result
+from common.scoring.history import Measure, Progress, Result
 from common.state import new_state
 from common.validation import Validation, chosen
 
@@ -209,3 +209,32 @@ def test_samples_whose_pictures_fail_are_still_scored(tmp_path, capsys):
     run.at(100, 9.0)
     assert run.end()["best"] == 100 and stored(tmp_path).weight == 9
     assert capsys.readouterr().out.count("WARNING: a plot is left out") == 1
+
+
+def test_a_change_in_any_measure_outdates_the_stored_scores():
+    progress = Progress([ERROR, Measure("psnr", "PSNR")], 0.05, 0, {})
+    results = lambda psnr: {"own": Result({"error": 1.0, "psnr": psnr}, {})}
+    progress.add(0, results(6.2))
+    assert progress.repeats(0, results(6.2)) and not progress.repeats(0, results(5.53))
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize(
+    ("labels", "steps"), [("a", [0, 10, 20, 30]), ("", [0, 10, 20, 30]), ("b", [0, 10, 30])]
+)
+def test_scores_of_other_labels_are_set_aside(resumes, labels, steps, tmp_path):
+    """Even if the best weights score the same. An unknown digest proves nothing."""
+    run = Run(tmp_path)
+    run.validation.labels = lambda: "a"
+    run.validation.start(0, 30)
+    run.at(10, 9.0)
+    run.at(20, 4.0)
+    if resumes:
+        run.end()
+        run = Run(tmp_path, step=20)
+        run.validation.start(20, 30)
+    run.validation.labels = lambda: labels
+    run.at(30, 6.0)
+    progress = run.end()
+    assert list(map(int, progress["scores"])) == steps and progress["best"] == 10
+    assert (tmp_path / "earlier_1/progress.json").exists() == (labels == "b")

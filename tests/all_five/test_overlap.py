@@ -1,0 +1,191 @@
+"""Held-out samples are compared with the training data by content: common/sets/overlap.py."""
+
+import json
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from runs import script
+from systems import NAMES, SYSTEMS, tiny_data
+
+from common.files import storage
+from common.files.fingerprints import image_id
+from common.sets import overlap, sample_files
+from common.sets.opened import Opened
+from common.sets.sample_files import LabelDigest, SampleFiles
+
+# The training set within the tiny data; options that validate on it in {copy}; those of eval.py
+SETS = {
+    "lbm": ("movi_f", {"val.root": "{copy}", "val.videos": 1}, ""),
+    "stereo": ("train", {"val.datasets": "[{{name: val, path: {copy}}}]"}, "--iters 1"),
+    "moge": (
+        "",
+        {"val.datasets": "[{{name: val, path: {copy}, split: .train.txt, width: 56, height: 42}}]"},
+        "--split .train.txt",
+    ),
+    "pi3": (
+        "",
+        {"data.tartanair.test_root": "{copy}"},
+        "--kind tartanair --metrics pose --width 56",
+    ),
+    "mvdiff": ("", {"val.root": "{copy}", "val.objects": 1}, "--steps 1 --guidance 1"),
+}
+QUICK = {"max_steps": 1, "workers": 0, "val.drawn": 0, "val.keep": "off", "val.first": "false"}
+
+
+def train(name, data, workspace, *options):
+    system = SYSTEMS[name]
+    return script(*system.words(data, workspace, system.one, QUICK, *options))
+
+
+def warnings_in(output):
+    return [
+        line for line in output.splitlines() if line.startswith("WARNING") and "trained on" in line
+    ]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    inner, options, eval_options = SETS[name]
+    copy = shutil.copytree(data / inner, tmp_path / "copy")
+    options = {key: str(value).format(copy=copy) for key, value in options.items()}
+    (line,) = warnings_in(train(name, data, tmp_path / "run", SYSTEMS[name].validate, options))
+    assert "validation samples are trained on" in line and f"same image as {data}" in line
+
+    words = ["--checkpoint", tmp_path / "run", "--data", copy, "--limit", 1, "--no_check"]
+    (line,) = warnings_in(script(f"{name}/eval.py", *words, *eval_options.split()))
+    assert f"evaluation samples were trained on in {tmp_path / 'run'}" in line
+
+
+def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
+    """In week 2, a training image is held out under another name."""
+    data = shutil.copytree(tiny_data(tmp_path_factory, "moge"), tmp_path / "data")
+    validate = SYSTEMS["moge"].validate
+    index = {"data.datasets.0.index": ".train.txt"}
+    run = lambda folder, **options: train("moge", data, tmp_path / folder, validate, index, options)
+    assert not warnings_in(run("week1"))
+    moved, *others = (data / ".train.txt").read_text().split()
+    (data / moved).rename(data / "renamed")
+    (data / ".train.txt").write_text("\n".join(others))
+    (data / ".val.txt").write_text((data / ".val.txt").read_text() + "renamed\n")
+    expected = (
+        "WARNING: 1 of 2 validation samples were trained on {}, such as " + f"{data}/renamed,"
+    )
+
+    (line,) = warnings_in(run("week1", max_steps=2))
+    assert line.startswith(expected.format("before this resume"))
+    (line,) = warnings_in(run("week2", init=tmp_path / "week1"))
+    assert line.startswith(expected.format(f"in {tmp_path / 'week1'}"))
+    grandchild = tmp_path / "week2/checkpoint/best.pt"
+    (line,) = warnings_in(run("week3", init=grandchild))
+    assert line.startswith(expected.format(f"in {grandchild}"))
+
+    assert not warnings_in(run("week1", checkpoint="none", seed=1))
+    count = lambda run: len(overlap.read_trained(tmp_path / run, print))
+    assert (count("week1"), count("week1/earlier_2")) == (len(others), len(others) + 1)
+
+    script("moge/tools/convert.py", "-i", tmp_path / "week2", "-o", f"{tmp_path}/shared/")
+    _, checksum = image_id(data / "renamed/image.jpg")
+    for file in [*(tmp_path / "shared").glob("*.*"), grandchild]:
+        assert b"renamed" not in file.read_bytes() and b"%d" % checksum not in file.read_bytes()
+
+
+def test_reference_samples_are_compared_with_the_replay(tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "moge")
+    other = Path(__file__).parents[1] / "released/data/moge"
+    copy = shutil.copytree(other, tmp_path / "copy")
+    (copy / ".val.txt").unlink(missing_ok=True)
+    options = {"data.replay": 0.5, "data.replay_from": other, "val.keep": copy, "val.first": "true"}
+    output = train("moge", data, tmp_path / "run", SYSTEMS["moge"].validate, options)
+    assert "WARNING: 2 of 2 reference samples are trained on" in output
+
+
+# ------------------------------------------------------------------------------ the check alone
+
+
+def files_in(folder, contents):
+    """A set whose samples are files with these contents."""
+    folder.mkdir()
+    for number, content in enumerate(contents):
+        (folder / str(number)).write_bytes(content)
+    return opened(folder, len(contents))
+
+
+def opened(folder, count):
+    paths = [f"{folder}/{number}" for number in range(count)]
+    files = SampleFiles(count, lambda: zip(paths, paths, strict=True), lambda: paths)
+    return Opened(folder.name, None, lambda: paths, lambda: paths, files=files)
+
+
+def check(held_out, trained):
+    lines = []
+    images = overlap.images_of([trained], lines.append)
+    overlap.HeldOut("validation", [held_out], lines.append).check_training(trained.paths(), images)
+    return lines
+
+
+def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
+    trained = files_in(tmp_path / "train", [b"a" * size for size in range(1, 101)])
+    held_out = files_in(tmp_path / "val", [b"b" * 5, b"a" * 7, b"a" * 200])
+    read = []
+    monkeypatch.setattr(sample_files, "image_id", lambda path: read.append(path) or image_id(path))
+    (line,) = check(held_out, trained)
+    assert line.startswith("WARNING: 1 of 3 validation samples are trained on")
+    assert f"such as {tmp_path}/val/1 (same image as {tmp_path}/train/6)" in line
+    assert len(read) == 4
+
+
+def test_packed_images_equal_their_originals(tmp_path):
+    contents = [np.random.default_rng(size).bytes(size) for size in (10, 50_001)]
+    held_out = files_in(tmp_path / "val", contents)
+    storage.pack(tmp_path / "val", tmp_path / "packed")
+    (line,) = check(held_out, opened(storage.open_root(tmp_path / "packed"), 2))
+    assert line.startswith("WARNING: 2 of 2 validation samples are trained on")
+
+
+def test_a_large_set_is_compared_by_path_only(tmp_path):
+    held_out = opened(tmp_path, 1)
+    skipped, warning = check(held_out, opened(tmp_path, 20_001))
+    assert skipped.endswith("by path only, because it has more than 20,000 images")
+    assert warning.startswith("WARNING: 1 of 1 validation samples are trained on")
+
+
+def test_a_list_that_cannot_be_read_or_written_is_a_warning(tmp_path):
+    lines = []
+    (tmp_path / "trained_on.json").write_text(json.dumps({"images": 3}))
+    assert overlap.read_trained(tmp_path, lines.append) == set()
+    overlap.write_trained(tmp_path / "trained_on.json", {(1, 2)}, [], lines.append)
+    assert [line.split()[:4] for line in lines] == [
+        ["WARNING:", "could", "not", "read"],
+        ["WARNING:", "could", "not", "write"],
+    ]
+
+
+def test_a_reader_that_fails_does_not_stop_the_run(tmp_path):
+    broken = opened(tmp_path, 0)._replace(files=SampleFiles(1, lambda: SimpleNamespace().images))
+    (line,) = check(files_in(tmp_path / "val", [b"a"]), broken)
+    assert line.startswith("WARNING: could not list the images")
+
+
+def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
+    lines = []
+    digest = LabelDigest([files_in(tmp_path / "val", [b"ab", b"cd"]).files], lines.append)
+    copy = LabelDigest([files_in(tmp_path / "copy", [b"ab", b"cd"]).files], lines.append)
+    before = digest()
+    assert before and before == copy()
+    (tmp_path / "val/1").write_bytes(b"cde")
+    assert digest() not in ("", before) and not lines
+    (tmp_path / "val/1").unlink()  # as on a disk that is briefly away
+    monkeypatch.setattr(sample_files, "MAX_LABEL_BYTES", 3)
+    assert digest() == digest() == copy() == "" and len(lines) == 2
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_each_trainer_records_its_held_out_files(name, tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, name)
+    output = train(name, data, tmp_path, SYSTEMS[name].validate)
+    assert len(json.loads((tmp_path / "progress.json").read_text())["labels"]) == 16
+    assert "could not" not in output and "by path only" not in output
