@@ -49,7 +49,7 @@ file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
 
-def load_model(name: str | Path, device="cpu", **changes) -> LBM:
+def load_model(name: str | Path, device: torch.device | str = "cpu", **changes) -> LBM:
     """The network of a checkpoint, in eval mode. changes: arguments in place of its own."""
     with NoRandomInit():
         return _load_model(name, **changes).to(device)

@@ -66,7 +66,7 @@ file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
 
-def load_model(name: str | Path, device="cpu", **changes) -> FoundationStereo:
+def load_model(name: str | Path, device: torch.device | str = "cpu", **changes) -> FoundationStereo:
     """The network of a checkpoint, in eval mode. name: see common/weights.py; beside a published
     file lies a cfg.yaml with the model's arguments. changes: arguments in their place.
     """

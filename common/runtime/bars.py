@@ -137,11 +137,13 @@ def _break_silence(bars: list[_Bar]) -> None:
     now = monotonic()
     if not bars and _state["step"] != watch.mark["step"]:  # a training prints its own lines
         _state.update(line=now, step=watch.mark["step"])
-    began = bars[0].began if bars else _state["began"]
-    if began is None or now - max(began, _state["line"]) < _SILENCE:
+    # Silence counts from the command's start, as many short bars in a row print nothing
+    starts = [at for at in (_state["began"], *(bar.began for bar in bars[:1])) if at is not None]
+    if not starts or now - max(starts[0], _state["line"]) < _SILENCE:
         return
     states = [str(bar).removesuffix(", ? left") for bar in bars] or ["still working"]
-    tqdm.write(f"{'; '.join(states)}, {tqdm.format_interval(now - began)} elapsed", sys.stderr)
+    elapsed = tqdm.format_interval(now - starts[0])
+    tqdm.write(f"{'; '.join(states)}, {elapsed} elapsed", sys.stderr)
     _state["line"] = now
     for bar in bars:  # its own next line is due in 30 seconds
         bar.last_print_t = bar.start_t + now - bar.began

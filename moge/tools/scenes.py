@@ -66,7 +66,8 @@ def convert_scenes(
     failed: list[str] = []
     proof = Proof("frames")
     with sources.converting():
-        for row, (source, item) in enumerate(items.items()):
+        bar = progress_bar(items.items(), "convert", unit="sequence")
+        for row, (source, item) in enumerate(bar):
             with noting(failed):
                 if not sources.is_current(source, item):
                     notes = _write_sequence(reader, row, outputs, item, stride, proof)

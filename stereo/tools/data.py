@@ -301,7 +301,7 @@ def main() -> None:
     if args.command == "textures":
         outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
         with outputs.converting(pairs_item()) as target:
-            for number in range(args.pairs):
+            for number in progress_bar(range(args.pairs), "textures", unit="pair"):
                 left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
                 write_pair(target, f"{number:04d}", [left, right], [disparity])
         print(f"{args.pairs} pairs in {args.out}")

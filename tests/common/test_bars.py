@@ -91,6 +91,14 @@ def test_a_command_is_never_silent_unless_it_makes_steps(hurried, capsys, monkey
     assert capsys.readouterr().err.splitlines() == lines
 
 
+def test_many_short_bars_leave_a_line(hurried, capsys):
+    with bars.heartbeat():
+        for name in "abc":
+            with progress_bar(None, name, 5, unit="frame"):
+                hurried(12)
+    assert capsys.readouterr().err == "c: 0 of 5 frames, 00:36 elapsed\n"
+
+
 def test_a_terminal_shows_a_long_phase_and_erases_it(hurried, capsys, monkeypatch):
     monkeypatch.setattr("sys.stderr.isatty", lambda: True, raising=False)
     with bars.phase("export"):
