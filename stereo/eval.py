@@ -379,6 +379,7 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common import data  # noqa: F401
 from common.options import settings  # noqa: F401
 from common.runtime.gpu import DEVICES  # noqa: F401
 from common.runtime.memory import free_memory  # noqa: F401

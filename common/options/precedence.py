@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
+from .. import dist
 from ..config import Config, assign, find
 from ..files.disk import tell_once
 
@@ -21,6 +22,6 @@ def yield_to(cfg: Config, switch: str, *keys: str, shipped: Sequence[object] = (
         return
     for given in filter(None, map(cfg.last_given, keys)):
         is_edited = given.value not in (find(cfg.defaults, given.key), *shipped)
-        if is_edited and given.file == option.file and option.value:
+        if is_edited and given.file == option.file and option.value and dist.is_main():
             fault = f"{given.file}: {switch} overrides {given.key} where the data differs from it"
             tell_once(f"WARNING: {fault}; set {switch}=false to use it as it is")

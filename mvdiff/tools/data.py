@@ -430,5 +430,10 @@ def main() -> None:
     sys.exit(int(bool(bad)))
 
 
+# ------------------------------------------------------------------------------ released names
+
+from common.runtime import system  # noqa: F401
+
+
 if __name__ == "__main__":
     dist.run(main)

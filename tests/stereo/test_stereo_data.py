@@ -637,6 +637,14 @@ FAULTS = {  # {what is wrong: (file, what it holds, what its message must say)}
 }
 
 
+def test_labels_beyond_the_limit_name_its_option(good):
+    dataset = dataset_of(open_set(good))
+    dataset.max_disparity = 0.01
+    (source,) = dataset.sets
+    with pytest.raises(ValueError, match=r"too few disparities .* raise data\.max_disparity"):
+        dataset.sample(source, source.pairs[1], (64, 64), np.random.default_rng(0))
+
+
 @pytest.mark.parametrize("what", FAULTS)
 def test_a_bad_pair_is_named_replaced_and_counted(good, what):
     name, content, message = FAULTS[what]
