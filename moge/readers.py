@@ -20,6 +20,7 @@ import numpy as np
 from common.files import depth as maps, storage
 from common.files.disk import safe_join, tell_once
 from common.files.images import read_png16
+from common.files.outputs import some_of
 from common.files.png import write_depth, write_png16
 from common.images import read_image, write_image
 from common.runtime.shell import command
@@ -40,7 +41,23 @@ def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
     names = names_in(storage.read_text(path), Path(root))
     if not names:
         raise ValueError(f"{path}: the index is empty")
+    if index == ".train.txt":
+        _warn_of_unlisted(Path(root), names)
     return names
+
+
+def _warn_of_unlisted(root: Path, trained: list[str]) -> None:
+    """Warn of scenes that were copied into a converted set, and are in none of its lists."""
+    if not (root / ".written").is_dir() or not (root / ".index.txt").is_file():
+        return
+    scenes = set(storage.list_folders(root)) - {name.partition("/")[0] for name in trained}
+    if scenes:
+        listed = storage.read_text(root / ".index.txt").splitlines()
+        scenes -= {name.partition("/")[0] for name in listed}
+    scenes = sorted(name for name in scenes if any((root / name).glob("*/meta.json")))
+    if scenes:
+        remedy = f"to add them, run {command('python', 'moge/tools/data.py', 'index', root)}"
+        tell_once(f"WARNING: {root}: .train.txt lacks the instances in {some_of(scenes)}: {remedy}")
 
 
 def names_in(index: str, root: Path) -> list[str]:

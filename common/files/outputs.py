@@ -103,6 +103,7 @@ class Outputs:
         self._option = option
         self._inputs = inputs
         self._adopted: dict[str, dict] = {}  # the files that `Item.unrecorded` has found
+        self._around: dict[Path, set] = {}  # see `_inputs_around`
         self._noted: dict[str, list] = {}  # see `note`
         self._told: set[str] = set()  # items whose error from `staging` names their earlier results
 
@@ -408,10 +409,19 @@ class Outputs:
         path = self.folder / name
         if _identity(path) in self._input_ids:
             return True
-        holders = self._input_ids.intersection(map(_identity, path.resolve().parents))
+        holders = self._inputs_around((path.resolve() if path.is_symlink() else path).parent)
         if is_own:  # results in DATA or DATA/out are not part of the input DATA
-            holders -= set(map(_identity, [self.folder, *self.folder.resolve().parents]))
+            holders = holders - self._inputs_around(self.folder)
         return bool(holders)
+
+    def _inputs_around(self, folder: Path) -> set:
+        """The identities of the inputs that are this folder, or contain it."""
+        if folder not in self._around:
+            real = folder.resolve()
+            found = self._input_ids.intersection([_identity(real)])
+            above = self._inputs_around(real.parent) if real.parent != real else set()
+            self._around[folder] = above | found if found else above
+        return self._around[folder]
 
     @cached_property
     def _input_ids(self) -> set:

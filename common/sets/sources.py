@@ -25,6 +25,7 @@ from typing import Any
 
 from .. import __version__
 from ..files import index, storage
+from ..files.disk import is_full
 from ..files.fingerprints import fingerprint
 from ..files.outputs import RECORDS, Item, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
@@ -32,6 +33,7 @@ from ..runtime.bars import progress_bar
 from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one_recording
 
 _RECORD = f"{RECORDS}/sources.jsonl"
+_STAYING = "the converted samples stay until you delete them, or convert into a new folder"
 _IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
 _LABEL = re.compile(
     "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
@@ -263,22 +265,38 @@ class Sources:
         """Around the conversion. The record is written first, in case of an interruption."""
         folder = self.outputs.folder
         self._report_names()
-        is_first = not self._record.exists()
+        for entry in self.missing:
+            entry.is_missing = True
+            entry.val = None
+        new_folders = [it for it in (self._record.parent, folder) if not it.exists()]
+        size_before = self._record.stat().st_size if self._record.exists() else 0
+        names = (source.name for source in self.all)
+        size_planned = None
         try:
-            names = (source.name for source in self.all)
             with marked_unfinished(folder, names, (entry.name for entry in self.missing)):
                 self.save()
+                size_planned = self._record.stat().st_size
                 yield
                 self.save()
-                if self.unchanged < len(self.all):
-                    for part in ("", "train", "val", "kubric"):
-                        index.forget(folder / part)
-        except Exception:
-            if is_first and list(self._record.parent.glob("*")) == [self._record]:
-                self._record.unlink()  # nothing was converted, so the next attempt is the first
+        except Exception as error:
+            if size_planned and not is_full(error) and size_planned == self._record.stat().st_size:
+                self._undo(size_before, new_folders)
             raise
+        if self.unchanged < len(self.all):  # an index does not watch every scene
+            for part in ("", "train", "val", "kubric"):
+                index.forget(folder / part)
         if self.unchanged:
-            print(f"{self.unchanged} of {len(self.all)} sources unchanged, not converted again")
+            count = f"{self.unchanged} of {len(self.all)} source{'s' * (len(self.all) > 1)}"
+            print(f"{count} unchanged, not converted again")
+
+    def _undo(self, size: int, new_folders: list[Path]) -> None:
+        """Forget a command that has converted nothing, so that a mistake cannot move the split."""
+        os.truncate(self._record, size)
+        if not size:
+            self._record.unlink()
+        with suppress(OSError):  # not empty
+            for folder in new_folders:
+                folder.rmdir()
 
     def save(self, source: Source | None = None) -> None:
         """Record what has changed in all entries, or in that of one source."""
@@ -297,12 +315,9 @@ class Sources:
             print(f"{folder}: renamed sources keep their names: {some_of(kept)}")
         new = [f"{it.given} as {it.name}" for it in renamed if not it.earlier]
         if new:
-            print(f"{folder}: new sources whose names are taken are stored: {some_of(new)}")
-        for entry in self.missing:
-            entry.is_missing = True
-            entry.val = None
+            print(f"{folder}: stored under other names, because theirs are taken: {some_of(new)}")
 
-    def report_missing(self, fate: str = "the converted samples stay in the set") -> None:
+    def report_missing(self, fate: str = _STAYING) -> None:
         """Warn of sources that are gone, while their samples are in the set. fate: of these."""
         names = [entry.name for entry in self.missing if entry.name in self.stored]
         if names:

@@ -18,6 +18,7 @@ from common.files.unfinished import Journal
 from common.images import write_image
 from common.sets import verdict
 from lbm.tools import _clips
+from moge.readers import read_index
 from moge.tools import _lists
 from pi3.tools import data as pi3_tool
 
@@ -160,6 +161,19 @@ def test_another_val_acts_and_names_what_moves(project):
     assert "moved from validation to training because --val has changed: b" in project.convert()
 
 
+@pytest.mark.parametrize("system", ["stereo", "pi3"])
+def test_a_command_that_fails_does_not_move_the_split(project, monkeypatch):
+    project.add("b", "c")
+    project.convert()
+    project.add("z")
+    project.convert()
+    with monkeypatch.context() as patch, pytest.raises(ValueError):
+        patch.setitem(OPTIONS, "stereo", ["--codec", "div:0.001"])
+        patch.setitem(OPTIONS, "pi3", ["--stride", 99])
+        project.convert(val=0)
+    assert "WARNING" not in project.convert() and project.held_out() == ["c"]
+
+
 @pytest.mark.parametrize("system", ALL)
 def test_a_missing_source_is_reported_and_returns_to_its_side(project):
     project.add("a", "b", "c")
@@ -296,6 +310,8 @@ def test_index_renews_the_split(project):
     (project.out / "a").rename(project.out / "new")
     shutil.copytree(project.out / "c/0000", project.out / "c/more")
     (project.out / ".train.txt").write_text("a/0000\nb/0000\nb/0001\nb/0002\n")
+    read_index(project.out, ".train.txt")
+    assert "lacks the instances in new: to add them, run" in project.capsys.readouterr().out
     runs.call(import_module("moge.tools.data").main, "index", project.out, "--overwrite")
     lists = _lists.read_lists(project.out)
     assert lists[".train.txt"] == [f"b/000{n}" for n in range(3)] + [
