@@ -185,3 +185,8 @@ def pickle_starts(file: io.BufferedReader) -> list[int]:
     """For programs of released versions: where each pickle in a file begins, and the last ends."""
     codes = pickletools.genops(file)
     return [at for code, _, at in codes if code.name in ("PROTO", "STOP") and at is not None]
+
+
+# ------------------------------------------------------------------------------ released names
+
+from ..readers import load_pickle  # noqa: F401
