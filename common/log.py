@@ -81,6 +81,8 @@ class Logger:
         self.lock: Any = None  # an open file, see `lock`
         self.board: Any = None  # TensorBoard
         self.bar = None
+        self.optimizer: Any = None  # whose learning rate a step's line shows
+        self.unit = "sample"  # what the batch size counts
         self.waited = 0.0  # seconds for data since the last log line
         # (2,) float64 for each name: sum and number of finite entries
         self.window: dict[str, Tensor] = {}
@@ -89,7 +91,7 @@ class Logger:
         self._worst: dict | None = None  # the batch with the largest loss since the last log line
         self._best: dict[str, float] = {}  # the last values of the tags best/...
         self._paused = dict.fromkeys(_PAUSES, 0.0)  # seconds since the last log line
-        self._spent = dict.fromkeys(["training", *_PAUSES], 0.0)  # seconds since the start
+        self._spent = dict.fromkeys(["scene generation", "training"], 0.0)  # seconds by phase
         # What a full disk has refused is written later: text by file name, and TensorBoard's points
         self._unwritten: dict[str, str] = {}
         self._unplotted: list[tuple[str, float, int]] = []
@@ -168,13 +170,13 @@ class Logger:
         if is_terminal():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
-        steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} samples"
+        steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} {self.unit}s"
         if self.samples > cfg.batch_size:
             processes = f"{dist.world_size()} processes" if dist.world_size() > 1 else "1 process"
             steps += (
                 f" (batch size {cfg.batch_size} x {processes} x accumulation {cfg.accumulation})"
             )
-        self.text(steps)
+        self.detail(steps)  # common/resume reads it
 
     def open_board(self, text: str, changed: dict) -> None:
         """Drop what an interrupted run has logged after the first step, and open TensorBoard, with
@@ -270,6 +272,11 @@ class Logger:
     def text(self, line: str) -> None:
         """One line to the screen, above a progress bar, and to log.txt."""
         _print(line, sys.stdout)
+        self.detail(line)
+
+    @on_main_rank
+    def detail(self, line: str) -> None:
+        """One line to log.txt only."""
         if self.started:
             self.write_line(line)
         else:
@@ -288,18 +295,29 @@ class Logger:
 
     @on_main_rank
     def finish(self) -> None:
-        """Close the files and say where to look."""
-        if self.bar:
-            self.bar.close()
+        """Close the files."""
+        self.stop_clock()
         if self.board:
             with self.writing():
                 self._append("metrics.jsonl", "")
                 self._plot()
                 self.board.close()
-            if self._spent["training"]:
-                parts = [f"{name} {tqdm.format_interval(s)}" for name, s in self._spent.items()]
-                self.text(f"time since this start: {', '.join(parts)}")
-            self.text(f"curves and images: {shell.command('tensorboard', '--logdir', self.folder)}")
+            command = shell.command("tensorboard", "--logdir", self.folder)
+            self.detail(f"curves and images: {command}")
+
+    def stop_clock(self) -> None:
+        """Close the bar, and say once how long this launch has taken, if it has trained."""
+        if self.bar:
+            self.bar.close()
+        if not self._spent["training"]:
+            return
+        total = round(time.time() - self._created)
+        phases = {name: int(seconds) for name, seconds in self._spent.items()}
+        phases["other"] = total - sum(phases.values())
+        parts = [f"{name} {_clock(seconds)}" for name, seconds in phases.items() if seconds > 0]
+        details = f" ({', '.join(parts)})" if parts else ""
+        self.text(f"Time: {_clock(total)}{details}")
+        self._spent = dict.fromkeys(self._spent, 0.0)
 
     def has_only_zero_loss(self) -> bool:
         """Whether metrics.jsonl has losses, and all of them and their gradients are 0."""
@@ -400,14 +418,22 @@ class Logger:
             torch.cuda.synchronize()  # the last step is still running there
         start = time.perf_counter()
         try:
+            with self.counting(name):
+                yield
+        finally:
+            self._paused[name] = self._paused.get(name, 0.0) + time.perf_counter() - start
+
+    @contextmanager
+    def counting(self, phase: str) -> Iterator[None]:
+        """A block whose seconds count for a phase in the line of `stop_clock`."""
+        start = time.perf_counter()
+        try:
             yield
         finally:
-            seconds = time.perf_counter() - start
-            self._paused[name] = self._paused.get(name, 0.0) + seconds
-            self._spent[name] = self._spent.get(name, 0.0) + seconds
+            self._spent[phase] = self._spent.get(phase, 0.0) + time.perf_counter() - start
 
     def begin_step(self, step: int) -> None:
-        """Move the bar. Without one, print the loss and the speed after 5 seconds without a line,
+        """Move the bar. Without one, print a step's line after 5 seconds without a line,
         or after a twentieth of the time so far if that is longer.
         """
         if step == self.first_step:  # a validation before it does not count
@@ -417,15 +443,28 @@ class Logger:
         if self.bar:
             self.bar.update(step - self.bar.n)
         elif step > self.first_step and seconds - self.printed > max(5, seconds / 20):
-            pace = f"{seconds / (step - self.first_step):.2g} s a step"
-            self.print_step(step, f"{self._loss_so_far()}{pace}")
+            self.print_step(step, self._step_fields(step, self._loss_so_far(), self.waited))
 
-    def _loss_so_far(self) -> str:
-        """The main rank's own mean loss since the last log line, as a part of a line."""
+    def _loss_so_far(self) -> float:
+        """The main rank's own mean loss since the last log line."""
         if not self.main or "loss/loss" not in self.window:
-            return ""
+            return math.nan
         total, count = self.window["loss/loss"].tolist()
-        return f"loss {total / count if count else math.nan:.4g}  "
+        return total / count if count else math.nan
+
+    def _span(self) -> float:
+        """Seconds of training since the last log line."""
+        return time.perf_counter() - self.seen_time - sum(self._paused.values())
+
+    def _step_fields(self, step: int, loss: float, waited: float) -> str:
+        """What a step's line and the bar show, over the steps since the last log line."""
+        span = self._span()
+        fields = [f"loss {loss:.4g}"]
+        if self.optimizer:
+            fields.append(f"lr {self.optimizer.param_groups[0]['lr']:.3g}")
+        fields.append(f"{span / max(step - self.seen_step, 1):.3g} s/step")
+        fields += [f"data wait {min(waited / span, 1):.0%}", f"{_peak_gb():.2f} GB"]
+        return "  ".join(fields)
 
     def step(self, step: int, state, batches) -> None:
         """Log means, rates, speed and memory. All ranks call it; their weights must agree."""
@@ -436,19 +475,15 @@ class Logger:
         worst = _worst_of([batch for _, batch in ranks])
         now = time.perf_counter()
         steps = step - self.seen_step
-        span = now - self.seen_time - sum(self._paused.values())
+        span = self._span()
         self._spent["training"] += span
-        peak_gb = system.peak_memory() / 1e9
-        if torch.cuda.is_available():
-            peak_gb = torch.cuda.max_memory_allocated() / 1e9
-        speed = self.samples * steps / span
         values = {
             "train/skipped": state.guard.skipped,
             "train/bad_samples": batches.bad_samples(),
             "time/step": span / steps,
             "time/data": waited / steps,
-            "time/samples_per_s": speed,
-            "mem/peak_gb": peak_gb,
+            "time/samples_per_s": self.samples * steps / span,
+            "mem/peak_gb": _peak_gb(),
         }
         values |= {f"time/{name}": seconds for name, seconds in self._paused.items()}
         if worst:
@@ -459,9 +494,8 @@ class Logger:
             values[f"train/lr_{name}" if name else "train/lr"] = group["lr"]
         self.scalars(step, means | values, {"worst_batch": worst} if worst else None)
 
-        loss = means.get("loss/loss", float("nan"))
-        text = f"loss {loss:.4g}  lr {groups[0]['lr']:.3g}  {speed:.3g} samples/s"
-        text += f"  waits for data {min(waited / span, 1):.0%}  {peak_gb:.2f} GB"
+        self.optimizer = state.optimizer
+        text = self._step_fields(step, means.get("loss/loss", math.nan), waited)
         if self.bar:
             self.bar.set_postfix_str(text, refresh=False)
             self.bar.update(step - self.bar.n)
@@ -475,8 +509,18 @@ class Logger:
         """A line about a step, with the time that is left, judging by the steps so far."""
         self.printed = time.perf_counter() - self.began
         pace = self.printed / (step - self.first_step)
-        left = tqdm.format_interval(pace * (self.last_step - step))
-        self.text(f"step {step}/{self.last_step}  {text}  left {left}")
+        left = _clock(pace * (self.last_step - step))
+        self.text(f"step {step}/{self.last_step}  {text}  ETA {left}")
+
+
+def _clock(seconds: float) -> str:
+    return tqdm.format_interval(seconds).removeprefix("0")
+
+
+def _peak_gb() -> float:
+    if torch.cuda.is_available():
+        return torch.cuda.max_memory_allocated() / 1e9
+    return system.peak_memory() / 1e9
 
 
 def _worst_of(batches: list[dict | None]) -> dict | None:

@@ -36,11 +36,12 @@ from .resume.saved import Saved
 from .resume.weights_digest import with_digests
 from .runtime import watch
 from .scoring.history import is_out_of_patience
+from .scoring.report import counted
 from .sets.user_code import source_files
 from .sets.user_set import set_run_mode
 from .state import TrainState
 from .training import launch_log, rank_check
-from .training.parameter_table import describe_parts
+from .training.parameter_table import describe_parts, summarize
 from .zoo import provenance
 from .zoo.find import find_checkpoint
 from .zoo.origins import Parts, origins_of
@@ -79,7 +80,9 @@ class Run:
         if cfg.parse_as_new and not self.resumed_folder:
             _replace_recipe(cfg, cfg.parse_as_new())
             self.command = command_of(cfg, kinds.free)
-        for line in [*section_lines(cfg), *warnings_of(cfg)]:
+        for line in section_lines(cfg):  # options that override the config file are no detail
+            (self.log.text if "keeps its" in line else self.log.detail)(line)
+        for line in warnings_of(cfg):
             self.log.text(line)
         self._start_kind: Source = found_in
         self.is_new = self._start_kind in ("none", "elsewhere")
@@ -249,7 +252,11 @@ class Run:
         if decision.action == "refuse":
             raise ValueError(decision.reason)
 
-        self.log.text(f"{decision.action}: {decision.reason}")
+        is_plain = (
+            self._start_kind == "none" and self.command.checkpoint == "latest" and not reasons
+        )
+        say = self.log.detail if is_plain else self.log.text
+        say(f"{decision.action}: {decision.reason}")
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
         if cfg.get("steps") not in (None, 0, length):  # as in a copy of 0.10's lbm/train.py
@@ -351,9 +358,13 @@ class Run:
             state.provenance = provenance.of_new_run(state.model, others, *start)
         dist.first(self._take_workspace)
         length = self._requested.length or last_step
-        for line in describe_parts(state.model, state.optimizer, parts or Parts(), length):
-            self.log.text(line)
+        parts = parts or Parts()
+        for line in describe_parts(state.model, state.optimizer, parts, length):
+            (self.log.text if line.startswith("WARNING") else self.log.detail)(line)
         samples = data.samples_a_step(self.cfg)
+        model = summarize(state.optimizer, parts, length)
+        self.log.text(f"Model: {model}, batch size {counted(samples, self.log.unit)}")
+        self.log.optimizer = state.optimizer
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
         entry = self._keep_code(code, last_step) if dist.is_main() else None
         warning = rank_check.check_workspace(self.log.folder, entry, self._hosts)

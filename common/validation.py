@@ -13,7 +13,6 @@ on them, and report at the end what the training has gained.
 """
 
 import math
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
@@ -34,8 +33,9 @@ from .files.images import read_image
 from .log import Logger, due
 from .resume import backups
 from .runtime.gpu import without_tf32
-from .scoring.history import Measure, Progress, Result, aligned, label, names_digest
+from .scoring.history import Measure, Progress, Result, label, names_digest
 from .scoring.refinement_ablation import Comparison, Refinement, means_of
+from .scoring.report import Report, counted
 from .state import HELD_OUT, NoValidation, TrainState, begins_trained
 from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
@@ -73,9 +73,10 @@ class Validation:
     given: int = 2
     height: int = 160
     error_limit: str = ""  # see `sample_sheet`
-    note: str = ""  # below the final table: how the validation differs from eval.py's defaults
+    note: str = ""  # for log.txt: how the validation differs from eval.py's defaults
     refinement: Refinement | None = None
     labels: Callable[[], str] = str
+    noun: str = "sample"  # what the table calls one
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -88,6 +89,7 @@ class Validation:
         options = {key: value for key, value in val.items() if key not in free}
         self.progress = Progress(self.measures, val.keep_within, self.cfg.patience, options)
         self.progress.run = self.checkpoints.run.name
+        self.last_step = 0  # set by `start`
         self._can_draw = True
         self._is_confirmed = True  # the stored scores are known to be of today's samples
         self._is_relabelled = False  # they are known to be of other files
@@ -124,12 +126,13 @@ class Validation:
             if reference:
                 self.sets["reference"] = reference
         if begins:
-            self._score_baseline()
+            with self.log.counting("validation"):
+                self._score_baseline()
             try:
                 initial = self.refinement.initial() if self.refinement else {}
             except FileNotFoundError:  # resumed at step 0, and the run has warned of its `init`
                 initial = self.state.inference
-            progress.initial = dict(initial) if initial.get("refine") else {}
+            progress.initial = dict(initial)
         match_best(self.checkpoints, progress, step)
         if not self._has_same_options:  # now, as progress.json is about to name today's
             self._compare_labels()
@@ -277,12 +280,14 @@ class Validation:
         return has_same_count and (looks_alike or progress.repeats(step, results))
 
     def _show(self, step: float, own: Result) -> None:
-        deciding, *others = self.measures  # the first is shown even where it is no number
-        is_known = lambda measure: math.isfinite(own.means.get(measure.name, math.nan))
-        scored = [deciding, *filter(is_known, others)]
-        score = lambda measure: measure.text(own.means.get(measure.name, math.nan))
-        text = [f"{measure.title} {score(measure)}" for measure in scored]
-        self.log.text(f"{label(step)}: {', '.join(text)}")
+        """Print the deciding score of a step that has been added. log.txt gets all of them."""
+        first = self.measures[0]
+        where = f"{step}/{self.last_step}" if isinstance(step, int) else label(step)
+        way = "unrefined " if self.state.inference.get("refine") else ""
+        score = first.text(self.progress.score(step, "own"))
+        best = "  best" if step and step == self.progress.best else ""
+        self.log.text(f"val {where}  {way}{first.title} {score}{best}")
+        self.log.detail(self.progress.describe(step))
         self.draw(step, own.pictures, own.names)
 
     def run(self, step: int) -> None:
@@ -359,36 +364,54 @@ class Validation:
                 self.blend(last)
         self._log_best(last)
         self.checkpoints.wait()
-        for line in self._table():
-            self.log.text(line)
-        if self.refinement and progress.initial:
-            with self._optional(self._warn_without("scoring the refinement, which stays on")):
-                self._choose_refinement(self.refinement, step)
+        if self.refinement and self._needs_final_evaluation():
+            without = "its final evaluation, and keeps its settings"
+            with self.log.counting("final evaluation"), self._optional(self._warn_without(without)):
+                self._evaluate_final(self.refinement, step)
         if dist.is_main():
-            self._conclude(last)
+            self.report(last)
 
-    def _choose_refinement(self, refinement: Refinement, step: int) -> None:
-        """Score the first and the best weights as infer.py runs them, with and without refinement,
-        and store the better setting in best.pt.
+    def _settings_in_words(self) -> tuple[str, str, str]:
+        """Those of the initial weights, of the validation, and of the result."""
+        if not self.refinement:
+            return "", "", ""
+        describe = self.refinement.describe
+        final = self.state.inference
+        initial = describe(self.progress.initial) if self.progress.initial else ""
+        return initial, describe(final | self.refinement.validated), describe(final)
+
+    def _needs_final_evaluation(self) -> bool:
+        """Whether infer.py will run the result otherwise than the validation has."""
+        _, validated, final = self._settings_in_words()
+        return bool(self.progress.initial.get("refine")) or validated != final
+
+    def _evaluate_final(self, refinement: Refinement, step: int) -> None:
+        """Score the first and the best weights as infer.py will run the result. If they refine,
+        store in best.pt whether that still helps.
         """
         progress = self.progress
         paths = find_files(self.checkpoints, progress, step).paths
         if progress.compared.get("step") != progress.best:
             progress.compared = {}
-        if not progress.compared and 0 in paths and progress.best in paths:
-            began = time.monotonic()
-            with self._evaluating(paths[0]):
-                before = refinement.score(progress.initial)
-            with self._evaluating(paths[progress.best]):
-                best = refinement.score(self.state.inference)
-            means = [means_of(results, self.measures) for results in (before, best)]
-            found = Comparison(progress.best, len(best[0].samples), means[0], means[1])
-            found.choose(self.measures, refinement.deciding)
-            is_scored = self.measures[0].name in found.best["alone"]
+        is_stored = progress.compared.get("has_same_settings")
+        if not is_stored and 0 in paths and progress.best in paths:
+            results = {}
+            for scored in dict.fromkeys([0, progress.best]):
+                with self._evaluating(paths[scored]):
+                    results[scored] = refinement.score(self.state.inference)
+            before, best = (means_of(results[it], self.measures) for it in (0, progress.best))
+            found = Comparison(progress.best, len(results[0][0].samples), before, best)
+            found.has_same_settings = True
+            found.refine = "refined" in best
+            if refinement.baseline:
+                found.baseline = means_of([refinement.baseline()], self.measures)["alone"]
+            if found.refine and progress.initial.get("refine"):
+                found.choose(self.measures, refinement.deciding)
+            found.refine = progress.compared.get("refine", found.refine)  # an earlier version's
+            is_scored = self.measures[0].name in best["alone"]
             progress.compared = dist.gather(asdict(found) if is_scored else {})[0]
-            seconds = time.monotonic() - began
-            self.log.text(f"scoring with and without refinement took {seconds:.0f} s")
-        if progress.compared:
+            self.log.detail(f"final evaluation: {progress.compared}")
+        if progress.compared and progress.initial.get("refine"):
             chosen = {"refine": progress.compared["refine"]}
             match_settings(self.checkpoints, self.state.inference | chosen)
 
@@ -417,40 +440,23 @@ class Validation:
             lost = self.progress.lost(share)
 
     def report(self, last: int) -> None:
-        for line in self._table():
+        """Print the run's time, its table and its verdict, and draw the picture."""
+        progress = self.progress
+        refines = bool(self.state.inference.get("refine"))
+        initial, validated, final = self._settings_in_words()
+        report = Report(progress, self.noun, initial, validated, final, refines)
+        if undefined := [row.measure.title for row in report.own if math.isnan(row.after)]:
+            self.log.detail(f"not available for this data or network: {', '.join(undefined)}")
+        if self.note:
+            self.log.detail(self.note)
+        if self.ended:
+            validations = counted(progress.patience, "validation")
+            self.log.text(f"Early stopping: no improvement in {validations}")
+        self.log.stop_clock()
+        for line in ["", *report.lines()]:
             self.log.text(line)
-        self._conclude(last)
-
-    def _table(self) -> list[str]:
-        ending = f"no better validation {self.progress.patience} times in a row: it ends"
-        lines = [ending] if self.ended else []
-        lines += aligned(self.progress.table())
-        lines.append(self.progress.legend())
-        undefined = [it.title for it in self.measures if not self._is_scored(it)]
-        if undefined:
-            lines.append(f"left out, undefined for this data or network: {'; '.join(undefined)}")
-        return [*lines, self.note] if self.note else lines
-
-    def _is_scored(self, measure: Measure) -> bool:
-        scores = [self.progress.score(step, "own", measure) for step in self.progress.scores]
-        return any(map(math.isfinite, scores))
-
-    def _conclude(self, last: int) -> None:
-        """What follows the table: the scores with refinement, the verdict, and the picture."""
-        verdict = self.progress.verdict()
-        table = []
-        if self.progress.compared:
-            found = Comparison(**self.progress.compared)
-            table += aligned(found.table(self.measures))
-            if found.step:  # else no weights have beaten the initial ones, and the verdict says why
-                verdict = found.verdict(self.measures, last) + self.progress.doubts(with_own=False)
-            elif not found.refine:
-                table.append(found.verdict(self.measures, last))
-        for line in filter(None, [*table, verdict]):
-            self.log.text(line)
-        self.save(verdict)
-        text = "\n".join(["```", *self._table(), *table, "```", verdict])
-        self.log.markdown(last, "val/result", text)
+        self.save(report.verdict())
+        self.log.markdown(last, "val/result", "\n".join(["```", *report.lines(), "```"]))
         shown = [min(self.progress.scores), self.progress.best or 0, last]
         with self.log.drawing():
             picture = self.compare(list(dict.fromkeys(shown)))
@@ -539,6 +545,7 @@ def write_weights(checkpoints: Checkpoints, model: nn.Module, about: dict, *name
 
 from .log import warn_if_short  # noqa: F401
 from .resume import backups as aside  # noqa: F401
+from .scoring.history import aligned  # noqa: F401
 
 
 def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]) -> None:

@@ -175,7 +175,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
 
     logged = (workspace / "log.txt").read_text(encoding="utf-8")
     lines = [line[20:] for line in logged.splitlines()]  # no time
-    start = max(i for i, line in enumerate(lines) if line.startswith("   "))  # of the table
+    start = max(i for i, line in enumerate(lines) if line.split()[:1] == ["before"])  # the table
     scores = "\n".join(lines[start : start + 3])
     shown = max(workspace.glob("vis/*/val_before_best_last.png")).relative_to(out)
     text = "Fine-tuned on ten images with depth, and scored on five others of the same shelf:"

@@ -333,9 +333,9 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     if not sets.held_out:
         return NoValidation(cfg, state.log)
     measures = [
-        Measure("aj", "AJ", higher_is_better=True),
+        Measure("aj", "AJ", "%", higher_is_better=True),
         Measure("delta_avg", "delta_avg", "%", higher_is_better=True),
-        Measure("error", "median distance from the ground truth", "px"),
+        Measure("error", "median error", "px"),
     ]
     return Validation(
         cfg,
@@ -350,6 +350,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         columns=["ground truth\nmiddle", "ground truth\nend", "tracks, middle", "tracks, end"],
         note=_validation_note(cfg, state.inference),
         refinement=refinement_of(state.model, sets.held_out, cfg),
+        noun="video",
     )
 
 

@@ -277,12 +277,12 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     device = next(model.parameters()).device
     method = predictor(model, num_tokens=state.model.num_tokens_range[1])
     measures = [
-        Measure("depth_scale_invariant.rel", "error of the depth", "%", 100),
-        Measure("points_affine_invariant.rel", "error of the points", "%", 100),
-        Measure("depth_metric.rel", "error of the depth in metres", "%", 100),
+        Measure("depth_scale_invariant.rel", "depth AbsRel", "%", 100),
+        Measure("points_affine_invariant.rel", "point Rel", "%", 100),
+        Measure("depth_metric.rel", "metric AbsRel", "%", 100),
     ]
     if has_output(model, "normal"):
-        measures.append(Measure("normal.mae", "error of the normals", "degrees"))
+        measures.append(Measure("normal.mae", "normal error", "deg"))
     measures = changing_first(measures, state)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
@@ -300,6 +300,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         columns=["image", "ground truth", "depth", "error"],
         error_limit=ERROR_LIMIT,
         note=validation_note(sets.held_out, cfg, device),
+        noun="image",
     )
 
 

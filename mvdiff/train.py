@@ -49,6 +49,7 @@ from .inference import settings
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
 from .training.compiling import compile_regions
+from .training.final_evaluation import final_evaluation
 from .training.noise import add_noise, draw_step, object_generators
 from .weights import (
     build_unet,
@@ -113,6 +114,7 @@ def main() -> None:
     rate = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
 
     # Resume
+    initial_root = None if run.saved or cfg.from_scratch else roots["unet"]
     step = run.restore(state)
     run.compare(nn.ModuleDict({"unet": model, "frozen": frozen}), sets.names())
     frozen.to(device).cast(state.dtype)
@@ -127,7 +129,7 @@ def main() -> None:
     if dist.is_main():
         _keep_pipeline(log.folder / "pipeline", run)
         start_pipeline(log.folder / "pipeline", roots, frozen, pipeline_config)
-    validation = _build_validation(sets, cfg, state, checkpoints, frozen)
+    validation = _build_validation(sets, cfg, state, checkpoints, frozen, initial_root)
     show = partial(_show, state, frozen, sets.held_out, others, pictures, cfg)
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
@@ -369,8 +371,10 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
         run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
 
 
-def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen):
-    """What scores the objects that are held out."""
+def _build_validation(
+    sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints, frozen, root=None
+):
+    """What scores the objects that are held out. root: see `final_evaluation`."""
     if not _is_validated(sets, cfg):
         return NoValidation(cfg, state.log)
     held_out = sets.held_out
@@ -378,8 +382,8 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
     generate = sampler(state.ema or state.model, frozen, *options)
     measures = [
-        Measure("normal_deg", "error of the normals", "degrees"),
-        Measure("psnr_unseen", "PSNR of the other views", "dB", higher_is_better=True),
+        Measure("normal_deg", "normal error", "deg"),
+        Measure("psnr_unseen", "novel-view PSNR", "dB", higher_is_better=True),
     ]
     rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
     stored = settings.from_config(state.config) | state.inference
@@ -397,6 +401,8 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         given=0,
         height=max(320, rows * cfg.data.resolution),
         note=settings.eval_note(cfg, stored, len(held_out)),
+        refinement=final_evaluation(state, frozen, held_out, cfg, root),
+        noun="object",
     )
 
 

@@ -251,17 +251,17 @@ def sample_scores(
 
 def table_measures(has_depth: bool) -> list[Measure]:
     """The rows of a run's final table. has_depth: of the held-out sequences."""
-    cameras = Measure("auc@30", "AUC@30 of the cameras", "%", higher_is_better=True)
+    cameras = Measure("auc@30", "pose AUC@30", "%", higher_is_better=True)
     if has_depth:
         return [
-            Measure("point_error", "error of the points", "%", 100),
-            Measure("abs_rel", "error of the depth", "%", 100),
+            Measure("point_error", "point error", "%", 100),
+            Measure("abs_rel", "depth AbsRel", "%", 100),
             cameras,
         ]
     return [
         cameras,
-        Measure("rot_deg", "median error of the rotations", "degrees"),
-        Measure("trans_deg", "median error of the directions of motion", "degrees"),
+        Measure("rot_deg", "median rotation error", "deg"),
+        Measure("trans_deg", "median translation error", "deg"),
     ]
 
 
@@ -300,9 +300,9 @@ def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list
     if trains(*trunk, "camera_") or (has_depth and trains("point_")):
         return measures
     losses = {
-        "conf_": Measure("loss/confidence", "loss of the confidence"),
-        "metric_": Measure("loss/metric", "loss of the metric scale"),
-        "global_": Measure("loss/global_points", "loss of the global points"),
+        "conf_": Measure("loss/confidence", "confidence loss"),
+        "metric_": Measure("loss/metric", "metric scale loss"),
+        "global_": Measure("loss/global_points", "global point loss"),
     }
     changing = [measure for head, measure in losses.items() if has_depth and trains(head)]
     return changing and changing + measures

@@ -101,6 +101,7 @@ def main() -> None:
     model.train()
     net = model if is_sharded else dist.parallel(model, device, cfg.bf16_gradients)
     batches = _open_batches(sets, cfg, run, state, step, last_step)
+    log.unit = "image"
     run.start(state, last_step, Parts(PARTS))
     idle_heads = preserve.protect_outputs(state, cfg, run)  # for data with missing labels
     validation = _build_validation(sets, cfg, state, checkpoints, ready, published)

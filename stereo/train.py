@@ -260,7 +260,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         return NoValidation(cfg, state.log)
     _warn_of_missing_inputs(sets, state)
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
-    measures = [Measure("epe", "error", "px"), Measure("bp2", "pixels off by 2 px", "%")]
+    measures = [Measure("epe", "EPE", "px"), Measure("bp2", "bad-2", "%")]
     best = checkpoints.folder / "best.pt"  # may be of an earlier version, or of other options
     inference = stored_settings(best) if best.exists() else state.inference
     return Validation(
@@ -277,6 +277,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         error_limit=ERROR_LIMIT,
         note=validation_note(sets.held_out, cfg, inference),
         refinement=refinement_of(state, sets.held_out, cfg),
+        noun="pair",
     )
 
 

@@ -154,7 +154,7 @@ def build_model(cfg, log: "Logger", saved: dict | None = None) -> FoundationSter
         cfg.model.vit_size = vit_size(weights, cfg.init or cfg.checkpoint)
     frozen = cfg.bn == "frozen" or (cfg.bn is None and started_from_weights(cfg, saved))
     if frozen:
-        log.text("batch norms keep their statistics (bn: frozen)")
+        log.detail("batch norms keep their statistics (bn: frozen)")
     model = FoundationStereo(**cfg.model, checkpointing=cfg.checkpointing, bn_frozen=frozen)
     if cfg.get("freeze_encoder"):
         model.feature.stem.requires_grad_(False)

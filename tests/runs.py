@@ -171,6 +171,12 @@ def metrics(workspace: Path) -> dict[int, dict]:
     return rows
 
 
+def log_of(workspace: Path) -> str:
+    """What the last launch has written to log.txt, without the times."""
+    text = (workspace / "log.txt").read_text(encoding="utf-8")
+    return re.sub(r"(?m)^[\d-]+ [\d:]+ ", "", text).rpartition("launch: trainers3d")[2]
+
+
 def parts_table(output: str) -> list[tuple[str, str, str, str]]:
     """The rows of the log's table: part, parameters, peak learning rate, weights."""
     return re.findall(r"^(\S.*?) +([\d,]+) +(\S+)  (new.*|loaded from .*)$", output, re.MULTILINE)

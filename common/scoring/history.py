@@ -1,5 +1,5 @@
-"""The scores of a run's validations, and what follows: which weights are the best, whether the
-training still helps, and what it has gained.
+"""The scores of a run's validations, and what follows: which weights are the best, and whether
+the training still helps.
 
 WORKSPACE/progress.json holds it, for later starts of the run and for scripts:
 
@@ -83,8 +83,8 @@ class Progress:
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
     waited: int = 0  # validations since the last one that brought better weights
     last_scored: int = -1  # the last step that has counted for that
-    initial: dict = field(default_factory=dict)  # the first weights' settings, if they refine
-    compared: dict = field(default_factory=dict)  # a `refinement.Comparison`
+    initial: dict = field(default_factory=dict)  # the first weights' settings
+    compared: dict = field(default_factory=dict)  # a `Comparison`: the final evaluation
 
     # ------------------------------------------------------------------------------ the file
 
@@ -94,7 +94,9 @@ class Progress:
         value |= {"run": self.run, "scored_on": self.scored_on, "gone": self.gone}
         value |= {"waited": self.waited, "ended": self.ended, "labels": self.labels}
         if self.initial:
-            value |= {"initial": self.initial, "compared": self.compared}
+            value["initial"] = self.initial
+        if self.compared or self.initial.get("refine"):
+            value["compared"] = self.compared
         return json.dumps(value, indent=1)
 
     def load(self, content: str, any_options: bool = False) -> bool:
@@ -244,99 +246,26 @@ class Progress:
         best = self.find_best(with_blends=False)
         return 0 if best is None else sum(step > best for step in self.steps)
 
-    # ------------------------------------------------------------------------------ the end
-
-    def table(self) -> list[list[str]]:
-        """Rows of cells, the head first: before, best, last, and the method without training."""
-        last = self.steps[-1]
-        columns: dict[str, float] = {"before": 0} if 0 in self.scores else {}
-        if self.best is not None:
-            columns[f"best, {label(self.best)}"] = self.best
-        columns[f"last, {label(last)}"] = last
-        rows = [["", *columns]]
-        if self.baseline:
-            rows[0].append(self.baseline["name"])
-        for name, title in SETS.items():
-            for measure in self.measures:
-                row = [f"{measure.title}, {self.count[name]} {title}"]
-                for step in columns.values():
-                    error = self.scores[step].get(name, {}).get(f"{measure.name} error", math.nan)
-                    row.append(measure.text(self.score(step, name, measure), error))
-                if self.baseline:
-                    value = self.baseline.get(name, {}).get(measure.name, math.nan)
-                    row.append(measure.text(value))
-                if any(not cell.startswith("nan") for cell in row[1:]):
-                    rows.append(["" if cell.startswith("nan") else cell for cell in row])
-        return rows
-
-    def legend(self) -> str:
-        """What the terms in the table mean."""
-        parts = ["own samples: your validation set"]
-        if self.count["reference"]:
-            parts.append("reference: data like the initial weights' training data (val.keep)")
-        if any("±" in cell for row in self.table() for cell in row):
-            parts.append("±: standard error of the change since step 0")
+    def describe(self, step: float) -> str:
+        """For log.txt: all scores of a step, with the standard error of the change since step 0."""
+        parts = []
+        for name, scores in self.scores[step].items():
+            texts = []
+            for it in self.measures:
+                value = scores.get(it.name, math.nan)
+                if math.isfinite(value) or it == self.measures[0]:
+                    error = scores.get(f"{it.name} error", math.nan)
+                    texts.append(f"{it.title} {it.text(value, error)}")
+            parts.append(f"{label(step) if name == 'own' else name}: {', '.join(texts)}")
         return "; ".join(parts)
-
-    def verdict(self) -> str:
-        """What the table says, in a few sentences; nothing without a score after the start."""
-        if self.best is None or self.steps == [0]:
-            return ""
-        own = f"{self.measures[0].title} of own samples"
-        found = f"the best weights are those of {label(self.best)}: infer.py and eval.py take them"
-        if 0 not in self.scores:
-            return f"{found}{self.doubts()}"
-        gain = -self.lost(self.best, "own")
-        if gain >= NOTICEABLE:
-            return f"{own}: {gain:.0%} better than before; {found}{self.doubts()}"
-        gains = {step: -self.lost(step, "own") for step in self.steps if self.forgets(step)}
-        most = max(gains, key=lambda step: gains[step], default=0)
-        if most and gains[most] >= NOTICEABLE:
-            return (
-                f"{own}: {gains[most]:.0%} better than before at step {most}, but"
-                f" {self.lost(most):.0%} worse there on the reference. val.keep_within allows"
-                f" {self.allowed:.0%}, so best.pt holds the weights of {label(self.best)}: lower"
-                f" the learning rate, or raise val.keep_within{self.doubts()}"
-            )
-        kept = "the initial weights were kept"
-        if self.best:
-            kept = f"the best weights, of {label(self.best)}, gained less than {NOTICEABLE:.0%}"
-        return f"NOTHING IMPROVED: {kept}; {advice(self.steps[-1])}{self.doubts()}"
-
-    def doubts(self, with_own: bool = True) -> str:
-        """What speaks against the best weights: scores that fell, a rival, too few samples.
-        with_own: also by the scores of own samples.
-        """
-        text = ""
-        worse = []
-        better = []
-        for name, title in SETS.items():
-            for measure in self.measures if with_own or name != "own" else ():
-                before = self.score(0, name, measure)
-                now = self.score(self.best or 0, name, measure)
-                if measure.loss(before, now) >= NOTICEABLE:
-                    change = f"{measure.text(before)} to {measure.text(now)}"
-                    worse.append(f"{measure.title} of {title}, {change}")
-                rival = self.baseline.get(name, {}).get(measure.name, math.nan)
-                if name == "own" and measure.loss(rival, now) > 0:
-                    better.append(f"{measure.title} {measure.text(rival)}")
-        if worse:
-            text += f". Worse than before: {'; '.join(worse)}"
-        if better:
-            than = " than the network alone" if self.compared else ""
-            text += f". {self.baseline['name']} is still better{than}: {', '.join(better)}"
-        if self.count["own"] < FEW:
-            few = f"only {self.count['own']} own samples are held out"
-            text += f". WARNING: {few}, and the scores of fewer than {FEW} are mostly chance"
-        return text
 
 
 def advice(steps: int | None = None) -> str:
     """For a run in which nothing has improved. steps: its length, if that is known."""
     if steps is not None and steps < _FEW_STEPS:
         too_few = "1 step is" if steps == 1 else f"{steps} steps are"
-        return f"{too_few} too few to expect a gain: train for longer"
-    return "docs/fine-tuning.md lists what to check, under `If nothing improved`"
+        return f"{too_few} too few to expect a gain"
+    return "See `If nothing improved` in docs/fine-tuning.md"
 
 
 def names_digest(results: dict[str, Result]) -> str:

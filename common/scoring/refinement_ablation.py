@@ -1,16 +1,17 @@
-"""Whether fine-tuned weights are still better with OpenCV's refinement, as their initial ones were.
+"""A fine-tuning's final evaluation, which also decides whether OpenCV's refinement still helps.
 
-Validation scores the network alone. So at the end of such a run, the initial and the best weights
-are scored as infer.py runs them, with and without refinement, on a few held-out samples.
+Validation scores the network alone, and maybe with cheaper settings than infer.py's. Such a run
+ends by scoring the initial and the best weights on a few held-out samples, both as infer.py will
+run the result.
 """
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ..options.settings import Settings
-from .history import NOTICEABLE, Measure, Result, advice, label
+from .history import Measure, Result
 
 _Means = dict[str, float]
 WAYS = ("alone", "refined")
@@ -20,8 +21,12 @@ class Refinement(NamedTuple):
     """What a trainer gives its `Validation`."""
 
     initial: Callable[[], Settings]  # those of the initial weights; called at step 0 only
-    score: Callable[[Settings], Sequence[Result]]  # of the model as it is, in both WAYS
+    # Of the model as it is, in both WAYS; the first is enough if the settings do not refine
+    score: Callable[[Settings], Sequence[Result]]
     deciding: Sequence[str] = ()  # measures that count beside the first one
+    describe: Callable[[Settings], str] = lambda _: ""  # in words, apart from the refinement
+    validated: Settings = {}  # what the validation uses in place of the result's settings
+    baseline: Callable[[], Result] | None = None  # on the samples of `score`
 
 
 @dataclass
@@ -33,6 +38,8 @@ class Comparison:
     before: dict[str, _Means]
     best: dict[str, _Means]
     refine: bool = True
+    baseline: _Means = field(default_factory=dict)
+    has_same_settings: bool = False  # up to 0.12, `before` had those of the initial weights
 
     def choose(self, measures: Sequence[Measure], deciding: Sequence[str] = ()) -> None:
         """Keep the refinement unless it is worse, by the summed relative changes of the first
@@ -43,41 +50,18 @@ class Comparison:
         change = sum(changes.get(name, 0) for name in {measures[0].name, *deciding})
         self.refine = (change or sum(changes.values())) >= 0
 
-    def table(self, measures: Sequence[Measure]) -> list[list[str]]:
-        rows = [[f"as infer.py runs, {self.samples} own samples", "before", "best"]]
-        for measure in measures:
-            for way in WAYS if measure.name in self.before["alone"] else ():
-                scores = (it[way].get(measure.name, math.nan) for it in (self.before, self.best))
-                rows.append([f"{measure.title}, {way}", *map(measure.text, scores)])
-        return rows
-
-    def verdict(self, measures: Sequence[Measure], steps: int | None = None) -> str:
-        """What infer.py gave before, against what it gives now. steps: that the run has made."""
-        first, *others = measures
-        before = self.before["refined"]
-        now = self.best["refined" if self.refine else "alone"]
-
-        def change(it: Measure) -> str:
-            old, new = (it.text(means.get(it.name, math.nan)) for means in (before, now))
-            return f"{it.title} from {old} to {new}"
-
-        gain = -_loss(first, before, now)
-        taken = f"the weights of {label(self.step)} {'with' if self.refine else 'without'}"
-        text = f"infer.py and eval.py take {taken} refinement: {change(first)}"
-        if gain >= NOTICEABLE:
-            text += f", {gain:.0%} better than before"
-        else:
-            text = f"NOTHING IMPROVED: {text}; {advice(steps)}"
-        worse = [change(it) for it in others if _loss(it, before, now) >= NOTICEABLE]
-        return f"{text}. Worse than before: {'; '.join(worse)}" if worse else text
-
 
 def means_of(results: Sequence[Result], measures: Sequence[Measure]) -> dict[str, Any]:
     """`before` or `best` of a `Comparison`, from what `Refinement.score` returns."""
     names = [it.name for it in measures]
     means = [{name: float(it.means[name]) for name in names if name in it.means} for it in results]
-    return dict(zip(WAYS, means, strict=True))
+    return dict(zip(WAYS, means, strict=False))
 
 
 def _loss(measure: Measure, before: _Means, now: _Means) -> float:
     return measure.loss(before.get(measure.name, math.nan), now.get(measure.name, math.nan))
+
+
+# ------------------------------------------------------------------------------ released names
+
+from .history import NOTICEABLE, advice, label  # noqa: F401

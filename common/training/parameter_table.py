@@ -48,6 +48,15 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
     return lines
 
 
+def summarize(optimizer: Optimizer, parts: Parts, steps: int) -> str:
+    """The table in a few words, for the screen."""
+    groups = optimizer.param_groups
+    count = sum(it.numel() for group in groups for it in group["params"] if it.requires_grad)
+    size = f"{count / 1e6:.2f}M" if count >= 100_000 else f"{count:,}"
+    peak = max(_peak_rate(group, parts.rate, steps) for group in groups)
+    return f"{size} trainable parameters, peak lr {peak:.3g}"
+
+
 def _peak_rate(group: dict[str, Any], rate: Rate | None, steps: int) -> float:
     base = float(group.get("base_lr", group["lr"] * group.get("factor", 1)))
     if rate is None:

@@ -142,7 +142,7 @@ def folder_of(
     if util.find_spec(SYNTH) is None:
         log.text(f"no scenes {purpose}: there is no `synth` here to generate them with")
         return None
-    log.text(f"generated scenes {purpose}: {folder}")
+    log.detail(f"generated scenes {purpose}: {folder}")
 
     def write() -> None:
         try:
@@ -162,8 +162,8 @@ def _generate(folder: Path, log: Logger, system: str, options: str) -> None:
     if done.exists():
         return
     say = log.text if dist.is_main() else log.warn
-    say(f"generating them takes a while, but only once; {_WITHOUT} trains without them")
-    with _locked(folder, say):
+    say(f"Generating replay scenes (first run only; skip: {_WITHOUT})")
+    with log.counting("scene generation"), _locked(folder, say):
         if not done.exists():
             import_module(f"{SYNTH}.__main__").main([system, str(folder), *options.split()])
             done.touch()

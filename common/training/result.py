@@ -5,11 +5,13 @@ from pathlib import Path
 from .. import dist
 from ..checkpoint import load_file
 from ..runtime import shell
+from ..scoring.history import label
 from ..state import TrainState
 from ..zoo.find import find_checkpoint, find_weights
 
 # What contains the folders: "trainers3d." in the installed package, "" in a checkout
 _PACKAGE = __name__.removesuffix("common.training.result")
+_UNCHANGED = "initial weights, unchanged"
 
 
 def log_result(state: TrainState, script: str, inputs: str) -> None:
@@ -22,24 +24,25 @@ def log_result(state: TrainState, script: str, inputs: str) -> None:
         return
     try:
         weights = find_weights(folder)
-        log.text(f"resulting weights: {weights} ({_describe(weights)})")
+        description = _describe(weights)
     except (OSError, ValueError) as error:
         log.text(f"WARNING: cannot read the resulting weights: {str(error).splitlines()[0]}")
         return
     options = shell.command("--checkpoint", weights, "--out", log.folder / "results")
-    log.text(f"to run them: {_infer_command(Path(script).resolve().parent)} {inputs} {options}")
+    command = f"{_infer_command(Path(script).resolve().parent)} {inputs} {options}"
+    if description == _UNCHANGED:
+        command = "train again with more --steps or another --lr"
+    log.text(f"Weights: {weights} ({description})")
+    log.text(f"Next:    {command}")
 
 
 def _describe(weights: Path) -> str:
     if weights.name != "best.pt":
         step, _, ema = weights.stem.partition("_")
-        return f"the last, step {int(step)}{', averaged' if ema else ''}"
+        return f"step {int(step)}{', EMA' if ema else ''}"
     about = load_file(weights)
-    if about.get("share"):
-        return f"the best, {about['share']:.0%} of the way from the initial weights to the last"
-    if about["step"] == 0:
-        return "the initial weights, which remain the best"
-    return f"the best, step {about['step']}"
+    step = about.get("share") or about["step"]
+    return label(step) if step else _UNCHANGED
 
 
 def _infer_command(folder: Path) -> str:

@@ -8,27 +8,33 @@ from functools import partial
 from common import dist
 from common.config import Config
 from common.options.settings import Settings
-from common.scoring.history import Result
+from common.scoring.history import FEW, Result
 from common.scoring.refinement_ablation import Refinement
 
-from ..eval import score, tracker
+from ..baselines import lucas_kanade
+from ..eval import Tracker, score, tracker
 from ..model import LBM, MEMORY
 from ..weights import stored_settings
 
-_VIDEOS = 4  # at most, which bounds the time
+_VIDEOS = FEW  # at most, which bounds the time
 
 
 def refinement_of(model: LBM, root: str, cfg: Config) -> Refinement:
     initial = lambda: stored_settings(cfg.init) if cfg.init else model.inference_settings
-    return Refinement(initial, partial(_score, model, root, cfg))
+    return Refinement(
+        lambda: {"memory_size": MEMORY} | initial(),
+        partial(_score, model, root, cfg),
+        describe=lambda settings: f"memory size {settings.get('memory_size') or MEMORY}",
+        baseline=partial(_validate, lucas_kanade, 3, root, cfg),
+    )
 
 
 def _score(model: LBM, root: str, cfg: Config, settings: Settings) -> list[Result]:
     network = model.for_inference(settings.get("memory_size") or MEMORY)
+    trackers = [tracker(network, model.device, refined=it) for it in (False, True)]
+    return [_validate(track, model.in_channels, root, cfg) for track in trackers]
+
+
+def _validate(track: Tracker, channels: int, root: str, cfg: Config) -> Result:
     limit = min(cfg.val.videos or _VIDEOS, _VIDEOS)
-    options = {"limit": limit, "bar": dist.is_main(), "channels": model.in_channels}
-    results = []
-    for refined in (False, True):
-        track = tracker(network, model.device, refined=refined)
-        results.append(score(track, root, cfg.val.dataset, **options))
-    return results
+    return score(track, root, cfg.val.dataset, limit=limit, bar=dist.is_main(), channels=channels)

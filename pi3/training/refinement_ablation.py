@@ -17,41 +17,55 @@ from common.files.faults import noting
 from common.options.settings import Settings
 from common.runtime import watch
 from common.runtime.bars import progress_bar
-from common.scoring.history import Result
+from common.scoring.history import FEW, Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 
 from ..dataset import Mixture
 from ..eval import predict_scene, read_views, sample_scores, summary
 from ..inference.refine import refine
+from ..inference.settings import validation_size
 from ..readers import Reader
 from ..weights import stored_arguments
 
 # At most, which bounds the time
-_SAMPLES = 3
+_SAMPLES = FEW
 _VIEWS = 10
 
 
 def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> Refinement:
     def initial() -> Settings:
         settings = {"refine": state.inference.get("refine")}
-        if settings["refine"] and cfg.init:
+        if cfg.init:
             settings["resolution"] = stored_arguments(cfg.init).get("resolution")
         return settings
 
+    def describe(settings: Settings) -> str:
+        pixels, final = _pixels(state, settings), _pixels(state, {})
+        is_same = math.isclose(pixels, final, rel_tol=0.2)  # another shape, in whole patches
+        return f"{(final if is_same else pixels) / 1000:.0f}k pixels per view"
+
     readers = [samples.readers[0] for samples in sets.values()]
-    return Refinement(initial, partial(_score, state, readers), deciding=["auc@30"])
+    count = min(_SAMPLES, sum(cfg.val.samples[name] for name in sets))
+    score = partial(_score, state, readers, count)
+    return Refinement(initial, score, ["auc@30"], describe, {"resolution": validation_size(cfg)})
 
 
-def _score(state: TrainState, readers: list[Reader], settings: Settings) -> list[Result]:
+def _pixels(state: TrainState, settings: Settings) -> int:
+    return math.prod(settings.get("resolution", state.config.get("resolution")) or [255_000])
+
+
+def _score(
+    state: TrainState, readers: list[Reader], count: int, settings: Settings
+) -> list[Result]:
     """Every rank scores all samples, as a sharded model needs them all."""
     model: Any = state.model
-    pixels = math.prod(settings.get("resolution", state.config.get("resolution")) or [255_000])
+    pixels = _pixels(state, settings)
     published = all(table.get("published", True) for table in state.inference.get("table", []))
     samples, faults = {}, []
-    for number in range(_SAMPLES):
+    for number in range(count):
         reader = readers[number % len(readers)]
-        item = number * len(reader) // _SAMPLES
+        item = number * len(reader) // count
         with noting(faults):
             frames = _frames(reader, item, np.random.default_rng(number))
             truth = read_views(reader, item, frames, 0, pixels, published)
@@ -60,15 +74,17 @@ def _score(state: TrainState, readers: list[Reader], settings: Settings) -> list
         state.log.text(f"WARNING: validation sample left out: {fault}")
 
     alone, refined = {}, {}
-    bar = progress_bar(samples.items(), "score the refinement", disable=not dist.is_main())
+    bar = progress_bar(samples.items(), "final evaluation", disable=not dist.is_main())
     for number, (name, (reader, item, frames, truth)) in enumerate(bar):
-        watch.at(number, "score the refinement")
+        watch.at(number, "final evaluation")
         with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
             out = predict_scene(model, truth["images"], state.dtype)
         images = (reader.read(item, frame).image for frame in frames)
         alone[name] = sample_scores(out, truth, published)
-        refined[name] = sample_scores(refine(images, out, warn=None), truth, published)
-    return [Result(summary(list(rows.values())) if rows else {}, rows) for rows in (alone, refined)]
+        if settings.get("refine"):
+            refined[name] = sample_scores(refine(images, out, warn=None), truth, published)
+    ways = [alone, refined] if settings.get("refine") else [alone]
+    return [Result(summary(list(rows.values())) if rows else {}, rows) for rows in ways]
 
 
 def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:

@@ -8,20 +8,29 @@ from typing import Any
 
 from common.config import Config
 from common.options.settings import Settings
-from common.scoring.history import Result
+from common.scoring.history import FEW, Result
 from common.scoring.refinement_ablation import Refinement
+from common.scoring.report import counted
 from common.state import TrainState
 
+from ..baselines import sgbm
 from ..dataset import StereoSet
-from ..eval import predictor, validate
+from ..eval import Method, predictor, validate
 from ..weights import SETTINGS
 
-_PAIRS = 8  # of each held-out set, at most, which bounds the time
+_PAIRS = FEW  # of each held-out set, at most, which bounds the time
 
 
 def refinement_of(state: TrainState, sets: list[StereoSet], cfg: Config) -> Refinement:
-    initial = lambda: getattr(state.model, "inference_settings", {})  # a caller's model has none
-    return Refinement(initial, partial(_score, state, sets, cfg))
+    initial = lambda: SETTINGS | getattr(state.model, "inference_settings", {})
+    describe = lambda settings: counted(settings.get("iters", SETTINGS["iters"]), "iteration")
+    return Refinement(
+        initial,
+        partial(_score, state, sets, cfg),
+        describe=describe,
+        validated={"iters": cfg.val.iters},
+        baseline=partial(_validate, sgbm, state, sets, cfg),
+    )
 
 
 def _score(
@@ -29,8 +38,13 @@ def _score(
 ) -> list[Result]:
     model: Any = state.ema or state.model
     iters = settings.get("iters", SETTINGS["iters"])
+    ways = (False, True) if settings.get("refine") else (False,)
+    methods = [predictor(model, iters, state.dtype, scale=None, refined=it) for it in ways]
+    return [_validate(method, state, sets, cfg) for method in methods]
+
+
+def _validate(method: Method, state: TrainState, sets: list[StereoSet], cfg: Config) -> Result:
     cfg = Config(cfg)
     cfg.val.pairs = min(cfg.val.pairs or _PAIRS, _PAIRS)
     cfg.data.max_disparity = float("inf")  # infer.py shrinks a pair to reach large disparities
-    methods = [predictor(model, iters, state.dtype, scale=None, refined=it) for it in (False, True)]
-    return [validate(method, sets, cfg, say=state.log.text) for method in methods]
+    return validate(method, sets, cfg, say=state.log.text)

@@ -1,4 +1,4 @@
-"""Given only a run and its held-out data, eval.py gives the figure of the table's column "best"."""
+"""Given only a run and its held-out data, eval.py gives the figure of the run's table."""
 
 import json
 import re
@@ -23,21 +23,21 @@ CASES = {
         "--scenes 2 --size 64x64 --frames 3 --val_scenes 1 --val_frames 12 --val_points 8",
         "data.root={0}/movi_f val.root={0}/tapvid_davis.pkl data.frames=2 data.points=8",
         "--data {0}/tapvid_davis.pkl",
-        "median distance from the ground truth",
+        "median error",
         ("run", "error"),
     ),
     "stereo": Case(
         "--scenes 1 --val_scenes 2 --size 64x96",
         "data.datasets.0.path={0}/train data.image_sizes=[[96,64]]",
         "--data {0}/val",
-        "error",
+        "EPE",
         ("run", "per_image", "epe"),
     ),
     "moge": Case(
         "--scenes 2 --val_scenes 2 --size 48x64",
         "data.datasets.0.path={0} accumulation=1",
         "--data {0} --split .val.txt",
-        "error of the depth",
+        "depth AbsRel",
         ("results", "data", "run", "depth_scale_invariant.rel"),
         100,
     ),
@@ -45,7 +45,7 @@ CASES = {
         "",
         "data.folder.root={0} val.samples.folder=2 batch_size=4",
         "--data {0}/val",
-        "error of the points",
+        "point error",
         ("table", "point_error"),
         100,
     ),
@@ -53,7 +53,7 @@ CASES = {
         "--scenes 3 --size 32x32",
         "data.root={0} data.resolution=32 val.objects=1",
         "--data {0} --num_validation_samples 1",
-        "error of the normals",
+        "normal error",
         ("guidance 1", "mean", "normal_deg"),
     ),
 }
@@ -76,8 +76,8 @@ def test_eval_gives_the_best_column(system, tmp_path):
         *f"{SHORT} {case.train.format(data)}".split(),
     ]
     output = script(f"{system}/train.py", *words, f"workspace={run}")
-    assert re.search(r"^ +best, step \d +last", output, re.M)
-    best = re.search(rf"^{case.row}, \d+ own samples +([\d.]+)", output, re.M)[1]
+    assert re.search(r"^ +step \d\b", output, re.M)
+    best = re.search(rf"^{case.row} \(\S+\) ↓ +([\d.]+)", output, re.M)[1]
 
     held_out = case.held_out.format(data).split()
     output = script(f"{system}/eval.py", "--checkpoint", run, *held_out, "--out", scores)

@@ -370,7 +370,7 @@ def test_changed_config_is_told_honoured_or_refused(name, lab, straight):
         old = old[int(part) if part.isdigit() else part]
     said = re.findall(r"config changed: .*", output)
     assert any(f"{old} -> {rate}" in line or f"'lr': {rate}" in line for line in said)
-    assert "steps 2 to 3," in output
+    assert "steps 2 to 3," in (lab.folder / "run/log.txt").read_text(encoding="utf-8")
     assert logged(lab.folder / "run")[2] == logged(straight)[2]
     ratio = logged(lab.folder / "run")[3]["train/lr"] / logged(straight)[3]["train/lr"]
     assert ratio == pytest.approx(rate / old, rel=1e-6)

@@ -23,7 +23,7 @@ import test_small
 import torch
 from gpu_programs import assert_near
 from pretended_gpu import CARDS
-from runs import checkpoint, difference, metrics, run
+from runs import checkpoint, difference, log_of, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 from test_export import list_files, picture
 
@@ -143,7 +143,8 @@ def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory
     shutil.copytree(data, tmp_path / "replay")  # as if generated before
     (tmp_path / "replay" / "done").touch()
     output = run(*words, f"workspace={tmp_path}", gpu=card, timeout=800)
-    assert "cuda:0" in output and "LoRA" in output and "generated scenes to mix in" in output
+    assert "cuda:0" in output and "LoRA" in log_of(tmp_path)
+    assert "generated scenes to mix in" in log_of(tmp_path)
     scores = json.loads((tmp_path / "progress.json").read_text())["scores"]
     assert scores["0"]["own"] and scores["0"]["own"].keys() == scores["2"]["own"].keys()
     if card == "h100":  # in float16 both steps may be skipped

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, checkpoint, metrics, script
+from runs import ROOT, checkpoint, log_of, metrics, script
 from systems import SYSTEMS, tiny_data
 from test_moge_train import V2
 from torch import nn
@@ -52,16 +52,16 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
     assert row["loss/mask"] > 0 and row["loss/preserve_normal"] == 0
     assert "loss/mask_l2" not in row
-    assert "error of the depth in metres, 1 own" in output
-    assert "error of the normals, 1 own" in output
+    assert "metric AbsRel (%)" in output
+    assert "normal error (deg)" in output
 
 
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
     assert "own: the depth has no unit" in output and "metric_scale is preserved" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
-    assert "depth in metres, 1 own" not in output
-    assert "undefined for this data or network: error of the depth in metres" in output
+    assert "metric AbsRel" not in output
+    assert "not available for this data or network: metric AbsRel" in log_of(tmp_path)
 
 
 def test_the_losses_follow_the_heads_and_keep_what_was_typed():

@@ -19,16 +19,16 @@ def training(name: str, workspace, tmp_path_factory) -> list:
 
 def printed_command(name: str, output: str) -> list[str]:
     """The words after `python`, with the input filled in."""
-    (line,) = [line for line in output.splitlines() if line.startswith("to run them: python ")]
+    (line,) = [line for line in output.splitlines() if line.startswith("Next:    python ")]
     inputs = INFERENCE[name].format(demo=ROOT / "demo")
-    return shlex.split(line.replace(f" {INPUTS.get(name, 'IMAGE')} ", f" {inputs} "))[4:]
+    return shlex.split(line.replace(f" {INPUTS.get(name, 'IMAGE')} ", f" {inputs} "))[2:]
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_the_command_runs(name, tmp_path, tmp_path_factory):
     workspace = tmp_path / "my run"
     output = script(*training(name, workspace, tmp_path_factory))
-    assert output.splitlines()[-2].startswith(f"resulting weights: {workspace}/checkpoint/")
+    assert output.splitlines()[-2].startswith(f"Weights: {workspace}/checkpoint/")
     assert "\r" not in output
     words = printed_command(name, output)
     assert words[0] == f"{name}/infer.py"

@@ -31,14 +31,14 @@ def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monke
     monkeypatch.setattr("common.log.Logger.image", fail)
     output = runs.script(*validated(name, tmp_path, tmp_path_factory, vis_every=1))
     assert output.count("WARNING: a plot is left out") == 1 and "KeyError: 'broken'" in output
-    assert "last, step 1" in output and read_weights(tmp_path)[1]["step"] == 1
+    assert "Best checkpoint: step 1" in output and read_weights(tmp_path)[1]["step"] == 1
 
 
 @pytest.mark.slow
 def test_moge_trains_without_its_plot_of_the_ground_truth(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("moge.draw.write_image", fail)
     output = runs.script(*validated("moge", tmp_path, tmp_path_factory, vis_every=1))
-    assert output.count("WARNING: a plot is left out") == 1 and "last, step 1" in output
+    assert output.count("WARNING: a plot is left out") == 1 and "Best checkpoint: step 1" in output
 
 
 def test_unreadable_data_ends_only_the_optional_block():
@@ -68,7 +68,7 @@ def test_a_loss_of_zero_is_an_error(name, tmp_path, tmp_path_factory, monkeypatc
 def test_a_loss_that_the_log_does_not_show_may_train(tmp_path, tmp_path_factory, monkeypatch):
     logged = {"loss/loss": 0.0, "train/grad_norm": 0.5}
     monkeypatch.setattr("common.log.Logger.means", lambda _: dict(logged))
-    assert "last, step 1" in runs.script(*validated("lbm", tmp_path, tmp_path_factory))
+    assert "Best checkpoint: step 1" in runs.script(*validated("lbm", tmp_path, tmp_path_factory))
 
 
 def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:

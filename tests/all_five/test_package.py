@@ -12,7 +12,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from runs import ENV, QUICK_START, ROOT, run
+from runs import ENV, QUICK_START, ROOT, log_of, run
 
 SITE = sysconfig.get_path("purelib")
 DATA = ROOT / "tests" / "released" / "data"
@@ -211,7 +211,7 @@ def test_the_installed_package_fine_tunes_with_replay_and_a_reference(tmp_path):
     commands = [["-c", GENERATE], ["-m", "trainers3d.moge.train", *words.split()]]
     output = use(python, tmp_path / "place", commands)
     assert list((tmp_path / "place" / "scenes").rglob("image.jpg"))
-    assert "generated scenes to mix in" in output and "no `synth`" not in output
+    assert "generated scenes to mix in" in log_of(tmp_path / "run") and "no `synth`" not in output
     scores = json.loads((tmp_path / "run" / "progress.json").read_text())["scores"]
     assert scores["0"]["reference"] and scores["1"]["reference"]
     assert "reference" in output.rpartition("before")[2]

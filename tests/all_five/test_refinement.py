@@ -1,6 +1,7 @@
 """A run from refined weights measures whether its own are better with refinement."""
 
 import json
+from dataclasses import asdict
 
 import numpy as np
 import pytest
@@ -8,8 +9,9 @@ import torch
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
-from common.scoring.history import Measure
+from common.scoring.history import Measure, Progress, Result
 from common.scoring.refinement_ablation import Comparison
+from common.scoring.report import Report
 from common.weights import read_weights
 
 ERROR = Measure("epe", "error", "px")
@@ -41,7 +43,7 @@ def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     first = script(*words)
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is False
     monkeypatch.setattr(HARMFUL[name][0], None)  # the finished run scores nothing again
-    table = lambda output: output.partition("as infer.py runs")[2].splitlines()[:4]
+    table = lambda output: output.partition("(as in infer.py)")[2].splitlines()[:4]
     assert table(first) and table(script(*words)) == table(first)
 
 
@@ -70,23 +72,53 @@ def test_the_choice_is_stored(name, place, words, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "alone, refined, verdict",
+    "alone, refined, row, verdict",
     [
-        (0.5, 0.8, "without refinement: error from 1 px to 0.5 px, 50% better"),
-        (1.5, 0.8, "with refinement: error from 1 px to 0.8 px, 20% better"),
-        (1.5, 1.2, "NOTHING IMPROVED"),  # although the network alone has
+        (0.5, 0.8, "2.000 0.5000 -75.0%", "Improved: error fell 75.0%."),
+        (1.5, 0.8, "1.000 0.8000 -20.0%", "Improved: error fell 20.0%."),
+        (1.5, 1.2, "1.000 1.200 +20.0%", "NOTHING IMPROVED: error rose 20.0%."),
     ],
 )
-def test_the_verdict_compares_what_the_user_gets(alone, refined, verdict):
+def test_the_verdict_compares_what_the_user_gets(alone, refined, row, verdict):
     scores = lambda alone, refined: {"alone": {"epe": alone}, "refined": {"epe": refined}}
-    found = Comparison(10, 4, scores(2.0, 1.0), scores(alone, refined))
+    found = Comparison(10, 10, scores(2.0, 1.0), scores(alone, refined), has_same_settings=True)
     found.choose([ERROR])
-    assert verdict in found.verdict([ERROR])
+    progress = Progress([ERROR], 0.05, 0, {}, compared=asdict(found))
+    for step, error in ((0, 2.0), (10, alone)):
+        progress.add(step, {"own": Result({"epe": error}, {})})
+    report = Report(progress, refines=True)
+    assert report.table()[2].split()[3:] == row.split() and report.verdict().startswith(verdict)
+    changed = "refinement off (with it: error 1 px before, 0.8 px after)"
+    assert (changed in "\n".join(report.lines())) == (alone < refined)
 
 
 @pytest.mark.parametrize("name", ["stereo"])
-def test_a_comparison_that_fails_is_a_warning_after_the_table(name, words, tmp_path, monkeypatch):
+def test_identical_weights_are_evaluated_once(name, words, tmp_path, monkeypatch):
+    refined = []
+    monkeypatch.setattr(HARMFUL[name][0], lambda *views: refined.append(1) or views[-1])
+    monkeypatch.setattr(Progress, "is_better", lambda *_: False)
+    monkeypatch.setattr("stereo.training.refinement_ablation._PAIRS", 1)
+    output = script(*words)
+    assert len(refined) == compared(tmp_path)["samples"] == 1
+    assert "before = after" in output and "rests on only 1 validation pair;" in output
+
+
+@pytest.mark.parametrize("name", ["stereo"])
+def test_a_comparison_of_0_12_is_made_again_and_keeps_its_choice(name, words, tmp_path):
+    script(*words)
+    path = tmp_path / "run/progress.json"
+    progress = json.loads(path.read_text())
+    today = progress["compared"] | {"refine": not progress["compared"]["refine"]}
+    progress["compared"] = {key: today[key] for key in ("step", "samples", "best", "refine")}
+    progress["compared"]["before"] = {"alone": {"epe": 99.0}, "refined": {"epe": 99.0}}
+    path.write_text(json.dumps(progress))
+    script(*words)
+    assert compared(tmp_path) == today
+
+
+@pytest.mark.parametrize("name", ["stereo"])
+def test_a_comparison_that_fails_leaves_the_validation_table(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(HARMFUL[name][0], None)
-    table, warning, _ = script(*words).partition("WARNING: the run ends without scoring the refine")
-    assert warning and "last, step 2" in table
+    _, warning, table = script(*words).partition("WARNING: the run ends without its final eval")
+    assert warning and "unrefined (infer.py: refined)" in table and "EPE (px)" in table
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True

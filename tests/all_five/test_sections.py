@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from runs import ROOT, script
+from runs import ROOT, log_of, script
 from systems import NAMES, tiny_data
 
 from common import config
@@ -76,7 +76,8 @@ def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tm
     words += f" workers=0 accumulation=1 data={tiny_data(tmp_path_factory, 'moge')} max_steps=1"
     script(*words.split(), "init=small", f"workspace={tmp_path}/a")
     second = *words.split(), f"init={tmp_path}/a", f"workspace={tmp_path}/b"
-    assert "recipe: section `small`" in script(*second)
+    script(*second)
+    assert "recipe: section `small`" in log_of(tmp_path / "b")
     (tmp_path / "a").rename(tmp_path / "gone")
     assert "resume: the command matches" in script(*second, "max_steps=2")
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from runs import ROOT, checkpoint, metrics, parts_table, script
+from runs import ROOT, checkpoint, log_of, metrics, parts_table, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torchvision.models import resnet18
 
@@ -32,11 +32,12 @@ EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]"
 
 @pytest.fixture
 def train(tmp_path, tmp_path_factory):
-    """Runs a system's tiniest training in tmp_path/run, and returns its output."""
+    """Runs a system's tiniest training in tmp_path/run, and returns its output and its log."""
 
     def run(name, *options, code=0):
         data = tiny_data(tmp_path_factory, name)
-        return script(*SYSTEMS[name].words(data, tmp_path / "run", SHORT, *options), code=code)
+        output = script(*SYSTEMS[name].words(data, tmp_path / "run", SHORT, *options), code=code)
+        return output if code else output + log_of(tmp_path / "run")
 
     return run
 

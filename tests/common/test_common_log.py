@@ -246,12 +246,12 @@ def test_progress_lines_carry_all_figures(tmp_path, capsys):
         "step 110/1000",
         "loss 0.25",
         "lr 0.0001",
-        "samples/s",
-        "waits for data ",
+        " s/step",
+        "data wait ",
         "%",
         " GB  ",
         "GB",
-        "left 00:",
+        "ETA 0:",
     ):
         assert text in line
     logger.step(111, training, Counts())
@@ -261,12 +261,15 @@ def test_progress_lines_carry_all_figures(tmp_path, capsys):
 def test_a_slow_training_prints_its_speed_before_the_first_regular_line(tmp_path, capsys):
     logger = started(tmp_path, 4)
     logger.began -= 4
+    logger.seen_time -= 4
     logger.begin_step(5)
     assert "step 5/10" not in capsys.readouterr().out
     logger.began -= 4
+    logger.seen_time -= 4
     logger.begin_step(6)
     logger.begin_step(7)
-    assert capsys.readouterr().out == "step 6/10  4 s a step  left 00:16\n"
+    line = r"step 6/10  loss nan  4(\.\d+)? s/step  data wait 0%  [\d.]+ GB  ETA 0:16\n"
+    assert re.fullmatch(line, capsys.readouterr().out)
     logger.step(7, state(), Counts())
     assert "step 7/10  loss" in capsys.readouterr().out
 
@@ -277,8 +280,9 @@ def test_a_validation_before_the_first_step_does_not_count_as_a_step(tmp_path, c
     logger.seen_time -= 100
     logger.begin_step(0)
     logger.began -= 6
+    logger.seen_time -= 6
     logger.begin_step(1)
-    assert capsys.readouterr().out.endswith("step 1/10  6 s a step  left 00:54\n")
+    assert re.search(r"step 1/10 .* 6(\.\d+)? s/step .* ETA 0:54\n$", capsys.readouterr().out)
     logger.step(1, state(), Counts())
     assert lines(tmp_path)[-1]["time/step"] < 50
 

@@ -88,7 +88,9 @@ def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factor
     run = tmp_path / "run"
     options = system.one | {"lora": 2, "max_steps": 2, "save_every": 1, "accumulation": 1}
     output = runs.script(*system.words(data, run, options, {"workers": 0}))
-    assert {row[0] for row in runs.parts_table(output) if row[2] != "frozen"} == {"LoRA factors"}
+    rows = runs.parts_table(runs.log_of(run))
+    assert "trainable parameters" in output
+    assert {row[0] for row in rows if row[2] != "frozen"} == {"LoRA factors"}
 
     first, _ = read_tensors(run / "checkpoint" / "00000001.pt")
     last, _ = read_tensors(run / "checkpoint" / "00000002.pt")

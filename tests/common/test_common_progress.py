@@ -1,5 +1,6 @@
 """What the scores of a run tell: the best weights, when it ends, what was gained and lost."""
 
+import io
 import json
 
 import pytest
@@ -7,7 +8,8 @@ import pytest
 from common import schedule
 from common.log import Logger, warn_if_short
 from common.optim import ema_decay
-from common.scoring.history import Measure, Progress, Result, aligned
+from common.scoring.history import Measure, Progress, Result
+from common.scoring.report import Report
 from common.validation import warn_if_shared
 
 ERROR = Measure("rel", "error", "%", 100)
@@ -39,15 +41,16 @@ def test_best_is_better_here_and_hardly_worse_there():
     assert progress.add(10, results(0.25, 0.209))
     assert not progress.add(20, results(0.10, 0.30))
     assert progress.add(30, results(0.24, 0.21)) and not progress.add(40, results(0.26, 0.20))
-    assert aligned(progress.table()) == [
-        "                       before  best, step 30  last, step 40  plane",
-        "error, 20 own samples    30 %    24 ± 0.14 %   26 ± 0.092 %   40 %",
-        "error, 20 reference      20 %   21 ± 0.023 %       20 ± 0 %   35 %",
+    verdict = "Improved: error fell 20.0%. Worse than before: reference error rose 5.0%."
+    assert Report(progress).lines() == [
+        "20 validation samples",
+        "                       before  after  change  plane",
+        "error (%) ↓             30.00  24.00  -20.0%  40.00",
+        "reference error (%) ↓   20.00  21.00   +5.0%  35.00",
+        "",
+        verdict,
     ]
-    verdict = progress.verdict()
-    assert verdict.startswith("error of own samples: 20% better than before; the best weights are")
-    assert "Worse than before: error of reference, 20 % to 21 %" in verdict
-    assert "plane" not in verdict and "WARNING" not in verdict
+    assert progress.describe(40) == "step 40: error 26 ± 0.092 %; reference: error 20 ± 0 %"
     content = json.loads(progress.content(verdict))
     assert content["best"] == 30 and content["verdict"] == verdict
     assert content["scores"]["0"] == {"own": {"rel": 0.30}, "reference": {"rel": 0.20}}
@@ -61,17 +64,24 @@ def test_every_measure_that_got_worse_is_named():
         reference = Result({"rel": error, "aj": other}, {})
         progress.add(step, {"own": own, "reference": reference})
     progress.add_baseline("SGBM", {"own": Result({"rel": 0.1, "aj": 5.0}, {})})
-    verdict = progress.verdict()
-    assert "Worse than before: AJ of own samples, 10.9 to 10; AJ of reference, 45.9 to" in verdict
-    assert "SGBM is still better: error 10 %" in verdict and "AJ 5" not in verdict
-    assert "WARNING: only 1 own samples are held out" in verdict
-    progress.compared = {"refine": True}  # the refined network may well beat the baseline
-    assert "SGBM is still better than the network alone" in progress.verdict()
+    *_, warning, verdict = Report(progress).lines()
+    assert warning == "WARNING: the table rests on only 1 validation sample; use at least 10"
+    assert verdict == (
+        "Inconclusive: error fell 7.5%, but on only 1 sample. Worse than before: AJ fell 8.3%,"
+        " reference AJ fell 9.6%. The baseline is still better in error."
+    )
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
+def test_words_replace_arrows_that_cannot_be_printed(encoding, monkeypatch):
+    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(io.BytesIO(), encoding))
+    lines = Report(scored((0, 0.3, None), (10, 0.2, None))).lines()
+    assert lines[2].startswith("error (%), lower is better ") and "".join(lines).isascii()
 
 
 def test_there_is_no_verdict_without_a_score_after_the_start():
-    assert scored((0, 0.3, 0.2)).verdict() == ""
-    assert scored((0, float("nan"), None), (10, float("nan"), None)).verdict() == ""
+    assert Report(scored((0, 0.3, 0.2))).verdict() == ""
+    assert Report(scored((0, float("nan"), None), (10, float("nan"), None))).verdict() == ""
 
 
 def test_where_the_first_measure_ties_the_next_one_decides():
@@ -84,8 +94,8 @@ def test_where_the_first_measure_ties_the_next_one_decides():
 def test_a_run_from_scratch_has_best_weights_too():
     progress = scored((10, 0.30, None), (20, 0.25, None), (30, 0.28, None))
     assert progress.best == 20
-    assert aligned(progress.table())[0].split() == ("best, step 20 last, step 30".split())
-    assert progress.verdict().startswith("the best weights are those of step 20: infer.py")
+    assert Report(progress).table()[1].strip() == "step 20"
+    assert Report(progress).verdict() == "Best checkpoint: step 20."
 
 
 def test_patience_goes_on_through_a_resume():
@@ -110,15 +120,15 @@ def test_scores_of_9c32a4c_go_on():
     progress = Progress([ERROR], 0.05, 0, {"images": 5})
     assert progress.load(json.dumps(stored))
     assert progress.best == 0.6 and progress.steps == [0, 80] and progress.lost(80) > 0.4
-    assert progress.table()[0] == ["", "before", "best, 60% of the way", "last, step 80", "plane"]
+    assert Report(progress).table()[2].split()[3:] == ["30.00", "20.00", "-33.3%", "40.00"]
 
 
 def test_what_is_forgotten_is_told():
-    verdict = scored((0, 0.30, 0.20), (1, 0.24, 0.30), (2, 0.25, 0.4)).verdict()
-    assert "error of own samples: 20% better than before at step 1, but 50% worse there" in verdict
-    assert "best.pt holds the weights of step 0" in verdict
-    verdict = scored((0, 0.30, 0.20), (1, 0.31, 0.20)).verdict()
-    assert verdict.startswith("NOTHING IMPROVED: the initial weights were kept; 1 step is too few")
+    verdict = Report(scored((0, 0.30, 0.20), (1, 0.24, 0.30), (2, 0.25, 0.4))).verdict()
+    assert "Step 1 gained 20% but lost 50% on the reference data" in verdict
+    assert "kept the initial weights" in verdict
+    verdict = Report(scored((0, 0.30, 0.20), (1, 0.31, 0.20))).verdict()
+    assert verdict.startswith("NOTHING IMPROVED: kept the initial weights. 1 step is too few")
 
 
 def test_what_is_no_fair_validation_is_told(tmp_path):

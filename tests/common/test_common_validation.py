@@ -85,7 +85,8 @@ def test_the_best_weights_are_kept(init, tmp_path):
     for step, weight in ((10, 4.0), (20, 9.0), (30, 6.0)):
         run.at(step, weight)
     progress = run.end()
-    assert progress["best"] == 20 and "best weights are those of step 20" in progress["verdict"]
+    verdict = "Improved: error fell 90.0%." if init else "Best checkpoint: step 20."
+    assert progress["best"] == 20 and progress["verdict"] == verdict
     assert stored(tmp_path).weight == 9
     assert stored(tmp_path).about == {"config": {"width": 1}, "step": 20}
     rows = [row for row in runs.metrics(tmp_path).values() if "val/error" in row]
@@ -199,7 +200,7 @@ def test_a_blend_that_fails_is_a_warning(tmp_path, capsys):
     run.at(100, 9.0)
     assert run.end()["best"] == 0 and stored(tmp_path).weight == 0
     output = capsys.readouterr().out
-    assert output.count("WARNING: the run ends without") == 1 and "last, step 100" in output
+    assert output.count("WARNING: the run ends without") == 1 and "before = after" in output
 
 
 def test_samples_whose_pictures_fail_are_still_scored(tmp_path, capsys):

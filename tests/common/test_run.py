@@ -54,7 +54,8 @@ def test_a_checkpoint_records_its_run(train):
 
 def test_the_first_line_says_what_happens(train):
     first = lambda **options: train(**options).output.splitlines()[0]
-    assert first(max_steps=2) == "new: run has no checkpoint to resume from"
+    assert "new: " not in train(max_steps=2).output
+    assert "\nnew: run has no checkpoint to resume from\n" in runs.log_of(Path("run"))
     assert first(max_steps=4).startswith("resume: the command matches the run in run, which is at")
     assert first(lr=0.1) == "extend: the run in run continues from step 4 of 8, with lr 0.3 -> 0.1"
     assert first(lr=0.1).startswith("resume: the run is finished at step 8 of 8")

@@ -30,9 +30,8 @@ def trained(folder, step: int, weight: float, **options) -> Run:
 @pytest.mark.parametrize(
     ("weight", "reference", "words"),
     [
-        (9.0, lambda weight: 1.0, "the best, step 100"),
-        (-0.01, lambda weight: 1.0, "the initial weights, which remain the best"),
-        (10.0, lambda weight: 1 + 0.0025 * weight**2, "the best, 42% of the way from the initial"),
+        (9.0, lambda weight: 1.0, "step 100"),
+        (10.0, lambda weight: 1 + 0.0025 * weight**2, "42% of the way"),
     ],
 )
 def test_the_last_lines_name_the_best_weights(weight, reference, words, tmp_path, capsys):
@@ -40,10 +39,10 @@ def test_the_last_lines_name_the_best_weights(weight, reference, words, tmp_path
     run.end()
     named, command = last_lines(run, capsys)
     best = tmp_path / "my run" / "checkpoint" / "best.pt"
-    assert named.startswith(f"resulting weights: {best} ({words}")
+    assert named == f"Weights: {best} ({words})"
     expected = ["python", "my folder/infer.py", "IMAGE", "--checkpoint", str(best)]
     expected += ["--out", str(tmp_path / "my run" / "results")]
-    assert shlex.split(command.removeprefix("to run them: ")) == expected
+    assert shlex.split(command.removeprefix("Next:    ")) == expected
     assert (tmp_path / "my run" / "log.txt").read_text().endswith(f"{command}\n")
 
 
@@ -54,7 +53,7 @@ def test_without_validation_they_name_the_last_weights(ema, tmp_path, capsys):
     run.validation.state.ema = torch.nn.Linear(1, 1, bias=False) if ema else None
     run.checkpoints.save(7, run.validation.state)
     run.checkpoints.finish()
-    ending = "_ema.pt (the last, step 7, averaged)" if ema else ".pt (the last, step 7)"
+    ending = "_ema.pt (step 7, EMA)" if ema else ".pt (step 7)"
     assert last_lines(run, capsys)[0].endswith(f"checkpoint/00000007{ending}")
     run.validation.state.guard.stopping = True
     assert last_lines(run, capsys) == []
@@ -71,15 +70,28 @@ def test_unreadable_weights_do_not_fail_a_finished_run(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("step", "weight", "words"),
     [
-        (3, -0.01, "the initial weights were kept; 3 steps are too few"),
-        (100, -0.01, "the initial weights were kept; docs/fine-tuning.md lists"),
-        (100, 0.01, "the best weights, of step 100, gained less than 1%; docs/fine-tuning.md"),
+        (3, -0.01, "kept the initial weights. 3 steps are too few"),
+        (100, -0.01, "kept the initial weights. See `If nothing improved`"),
+        (100, 0.01, "error changed by less than 1%. See `If nothing improved`"),
     ],
 )
 def test_nothing_improved_says_why_and_what_was_kept(step, weight, words, tmp_path, capsys):
-    assert trained(tmp_path, step, weight).end()["verdict"].startswith(f"NOTHING IMPROVED: {words}")
-    legend = "own samples: your validation set; reference: data like the initial weights' training"
-    assert f"\n{legend} data (val.keep); ±: standard error" in capsys.readouterr().out
+    run = trained(tmp_path, step, weight)
+    assert run.end()["verdict"].startswith(f"NOTHING IMPROVED: {words}")
+    named, command = last_lines(run, capsys)
+    is_unchanged = weight < 0
+    assert named.endswith("(initial weights, unchanged)") == is_unchanged
+    assert command.startswith("Next:    train again") == is_unchanged
+
+
+def test_the_time_line_adds_up_to_the_whole_run(tmp_path, capsys, monkeypatch):
+    logger = started(tmp_path)
+    monkeypatch.setattr(time, "time", lambda: logger._created + 380)
+    logger._spent |= {"scene generation": 134.2, "training": 38.9, "final evaluation": 131.0}
+    logger.stop_clock()
+    logger.finish()
+    phases = "scene generation 2:14, training 0:38, final evaluation 2:11, other 1:17"
+    assert capsys.readouterr().out == f"Time: 6:20 ({phases})\n"
 
 
 @pytest.mark.parametrize("method", ["run_blend", "run"])

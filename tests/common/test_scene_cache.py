@@ -71,7 +71,7 @@ def test_a_second_workspace_generates_nothing(tmp_path, cache, rendered, capsys)
     assert first.parent == cache and len(rendered) == 3
     assert "--data.replay 0 --val.keep off" in capsys.readouterr().out
     assert find(tmp_path / "b") == first and len(rendered) == 3
-    assert capsys.readouterr().out == f"generated scenes to score: {first}\n"
+    assert capsys.readouterr().out == ""
     assert [path.name for path in files(tmp_path / "a")] == ["generated_scenes.json"]
     runs.script("-m", "synth", "moge", tmp_path / "direct", *OPTIONS.split())
     assert files(first) == files(tmp_path / "direct")
@@ -163,7 +163,7 @@ def test_every_rank_finds_them(machines, tmp_path):
     output = runs.run(*words, ranks=2, PYTHONPATH=str(runs.ROOT))
     assert output.count("found 3 in") == 2
     copies = 1 if machines == "shared" else 2
-    assert output.count("generating them") == len(list(tmp_path.rglob("done"))) == copies
+    assert output.count("Generating replay scenes") == len(list(tmp_path.rglob("done"))) == copies
 
 
 def test_a_cache_that_cannot_be_written_is_replaced_with_a_warning(tmp_path, monkeypatch, capsys):

@@ -14,7 +14,7 @@ import lbm_runs
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, checkpoint, command, metrics, run, script, start
+from runs import ROOT, checkpoint, command, log_of, metrics, run, script, start
 from torchvision.models import resnet18
 from videos import make_video
 
@@ -54,9 +54,9 @@ def test_the_users_command_from_training_to_pictures(clips, trained, tmp_path):
     video.
     """
     output = (trained / "output.txt").read_text()
-    assert "each of 2 samples" in output and "step 2: AJ" in output
+    assert "batch size 2 samples" in output and "val 2/2  AJ" in output
     assert "attention kernel: torch; mmcv and triton need a GPU" in output
-    assert f"tensorboard --logdir {trained}" in output
+    assert f"tensorboard --logdir {trained}" in log_of(trained)
     assert (trained / "checkpoint" / "best.pt").exists()
     logged = metrics(trained)[2]
     expected = "loss/classification train/lr train/grad_norm time/data val/aj"

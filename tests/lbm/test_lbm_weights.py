@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from runs import checkpoint, metrics, script
+from runs import checkpoint, log_of, metrics, script
 from systems import tiny_data
 
 from common.weights import read_weights
@@ -71,8 +71,8 @@ def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     run, videos = tmp_path / "run", data / "tapvid_davis.pkl"
     init = shutil.copy(refined, tmp_path)
     validation = f"val.root={videos}", "val.memory_size=3", "val.drawn=0"
-    output = fine_tune(data / "movi_f", init, run, *validation)
-    assert "`eval.py --no-refine` reproduces this table" in output
+    fine_tune(data / "movi_f", init, run, *validation)
+    assert "`eval.py --no-refine` reproduces this table" in log_of(run)
     Path(init).unlink()
     fine_tune(data / "movi_f", init, run, *validation, "max_steps=2")
     wanted = {"refine": True, "memory_size": 3}

@@ -64,7 +64,7 @@ def test_the_commands_train(block, files):
         output = script(name, *words)
         assert ("left out as uncertain" in output) == ("--labels" in words)
     workspace = Path(words[words.index("--workspace") + 1])
-    assert metrics(workspace)[1]["loss/loss"] > 0 and "last, step 1" in output
+    assert metrics(workspace)[1]["loss/loss"] > 0 and "\nval 1/1 " in output
     if "moge/infer.py" in block:  # the same depth and camera, but for the scale
         name = read_index(files / "data" / "taught_moge")[0]
         label = read_instance(files / "data" / "taught_moge" / name)

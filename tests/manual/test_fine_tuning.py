@@ -44,8 +44,8 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
     shutil.copytree(data, tmp_path / "replay")  # as if generated before
     (tmp_path / "replay" / "done").touch()
     output = runs.script(*words)
-    assert "generated scenes to mix in" in output
-    assert "before" in output and f"last, step {last}" in output
+    assert "generated scenes to mix in" in runs.log_of(tmp_path)
+    assert "before" in output and f"val {last}/{last} " in output
     assert ("in its warm-up" in output) == (name != "pi3")  # which has none
 
     progress = json.loads((tmp_path / "progress.json").read_text())

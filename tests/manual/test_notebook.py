@@ -42,6 +42,6 @@ def test_notebook(tmp_path, monkeypatch, fetch):
             exec(re.sub("^!(.*)$", lambda line: f"shell({line[1]!r})", source, flags=re.M), names)
             names |= {"PHOTOS": shelf, "HELD_OUT": 1, "STEPS": 1}
 
-    assert re.search(r"error of the depth, 1 own samples +\d+\.\d+ %", output[-1])
+    assert re.search(r"depth AbsRel \(%\) ↓ +\d+\.\d+", output[-1])
     check, picture = shown
     assert check == f"{tmp_path}/check.png" and read_image(picture).std() > 10

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from runs import checkpoint, difference, metrics, same_end, script
+from runs import checkpoint, difference, log_of, metrics, same_end, script
 from test_moge_train import V1, V2, images, unwatched  # noqa: F401 - fixtures
 
 from common.files.png import write_depth
@@ -245,7 +245,8 @@ def test_plain_stores_the_tokens_that_it_trains(images, tmp_path, monkeypatch): 
 
 def test_eval_gives_the_best_score_with_the_options_of_the_note(images, tmp_path):  # noqa: F811
     words = ("data.replay=0", "val.keep=off", "val.images=1", "val.datasets.0.width=56", "steps=2")
-    output = fine_tune("small", images, tmp_path, *words, "val.datasets.0.height=42")
+    fine_tune("small", images, tmp_path, *words, "val.datasets.0.height=42")
+    output = log_of(tmp_path)
     (options,) = re.findall("eval.py gives the scores of the held-out images with (.*)", output)
     assert options == "--split .val.txt --width 56 --height 42 --limit 1"
     words = ("moge/eval.py", "--checkpoint", tmp_path, "--data", images, *options.split())

@@ -124,7 +124,7 @@ def test_the_users_command(images, tmp_path):
     sections = ("--model", json.dumps(V1), "--data.datasets", json.dumps([exact, sparse]))
     sections += ("--data.val_datasets", json.dumps([val]))
     output = run("moge/train.py", *theirs.split(), *small.split(), *sections, ranks=2)
-    assert output.count("each of 8 samples") == 1 and "steps 0 to 1" in output
+    assert output.count("batch size 8 samples") == 1 and "step 1/1 " in output
 
     row = metrics(tmp_path / "v1")[1]
     assert {"loss/loss", "loss/global", "loss/patch_4", "loss/mask_l2"} <= row.keys()

@@ -12,7 +12,7 @@ import pytest
 import torch
 import yaml
 from PIL import Image
-from runs import ROOT, call, generated, metrics, once
+from runs import ROOT, call, generated, log_of, metrics, once
 
 from common import dist, optim
 from common.log import Logger
@@ -117,7 +117,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     one, two = tmp_path / "one", tmp_path / "two"
     epoch = {"steps": "null", "epochs": 1, "batch_size": 2, "save_every": 0, "validate_every": 0}
     output = go(*small(renders, one, "image", init=tmp_path / "variation", **epoch))
-    assert "steps 0 to 2" in output  # five objects, four a step: an epoch's last step counts
+    assert "steps 0 to 2" in log_of(one)  # five objects, four a step: an epoch's last step counts
     assert (one / "checkpoint" / "00000002.pt").exists()
     for words in ("12 input channels", "4 tensors of", "class_embedding"):
         assert words in output
@@ -129,7 +129,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     changes = {"init": one, "val__objects": 2, "val__pictures": inputs}
     changes["data__clip_resize"] = "tensor_noaa"
     output = go(*small(renders, two, "joint", **changes), ranks=2)
-    assert "tensors of *_joint_mid.*" in output and "step 2: error of the normals" in output
+    assert "tensors of *_joint_mid.*" in output and "val 2/2  normal error" in output
     assert "for validation: " in output and "2 objects, normals fit the outlines" in output
     before, after = (weights.read_part(run / "pipeline", "unet") for run in (one, two))
     assert all(torch.equal(before[name], after[name]) for name in before)
@@ -227,7 +227,7 @@ def test_the_users_document_in_debug_mode(tmp_path, go):
     rules = ROOT / "mvdiff" / "configs" / "variation.yaml"
     words = f"mvdiff/train.py --config {rules} --config_path {tmp_path}/user.yaml log_every=1"
     output = go(*words.split(), "--prediction_type=v_prediction", "--debug_distributed")
-    assert "each of 4 samples" in output and sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
+    assert "batch size 4 samples" in output and sorted(metrics(tmp_path / "run")) == [1, 2, 3, 4, 5]
     assert not (tmp_path / "run" / "checkpoint" / "00000005_ema.pt").exists()
     schedule = weights.read_config(tmp_path / "run", "scheduler")
     assert schedule["prediction_type"] == "v_prediction"

@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 import pytest
-from runs import ROOT, generated, metrics, run, script
+from runs import ROOT, generated, log_of, metrics, run, script
 from test_mvdiff_train import small
 from torch.utils.data import DataLoader
 
@@ -13,7 +13,7 @@ from mvdiff import loss, weights
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.training.noise import noisy_batch
 
-SOURCE = '''
+SOURCE = """
 from pathlib import Path
 
 import numpy as np
@@ -82,7 +82,7 @@ class Million(Objects):
         with open(Path(__file__).with_name("reads"), "a") as file:
             file.write("x")
         return item
-'''
+"""
 VALIDATED = {"val__objects": 2, "val__steps": 1, "val__guidance": "[1.0]", "validate_every": 2}
 
 
@@ -141,12 +141,13 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
     home = tmp_path / "class"
     output = script(*small(f"{mine}:Objects", home, max_steps=1, **options))
     assert "my_data.py:Objects: 3 objects, normals fit the outlines" in output
-    output = script(*small(f"{mine}:Objects", home, workers=2, **options))
+    script(*small(f"{mine}:Objects", home, workers=2, **options))
     expected, found = scores(tmp_path / "files"), scores(home)
     assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
     assert (found[2], found[3]) == (expected[2], expected[3])
 
-    words = output.partition("eval.py reproduces these scores with ")[2].splitlines()[0].split()
+    note = log_of(home).partition("eval.py reproduces these scores with ")[2]
+    words = note.splitlines()[0].split()
     assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
     script("mvdiff/eval.py", "--checkpoint", f"{home}:3", *words, "--out", tmp_path / "scores.json")
     mean = json.loads((tmp_path / "scores.json").read_text())["guidance 1"]["mean"]

@@ -97,7 +97,7 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     assert "no loss has trained point_decoder, point_head" in trained
     row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
-    assert "median error of the rotations" in trained and "error of the points" not in trained
+    assert "median rotation error" in trained and "point error" not in trained
     assert (tmp_path / "out" / "poses" / "checkpoint" / "best.pt").exists() and "auc@30" in scored
 
     words = ["--data", posed, "--pictures", tmp_path, "--out", tmp_path / "scores.json"]

@@ -13,7 +13,17 @@ import golden
 import numpy as np
 import pytest
 import torch
-from runs import STARTED_FROM, ROOT, checkpoint, metrics, once, run, run_until_sigterm, same_end
+from runs import (
+    ROOT,
+    STARTED_FROM,
+    checkpoint,
+    log_of,
+    metrics,
+    once,
+    run,
+    run_until_sigterm,
+    same_end,
+)
 from test_pi3_data import small_scenes, write, write_folder
 from torch import nn
 
@@ -110,9 +120,9 @@ def test_more_ranks_give_the_losses_of_one(make, tmp_path, straight, parallel, r
     if ranks == 4:
         script = tmp_path / "train.py"
         script.write_text(TWO_MACHINES)
-    output = run(script, *words, ranks=ranks)
+    assert "batch size 24 images" in run(script, *words, ranks=ranks)
     batch = f"batch size 6 x {ranks} processes x accumulation {4 // ranks}"
-    assert f"each of 24 samples ({batch})" in output
+    assert f"each of 24 images ({batch})" in log_of(tmp_path)
     mine, theirs = metrics(tmp_path), metrics(straight)
     for step in (1, 2):
         for key in ("loss/loss", "loss/points", "loss/rotation", "train/grad_norm"):
@@ -209,7 +219,7 @@ def test_three_stages_by_the_users_commands(make, tmp_path, monkeypatch, capsys)
         return capsys.readouterr().out
 
     output = stage("lowres")
-    assert "steps 0 to 2" in output and "AUC@30" in output
+    assert "steps 0 to 2" in log_of(folder["lowres"]) and "AUC@30" in output
     sizes = ["train.resolution=null", "train.pixel_count_range=[1500,2500]"]
     sizes += ["train.aspect_ratio_range=[0.9,1.4]", "test_dataset.resolution=[56,42]"]
     output = stage("highres", *sizes, f"model.ckpt={folder['lowres']}")
@@ -240,7 +250,8 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     more = ["train.max_img_per_gpu=4", "log.max_checkpoints=1", "val.samples.tartanair=2"]
     more += ["max_steps=3", "validate_every=1", "save_every=1", "vis_every=2", "amp=bf16"]
     call(monkeypatch, train, *make(folder, *more, "workers=0")[1:])
-    assert capsys.readouterr().out.count("AUC@30 of the cameras") == 4
+    assert capsys.readouterr().out.count("pose AUC@30") == 1
+    assert log_of(folder).count("pose AUC@30") == 4
     assert not (folder / "checkpoint" / "00000001.pt").exists()
     assert read_image(folder / "vis/step_00000002/train_image_truth_depth.png").any()
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -280,7 +291,7 @@ def test_a_network_that_gives_no_number_ends_no_run(make, tmp_path, monkeypatch,
     """Here a step of this size broke it."""
     more = ["lr=1e30", "val.samples.tartanair=1", "max_steps=2", "validate_every=1", "workers=0"]
     call(monkeypatch, train, *make(tmp_path, *more)[1:])
-    assert "step 2: error of the points nan %" in capsys.readouterr().out
+    assert "val 2/2  point error nan %" in capsys.readouterr().out
     assert not list((tmp_path / "checkpoint").glob("best*.pt"))
 
 

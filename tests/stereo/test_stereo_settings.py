@@ -6,7 +6,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, call, checkpoint, metrics, script
+from runs import ROOT, call, checkpoint, log_of, metrics, script
 
 from stereo import baselines, export
 from stereo.formats.codes import read_disparity
@@ -100,8 +100,8 @@ def test_the_table_of_best_weights_without_settings_names_their_iterations(place
     best = place / "earlier/checkpoint/best.pt"
     content = torch.load(best, weights_only=True)
     torch.save({key: value for key, value in content.items() if key != "inference"}, best)
-    output = train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
-    assert "eval.py reproduces these scores with --iters 2 --scale 1" in output
+    train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
+    assert "eval.py reproduces these scores with --iters 2 --scale 1" in log_of(place / "earlier")
 
 
 def test_plain_keeps_the_settings_of_its_init(place):

@@ -1,0 +1,200 @@
+"""The table of metrics that a run ends with and that eval.py leads with, and a run's verdict."""
+
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from .history import FEW, NOTICEABLE, Measure, Progress, advice, aligned, label
+from .refinement_ablation import Comparison
+
+_Means = Mapping[str, float]
+
+
+def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str, _Means]) -> str:
+    """A row for each metric that is defined, and a column for each method."""
+    rows = [["", *methods]]
+    for measure in measures:
+        cells = [_cell(measure, _get(means, measure)) for means in methods.values()]
+        if any(cells):
+            rows.append([_heading(measure), *cells])
+    return "\n".join([caption, *aligned(rows)])
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+class _Row(NamedTuple):
+    measure: Measure
+    before: float  # NaN where it is unknown, like the others
+    after: float
+    baseline: float
+
+    @property
+    def gain(self) -> float:
+        return -self.measure.loss(self.before, self.after)
+
+    @property
+    def change(self) -> float:
+        return (self.after - self.before) / abs(self.before) if self.before else math.nan
+
+    def describe(self) -> str:
+        amount = f"{abs(self.change):.1%}" if self.before else "from 0"
+        return f"{self.measure.title} {'rose' if self.after > self.before else 'fell'} {amount}"
+
+
+@dataclass
+class Report:
+    """What training gained. Before and after share their samples and settings: those of the final
+    evaluation if there is one, else those of the validation.
+
+    noun: what a sample is called. initial, validated, final: in words, the settings of the initial
+    weights, of the validation, and of the result. refines: the result, unless the final evaluation
+    has decided otherwise.
+    """
+
+    progress: Progress
+    noun: str = "sample"
+    initial: str = ""
+    validated: str = ""
+    final: str = ""
+    refines: bool = False
+
+    def __post_init__(self) -> None:
+        progress = self.progress
+        self.step = progress.steps[-1] if progress.best is None else progress.best
+        stored = progress.compared
+        is_usable = stored.get("has_same_settings") and stored["step"] == self.step
+        self.compared = Comparison(**stored) if is_usable else None
+        self.count = self.compared.samples if self.compared else progress.count["own"]
+
+        before, after = (progress.scores.get(step, {}) for step in (0, self.step))
+        columns = [it.get("own", {}) for it in (before, after, progress.baseline)]
+        if found := self.compared:
+            way = "refined" if found.refine else "alone"
+            columns = [found.before[way], found.best[way], found.baseline]
+        self.own = [_row(it, it.title, columns) for it in progress.measures]
+        columns = [it.get("reference", {}) for it in (before, after, progress.baseline)]
+        prefix = "unrefined reference" if found and found.refine else "reference"
+        self.reference = [_row(it, f"{prefix} {it.title}", columns) for it in progress.measures]
+
+    def lines(self) -> list[str]:
+        """The table, what to know about it, and the verdict."""
+        notes = [self._changed_settings(), self._few_samples(), self.verdict()]
+        return [*self.table(), "", *filter(None, notes)]
+
+    def table(self) -> list[str]:
+        rows = [row for row in [*self.own, self.reference[0]] if math.isfinite(row.after)]
+        after = [_cell(row.measure, row.after) for row in rows]
+        if 0 not in self.progress.scores:
+            columns = {label(self.step): after}
+        elif self.step == 0:
+            columns = {"before = after": after}
+        else:
+            columns = {"before": [_cell(row.measure, row.before) for row in rows], "after": after}
+            changes = [row.change for row in rows]
+            columns["change"] = [f"{it:+.1%}" if math.isfinite(it) else "" for it in changes]
+        baseline = [_cell(row.measure, row.baseline) for row in rows]
+        if any(baseline):
+            columns[self.progress.baseline["name"]] = baseline
+        headings = [_heading(row.measure) for row in rows]
+        cells = map(list, zip(headings, *columns.values(), strict=True))
+        return [self._caption(), *aligned([["", *columns], *cells])]
+
+    def _caption(self) -> str:
+        parts = [counted(self.count, f"validation {self.noun}")]
+        parts.append(self.final if self.compared else self.validated)
+        if self.refines:
+            parts.append("refined" if self.compared and self.compared.refine else "unrefined")
+        caption = ", ".join(filter(None, parts))
+        if self.compared:
+            return f"{caption} (as in infer.py)"
+        others = [self.final] if self.final != self.validated else []
+        if self.refines and self.progress.compared.get("refine", True):
+            others.append("refined")
+        return f"{caption} (infer.py: {', '.join(others)})" if others else caption
+
+    def _changed_settings(self) -> str:
+        changes = []
+        if self.initial and self.initial != self.final:
+            changes.append(f"{self.final} instead of {self.initial}")
+        if self.compared and "refined" in self.compared.before and not self.compared.refine:
+            first = self.progress.measures[0]
+            scores = (self.compared.before, self.compared.best)
+            before, after = (first.text(_get(it["refined"], first)) for it in scores)
+            changes.append(
+                f"refinement off (with it: {first.title} {before} before, {after} after)"
+            )
+        return f"Settings changed, not counted as gain: {'; '.join(changes)}" if changes else ""
+
+    def _few_samples(self) -> str:
+        if self.count >= FEW:
+            return ""
+        samples = counted(self.count, f"validation {self.noun}")
+        return f"WARNING: the table rests on only {samples}; use at least {FEW}"
+
+    def verdict(self) -> str:
+        """What the table says; nothing without a score after the start."""
+        progress = self.progress
+        if progress.best is None or progress.steps == [0]:
+            return ""
+        first, *others = self.own
+        if 0 not in progress.scores:
+            sentences = [f"Best checkpoint: {label(self.step)}"]
+        elif not first.gain >= NOTICEABLE:
+            sentences = self._without_gain(first)
+        elif self.count < FEW:
+            samples = counted(self.count, self.noun)
+            sentences = [f"Inconclusive: {first.describe()}, but on only {samples}"]
+        else:
+            sentences = [f"Improved: {first.describe()}"]
+        if worse := [row.describe() for row in others + self.reference if row.gain <= -NOTICEABLE]:
+            sentences.append(f"Worse than before: {', '.join(worse)}")
+        beaten = [row for row in self.own if row.measure.loss(row.baseline, row.after) > 0]
+        if beaten:
+            titles = ", ".join(row.measure.title for row in beaten)
+            sentences.append(f"The baseline is still better in {titles}")
+        return ". ".join(sentences) + "."
+
+    def _without_gain(self, first: _Row) -> list[str]:
+        progress = self.progress
+        outcome = "kept the initial weights"
+        if self.step:
+            outcome = f"{first.measure.title} changed by less than {NOTICEABLE:.0%}"
+        if first.gain <= -NOTICEABLE:
+            outcome = first.describe()
+        remedy = advice(progress.steps[-1])
+        gains = {it: -progress.lost(it, "own") for it in progress.steps if progress.forgets(it)}
+        most = max(gains, key=lambda step: gains[step], default=0)
+        if most and gains[most] >= NOTICEABLE:
+            remedy = (
+                f"Step {most} gained {gains[most]:.0%} but lost {progress.lost(most):.0%} on the"
+                f" reference data: lower --lr, or raise val.keep_within from {progress.allowed:g}"
+            )
+        return [f"NOTHING IMPROVED: {outcome}", remedy]
+
+
+def _row(measure: Measure, title: str, columns: Sequence[_Means]) -> _Row:
+    return _Row(replace(measure, title=title), *(_get(means, measure) for means in columns))
+
+
+def _get(means: _Means, measure: Measure) -> float:
+    return means.get(measure.name, math.nan)
+
+
+def _cell(measure: Measure, value: float) -> str:
+    if not math.isfinite(value):
+        return ""
+    value *= measure.factor
+    return f"{value:.0f}" if abs(value) >= 1000 else f"{value:#.4g}"
+
+
+def _heading(measure: Measure) -> str:
+    """The metric's name, unit and direction. Words replace an arrow that stdout cannot encode."""
+    name = f"{measure.title} ({measure.unit})" if measure.unit else measure.title
+    arrow, word = ("↑", "higher") if measure.higher_is_better else ("↓", "lower")
+    if arrow.encode(getattr(sys.stdout, "encoding", None) or "utf-8", "ignore"):
+        return f"{name} {arrow}"
+    return f"{name}, {word} is better"

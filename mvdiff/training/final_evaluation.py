@@ -1,0 +1,49 @@
+"""Scores a run's UNet as infer.py will sample it, whose guidance may not be the validation's.
+
+The comparison is in common/scoring/refinement_ablation.py.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from common.config import Config
+from common.options.settings import Settings
+from common.scoring.history import Result
+from common.scoring.refinement_ablation import Refinement
+from common.scoring.report import counted
+from common.state import TrainState
+
+from ..baselines import repeat_input
+from ..dataset import MultiViewDataset
+from ..eval import validate
+from ..inference.settings import DEFAULTS, from_config
+from ..model import Frozen, sampler
+from ..weights import read_trained
+
+
+def final_evaluation(
+    state: TrainState, frozen: Frozen, objects: MultiViewDataset, cfg: Config, root: str | None
+) -> Refinement:
+    """root: the weights folder of the initial UNet; None if the run starts from a checkpoint."""
+    device = next(state.model.parameters()).device
+    usual = DEFAULTS | from_config(state.config)
+
+    def evaluate(generate: Callable[..., Any]) -> Result:
+        return validate(generate, objects, cfg, device, say=state.log.text)
+
+    def score(settings: Settings) -> list[Result]:
+        steps, guidance, eta = ((usual | settings)[key] for key in ("steps", "guidance", "eta"))
+        unet = state.ema or state.model
+        return [evaluate(sampler(unet, frozen, steps, guidance, eta, state.dtype))]
+
+    def describe(settings: Settings) -> str:
+        settings = usual | settings
+        return f"{counted(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
+
+    return Refinement(
+        lambda: DEFAULTS | read_trained(root)[2] if root else {},
+        score,
+        describe=describe,
+        validated={"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]},
+        baseline=lambda: evaluate(repeat_input),
+    )

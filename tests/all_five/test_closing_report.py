@@ -1,0 +1,48 @@
+"""A fine-tuning ends with one table and one verdict, and claims only what training has gained."""
+
+import json
+import re
+
+import pytest
+import torch
+from runs import checkpoint, once, script
+from systems import NAMES, SYSTEMS, tiny_data
+from torch.nn.functional import batch_norm
+
+# What the initial weights store, more options, and the line about the settings that they change
+CASES = {
+    "lbm": ({"refine": True, "memory_size": 2}, "val.memory_size=3", "size 3 instead of memory"),
+    "stereo": ({"refine": True, "iters": 5}, "val.iters=1 encoder_lr=1e-12", "1 iteration instead"),
+    "moge": ({}, "encoder_lr=1e-12", ""),
+    "pi3": ({"refine": True}, "encoder_lr=1e-12", ""),
+    "mvdiff": ({}, "val.guidance=[1,3] from_scratch=false", "guidance 3 instead of"),
+}
+
+
+def without_new_statistics(images, mean, variance, weight, bias, training, momentum, eps):
+    """Batch norms learn at any learning rate."""
+    return batch_norm(images, mean, variance, weight, bias, training, 0.0, eps)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_learning_rate_near_zero_gains_nothing(name, tmp_path, tmp_path_factory, monkeypatch):
+    system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)
+    train = lambda folder: script(*system.words(data, folder, {"max_steps": 1, "workers": 0}))
+    init = once(tmp_path_factory, f"before_refinement_{name}", train)
+    settings, more, changed = CASES[name]
+    if settings:
+        torch.save(checkpoint(init, 1) | {"inference": settings}, tmp_path / "init.pt")
+        init = tmp_path / "init.pt"
+    monkeypatch.setattr("torch.nn.functional.batch_norm", without_new_statistics)
+    options = {"init": init, "max_steps": 1, "workers": 0, "val.first": "true", "lr": 1e-12}
+    output = script(*system.words(data, tmp_path / "run", system.validate, options), *more.split())
+
+    verdict = json.loads((tmp_path / "run/progress.json").read_text())["verdict"]
+    assert verdict.startswith("NOTHING IMPROVED") and "Worse" not in verdict
+    *_, said, weights, command = output.splitlines()
+    assert said == verdict and weights.startswith("Weights: ") and command.startswith("Next: ")
+    rows = re.findall(r"^(.*) [↓↑] +(.*)$", output, re.MULTILINE)
+    assert len(rows) == len(dict(rows)) >= 2
+    assert set(re.findall(r"[+-](\d+\.\d)%", output)) <= {"0.0"}
+    assert changed in output
+    assert ("(as in infer.py)" in output) == (name != "moge")
