@@ -89,7 +89,7 @@ def with_title(image: np.ndarray, title: str, share: float = 1.0) -> np.ndarray:
     width = image.shape[1]
     room = int(share * width) - 8
     size = max(_fitted_size(title, width, room), 0.8 * _caption_size(width))
-    while len(title) > 4 and _text_width(title, size) > room + 4:
+    while len(title) > 4 and text_width(title, size) > room + 4:
         title = "..." + title[4:]
     strip = _strip(width)
     _write_on_strip(strip, title, 0, size)
@@ -124,8 +124,8 @@ def _colour_bar(width: int, column: int, columns: int, limit: str) -> np.ndarray
     strip = _strip(width)
     cell = (width + GAP) // columns
     size = _fitted_size(f"0 ---- {limit}", width, cell - GAP)
-    left = column * cell + _text_width("0", size) + 6
-    right = (column + 1) * cell - GAP - _text_width(limit, size) - 4
+    left = column * cell + text_width("0", size) + 6
+    right = (column + 1) * cell - GAP - text_width(limit, size) - 4
     _write_on_strip(strip, "0", column * cell, size)
     _write_on_strip(strip, limit, right, size)
     if left < right:
@@ -142,11 +142,17 @@ def _caption_size(width: int) -> float:
 def _fitted_size(text: str, width: int, room: int) -> float:
     """`_caption_size`, or less if the text would take more than `room` pixels."""
     size = _caption_size(width)
-    return size * min(1, max(room, 1) / max(_text_width(text, size), 1))
+    return size * min(1, max(room, 1) / max(text_width(text, size), 1))
 
 
-def _text_width(text: str, size: float) -> int:
-    return cv2.getTextSize(text, cv2.FONT_HERSHEY_SIMPLEX, size, _stroke(size))[0][0]
+def text_width(text: str, size: float) -> int:
+    """In pixels, as `write` draws it."""
+    return cv2.getTextSize(_drawable(text), cv2.FONT_HERSHEY_SIMPLEX, size, _stroke(size))[0][0]
+
+
+def _drawable(text: str) -> str:
+    """OpenCV cannot take the bytes of a file name that are not UTF-8."""
+    return text.encode(errors="replace").decode()
 
 
 def _stroke(size: float) -> int:
@@ -188,6 +194,7 @@ def sheet(
 
 def write(picture: np.ndarray, text: str, place: tuple[int, int], size: float = 0.65) -> None:
     """Put a line of text into a picture; place: (x, y) of its left lower corner."""
+    text = _drawable(text)
     stroke = _stroke(size)
     cv2.putText(picture, text, place, cv2.FONT_HERSHEY_SIMPLEX, size, BLACK, stroke, cv2.LINE_AA)
 

@@ -6,6 +6,11 @@ import numpy as np
 from common.draw import contact_sheet, with_captions, with_title
 
 BITS = 4  # OpenCV takes fixed-point places
+CHECK_LEGEND = [
+    "Ground-truth tracks, up to 100 per clip. Colours only tell the points apart.",
+    "Dot: visible. Ring: occluded. Line: the path in the preceding frames.",
+    "A point should stay on the same spot of its surface.",
+]
 
 
 def colours(heights: np.ndarray) -> np.ndarray:

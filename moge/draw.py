@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from common.draw import colorize, sample_sheet
+from common.files.check_picture import Scale, captioned
 from common.files.ply import masked
 from common.images import write_image, write_ply
 
@@ -18,6 +19,10 @@ from .nets.geometry import depth_to_points, points_to_normal
 
 OPENGL = np.float32([1, -1, -1])  # from x right, y down, z forward to x right, y up, z backward
 ERROR_LIMIT = "25 %"  # what red stands for in the error of a `comparison`
+CHECK_LEGEND = [
+    Scale("Depth", "far", "near", "Black: no ground truth. White: infinity (sky)."),
+    "Normals: red faces right, green up, blue the camera. A flat surface should have one colour.",
+]
 _CLAIM = re.compile(r"_(metric|scale_invariant|affine_invariant)$")  # see metrics.py
 
 
@@ -93,6 +98,15 @@ def instance_row(instance: dict, name: str) -> list[np.ndarray]:
         cv2.putText(image, name[-40:], place, cv2.FONT_HERSHEY_SIMPLEX, 0.42 * size, colour, width)
     normal = normals_of(unproject(instance["depth"], instance["intrinsics"]))
     return [image, depth_picture(instance["depth"]), normal_picture(normal)]
+
+
+def check_row(instance: dict) -> np.ndarray:
+    """An instance in check.png. The range of its depth is in the unit of its file."""
+    depth = instance["depth"]
+    known = depth[np.isfinite(depth) & (depth > 0)]
+    near, far = np.quantile(known, (0.01, 0.999)) if known.size else (0, 0)  # as in the colours
+    captions = ["image", f"depth: {near:.3g} to {far:.3g}", "normals from the depth"]
+    return captioned(list(zip(captions, instance_row(instance, ""), strict=True)), 240)
 
 
 def comparison(image: np.ndarray, truth: np.ndarray, out: dict[str, np.ndarray]) -> list:

@@ -6,13 +6,23 @@ import cv2
 import numpy as np
 from torch import Tensor
 
-from common.draw import colorize, contact_sheet, with_captions, with_title
+from common.draw import BLACK, at_height, colorize, contact_sheet, text_width, with_captions
+from common.draw import with_title
+from common.files.check_picture import Scale, captioned, side_by_side, stacked
 
 from .formats.samples import BATCH_KEYS
 from .nets.geometry import transform
 
 FONT = cv2.FONT_HERSHEY_SIMPLEX
 WHITE = (255, 255, 255)
+ERROR_LIMIT = "25%"  # what red stands for in the error of a `held_out_row`
+ROW_HEIGHT = 256  # pixels, of a `held_out_row`
+COLUMNS = ["views", "ground truth", "depth", "error", "cameras"]  # of a `held_out_row`
+CHECK_LEGEND = [
+    "Warped: the second frame, seen from the first. They should look alike. Black: no data.",
+    Scale("Overlap", "0%", "100%", "of the other views see the pixel. Grey: none, or no depth."),
+    "Table: percentage of the row's view that the column's view sees, in the same colours.",
+]
 
 
 def label(image: np.ndarray, text: str) -> np.ndarray:
@@ -38,10 +48,50 @@ def depth_limits(depth: np.ndarray) -> tuple[float, float]:
 
 def both_depths(truth: np.ndarray, depth: np.ndarray) -> list[np.ndarray]:
     """Pictures of true depth (N, H, W), then of predicted depth, brought to its median."""
+    return depth_pictures(np.concatenate([truth, _scaled_to(truth, depth)]))
+
+
+def _scaled_to(truth: np.ndarray, depth: np.ndarray) -> np.ndarray:
     both = (truth > 0) & (depth > 0)
-    if both.any():
-        depth = depth * (np.median(truth[both]) / np.median(depth[both]))
-    return depth_pictures(np.concatenate([truth, depth]))
+    return depth * (np.median(truth[both]) / np.median(depth[both])) if both.any() else depth
+
+
+def held_out_row(
+    out: dict[str, np.ndarray], truth: dict[str, np.ndarray], frames: Sequence[int]
+) -> list[np.ndarray]:
+    """The COLUMNS of a validation sample: up to four views, and all cameras. out, truth: see
+    eval.py's `truth_of`. frames: the numbers of the views.
+    """
+    count = min(len(frames), 4)
+    true = truth["depth"]
+    depth = _scaled_to(true, out["local_points"][..., 2])[:count]
+    true = true[:count]
+    maps = depth_pictures(np.concatenate([true, depth]))
+    errors = np.abs(depth - true) / np.where(true > 0, true, np.nan)
+
+    height = ROW_HEIGHT // 2 - 2
+    views = zip(truth["images"][:count], frames, strict=False)
+    columns = [
+        [label(at_height(image, height), f"frame {frame}") for image, frame in views],
+        maps[:count],
+        maps[count:],
+        [colorize(error, 0, 0.25) for error in errors],
+    ]
+    grids = [contact_sheet(images, (count + 1) // 2, height=height) for images in columns]
+    return [*grids, _cameras(out["camera_poses"], truth["poses"], frames)]
+
+
+def _cameras(poses: np.ndarray, truth: np.ndarray, frames: Sequence[int]) -> np.ndarray:
+    """Predicted and true cameras from above, with the same first camera and the same extent."""
+    if not np.isfinite(poses).all():
+        return label(np.full((ROW_HEIGHT, ROW_HEIGHT, 3), 255, np.uint8), "not finite")
+    poses, truth = (np.linalg.inv(it[0].astype(float)) @ it for it in (poses, truth))
+    extent, true_extent = (np.linalg.norm(it[:, :3, 3]) for it in (poses, truth))
+    poses[:, :3, 3] *= true_extent / max(extent, 1e-12)
+    no_points = np.zeros((0, 3))
+    names = [str(frame) for frame in frames]
+    image = top_down(poses, no_points, no_points, truth, ROW_HEIGHT, names, camera_size=0.14)
+    return label(image, "top view; grey: ground truth")
 
 
 def top_down(
@@ -51,9 +101,11 @@ def top_down(
     truth: np.ndarray | None = None,
     size: int = 480,
     names: Sequence[str] = (),
+    camera_size: float = 0.05,
 ) -> np.ndarray:
     """Cameras and points from above, (size, size, 3) uint8. poses (N, 4, 4): camera-to-world, the
     first blue and the last red, with their `names`; truth: others in the same frame, in grey.
+    camera_size: as a fraction of the picture.
     """
     right, forward, up = map_axes(poses)
     plan = np.stack([right, forward], 1)  # (3, 2)
@@ -64,7 +116,7 @@ def top_down(
     if len(flat):
         low = np.minimum(low, np.percentile(flat, 2, axis=0))
         high = np.maximum(high, np.percentile(flat, 98, axis=0))
-    span = max(1.15 * (high - low).max(), 1e-6)
+    span = max((1 + 3 * camera_size) * (high - low).max(), 1e-6)
 
     def pixels(places: np.ndarray) -> np.ndarray:
         """Places (n, 2) on the map -> (x, y) in the picture."""
@@ -79,8 +131,8 @@ def top_down(
     shades = colorize(np.linspace(0, 1, len(poses))[None], 0, 1)[0].tolist()
     shades = [[130, 130, 130]] * (len(every) - len(poses)) + shades
     for pose, shade in zip(every, shades, strict=True):
-        ahead = pose[:3, 3] + 0.05 * span * pose[:3, 2]
-        side = 0.03 * span * pose[:3, 0]
+        ahead = pose[:3, 3] + camera_size * span * pose[:3, 2]
+        side = 0.6 * camera_size * span * pose[:3, 0]
         corners = pixels(np.stack([pose[:3, 3], ahead + side, ahead - side]) @ plan)
         corners = np.rint(16 * corners).astype(np.int32)  # OpenCV takes sixteenths of a pixel
         cv2.polylines(image, [corners], True, shade, 2, cv2.LINE_AA, shift=4)
@@ -113,22 +165,31 @@ def overlap_picture(images: np.ndarray, seen: np.ndarray, names: list[str]) -> n
     """Views (N, H, W, 3), below each the part that other views see, and a table: per cent of view i
     (row) that view j sees. seen: (N, N, H, W) bool, the pixels of i that j sees.
     """
-    views, height, width = images.shape[:3]
+    views, height = images.shape[:2]
     share = (seen.sum(1) - seen[range(views), range(views)]) / (views - 1)  # of the other views
-    rows = [label(image, name) for image, name in zip(images, names, strict=True)]
-    rows.append(np.full((1, 1, 3), 255, np.uint8))
+    overlaps = []
     for image, part in zip(images, share, strict=True):
         grey = 0.35 * image.mean(-1, keepdims=True)
         tinted = 0.5 * image + 0.5 * colorize(part, 0, 1)
-        rows.append(np.where(part[..., None] > 0, tinted, grey).astype(np.uint8))
+        overlaps.append(("overlap", np.where(part[..., None] > 0, tinted, grey).astype(np.uint8)))
+    above = captioned(list(zip(names, images, strict=True)), height)
+    pictures = stacked([above, captioned(overlaps, height)])
+    table = _overlap_table(seen.mean((2, 3)))
+    table = captioned([("overlap (%)", table)], len(table))
+    return side_by_side([pictures, table], 4)
 
-    cell = min(height, width) // views
-    shares = seen.mean((2, 3))
-    table = colorize(shares, 0, 1).repeat(cell, 0).repeat(cell, 1)
+
+def _overlap_table(shares: np.ndarray, cell: int = 36) -> np.ndarray:
+    """Fractions (N, N) as percentages on their colours, in black or white, whichever stands out."""
+    colours = colorize(shares, 0, 1)
+    is_light = cv2.cvtColor(colours, cv2.COLOR_RGB2GRAY) > 128
+    table = colours.repeat(cell, 0).repeat(cell, 1)
     for (i, j), value in np.ndenumerate(shares):
-        place = (j * cell + cell // 2 - 9, i * cell + cell // 2 + 4)
-        cv2.putText(table, f"{100 * value:.0f}", place, FONT, 0.35, WHITE, 1, cv2.LINE_AA)
-    return contact_sheet([*rows, table], columns=views + 1)
+        text = f"{100 * value:.0f}"
+        place = (j * cell + (cell - text_width(text, 0.45)) // 2, i * cell + cell // 2 + 5)
+        ink = BLACK if is_light[i, j] else WHITE
+        cv2.putText(table, text, place, FONT, 0.45, ink, 1, cv2.LINE_AA)
+    return table
 
 
 def draw_batch(batch: dict, out: dict[str, Tensor]) -> np.ndarray:

@@ -8,9 +8,14 @@ import cv2
 import numpy as np
 
 from common.draw import colorize
+from common.files.check_picture import Scale, captioned
 from common.images import write_image
 
 ERROR_LIMIT = "4 px"  # what red stands for in `draw_error`
+CHECK_LEGEND = [
+    "The warped right image should look like the left image, except at occlusions.",
+    Scale("Disparity", "small (far)", "large (near)", "Black: no ground truth."),
+]
 _OWN_KEYS = ("left_image", "right_image", "disparity", "disparity_mask")  # of a sample
 
 
@@ -31,6 +36,17 @@ def move_right(right: np.ndarray, disparity: np.ndarray) -> np.ndarray:
     rows, columns = np.mgrid[: disparity.shape[0], : disparity.shape[1]].astype(np.float32)
     moved = cv2.remap(right, columns - disparity, rows, cv2.INTER_LINEAR)
     return moved * (disparity > 0)[..., None].astype(np.uint8)
+
+
+def check_row(left: np.ndarray, right: np.ndarray, truth: np.ndarray) -> np.ndarray:
+    """A pair in check.png."""
+    low, high = disparity_limits(truth)
+    images = [
+        ("left image", left),
+        ("right image, warped by the disparity", move_right(right, truth)),
+        (f"disparity: {low:.1f} to {high:.1f} px", draw_disparity(truth)),
+    ]
+    return captioned(images, 240)
 
 
 def unproject(disparity: np.ndarray, camera: dict[str, float]) -> np.ndarray:

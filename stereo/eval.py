@@ -45,6 +45,7 @@ from .dataset import StereoSet, opened_pairs
 from .draw import draw_disparity, draw_error
 from .formats.disparity_range import limit_of
 from .formats.layouts import FORMATS, Pair
+from .formats.names import shown_name
 from .inference.network import Method, add_network_options, choose_settings
 from .inference.network import load_with_range, predictor
 from .metrics import metrics, summary
@@ -150,7 +151,7 @@ def validate(
             found = draw_disparity(disparity, like=truth)
             error = draw_error(disparity, truth, truth > 0)
             result.pictures[rows[pair.left]] = [left, draw_disparity(truth), found, error]
-            result.names[rows[pair.left]] = pair.name
+            result.names[rows[pair.left]] = shown_name(pair)
 
     for source in sets:
         # All of the reference, as small losses matter there

@@ -30,8 +30,7 @@ import numpy as np
 from tqdm import tqdm
 
 from common import config, dist
-from common.draw import contact_sheet
-from common.files import copies, index, storage
+from common.files import check_picture, copies, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
 from common.files.npy import write_arrays
@@ -46,7 +45,7 @@ from common.sets.user_set import is_class
 
 from ..command_line import SHARED, clips_in, videos_beside
 from ..dataset import FolderClips, KubricDataset, clips_of, open_data
-from ..draw import draw_tracks
+from ..draw import CHECK_LEGEND, draw_tracks
 from ..eval import check as check_videos
 from ..formats import agreement, video_file
 from ..formats.video_file import pickled
@@ -89,12 +88,14 @@ def check(
         half = len(sample["video"]) // 2 + 1
         points = sample["valid"] & (np.arange(dataset.points) < 100)
         tracks, visible = (sample[key][:half, points] for key in ("tracks", "visible"))
-        return draw_tracks(sample["video"][:half], tracks, visible)[-1]
+        frames = draw_tracks(sample["video"][:half], tracks, visible)
+        images = [("start of a training clip", frames[0]), ("middle of the clip", frames[-1])]
+        return check_picture.named(name, check_picture.captioned(images, 320))
 
     drawn, unusable = survey.read_all(len(dataset), read, scope, "seq")
     findings = survey.examine(len(dataset), dataset.examine, scope)
     if drawn:
-        write_image(out, contact_sheet(drawn))
+        write_image(out, check_picture.sheet(drawn, 2, CHECK_LEGEND))
         extent = verdict.extent(len(findings), len(dataset))
         print(f"{agreement.describe(findings.values())}{extent}, see {out}")
     return survey.report(findings, unusable, scope, lambda item: dataset.names[item])
@@ -571,6 +572,10 @@ def main() -> None:
         print(line)
     sys.exit(int(bool(bad)))
 
+
+# ------------------------------------------------------------------------------ released names
+
+from common.draw import contact_sheet  # noqa: F401
 
 if __name__ == "__main__":
     dist.run(main)

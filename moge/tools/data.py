@@ -36,15 +36,14 @@ import numpy as np
 
 from common import config, dist
 from common.command_line import inside
-from common.draw import contact_sheet
-from common.files import storage
+from common.files import check_picture, storage
 from common.files.index import forget
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.sources import has_record
 
-from ..draw import instance_row
+from ..draw import CHECK_LEGEND, check_row
 from ..formats import agreement
 from ..formats.instances import open_instances, refuse_class
 from ..readers import CONFIRM_CAMERA, names_in, read_index, read_instance
@@ -76,16 +75,15 @@ def check(
     names = [name for file in _indexes(root, index) for name in instances.names(file)]
     drawn = set(names[:: math.ceil(len(names) / 12)])
 
-    def read(item: int) -> list[np.ndarray] | None:
+    def read(item: int) -> np.ndarray | None:
         name = names[item]
         instance = instances.read(name)
         check_instance(instance, instance.get("path", name))
-        return instance_row(instance, name) if name in drawn else None
+        return check_picture.named(name, check_row(instance)) if name in drawn else None
 
     rows, unusable = survey.read_all(len(names), read, scope, "instance")
-    pictures = [picture for row in rows for picture in row]
-    if pictures:
-        write_image(out, contact_sheet(pictures, columns=6, height=240))
+    if rows:
+        write_image(out, check_picture.sheet(rows, 2, CHECK_LEGEND))
     examine = partial(agreement.examine, instances, names, depth, depth_unit)
     findings = survey.examine(len(names), examine, scope, agreement.RUN, together=32)
     bad = survey.report(findings, unusable, scope, names.__getitem__)
@@ -265,6 +263,8 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from ..draw import instance_row  # noqa: F401
+from common.draw import contact_sheet  # noqa: F401
 from common.files.disk import write_whole  # noqa: F401
 from common.sets.held_out import split  # noqa: F401
 from common.files.disk import safe_join  # noqa: F401

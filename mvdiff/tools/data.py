@@ -30,7 +30,7 @@ from PIL import Image
 from tqdm import tqdm
 
 from common import config, data, dist
-from common.files import copies, index, storage
+from common.files import check_picture, copies, index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
 from common.files.npy import write_arrays
@@ -49,7 +49,7 @@ from common.sets.user_set import is_class
 
 from ..augment import compose
 from ..dataset import PRED_TYPES, MultiViewDataset, open_data, stack_views
-from ..draw import draw_object
+from ..draw import CHECK_LEGEND, check_rows
 from ..formats.cache import hash_content, open_cache, possible_colors
 from ..formats.sources import first_images, pattern_of
 from ..formats.user_objects import UserObjects
@@ -86,11 +86,13 @@ def check(
     findings = survey.examine(len(dataset), dataset.examine, scope, together=16)
     rows = []
     for item in islice((item for item in range(len(dataset)) if item not in unusable), shown):
-        pictures = compose(data.stack([load(item)]), clean_normals=True)
-        condition = pictures["condition"][0] / 2 + 0.5
-        rows.append(draw_object(condition, pictures["targets"][0] / 2 + 0.5))
+        sample = load(item)
+        pictures = compose(data.stack([sample]), clean_normals=True)
+        condition, targets = (pictures[key][0] / 2 + 0.5 for key in ("condition", "targets"))
+        images = check_rows(condition, targets, sample["is_normal"], dataset.views)
+        rows.append(check_picture.named(dataset.names[item], images))
     if rows:
-        write_image(picture, np.concatenate(rows))
+        write_image(picture, check_picture.sheet(rows, 1, CHECK_LEGEND))
         print(f"{dataset.describe(findings)}; see {picture}")
     return survey.report(findings, unusable, scope, dataset.names.__getitem__, as_json=True)
 
@@ -432,6 +434,7 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from ..draw import draw_object  # noqa: F401
 from common.runtime import system  # noqa: F401
 
 

@@ -12,14 +12,13 @@ from functools import cache, partial
 import numpy as np
 from scipy.spatial.transform import Rotation
 
-from common.draw import at_height, contact_sheet
+from common.files.check_picture import captioned
 from common.files.disk import tell_once
 from common.sets import consistency as fit
 from common.sets import verdict
 from common.sets.consistency import Frames, Match, Reading, View
 from common.sets.verdict import Finding
 
-from ..draw import label
 from ..readers import Reader, depth_flags
 from . import epipolar
 from .folder import AXES, DIRECTIONS, SKEW, RGBDFolder, from_opencv, to_opencv
@@ -314,12 +313,18 @@ def picture(view: View, matches: list[Match], tried: list[Frames]) -> np.ndarray
     reading: where they fit, that is the first view again.
     """
     if not matches:
-        return at_height(view.image, SIDE)
+        return captioned([("no matching views found", view.image)], SIDE)
     match = max(matches, key=lambda match: len(match.p))
     images = []
     for frames in tried:
         a, b = frames(match.a), frames(match.b)
-        images = images or [label(a.image, f"frame {match.a}"), label(b.image, f"frame {match.b}")]
-        moved = fit.seen_from(a, b)
-        images.append(label(moved, "moved, as read" if len(images) == 2 else "as it fits better"))
-    return contact_sheet([at_height(image, SIDE) for image in images], columns=len(images))
+        images = images or [(f"frame {match.a}", a.image), (f"frame {match.b}", b.image)]
+        poses = "your poses" if len(images) == 2 else "the suggested fix"
+        images.append((f"warped with {poses}", fit.seen_from(a, b)))
+    return captioned(images, SIDE)
+
+
+# ------------------------------------------------------------------------------ released names
+
+from common.draw import at_height, contact_sheet  # noqa: F401
+from ..draw import label  # noqa: F401

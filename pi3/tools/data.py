@@ -27,8 +27,7 @@ import numpy as np
 
 from common import config, data, dist
 from common.command_line import inside
-from common.draw import contact_sheet
-from common.files import index, storage
+from common.files import check_picture, index, storage
 from common.files.depth import fit_depth, in_metres, unit
 from common.files.disk import is_full, tell_once
 from common.files.faults import noting
@@ -50,7 +49,7 @@ from common.sets.user_set import is_class
 
 from ..augment import plan_crop
 from ..dataset import Mixture, unpack
-from ..draw import overlap_picture
+from ..draw import CHECK_LEGEND, overlap_picture
 from ..eval import add_folder_options, folder_options
 from ..formats.agreement import UNSURE, examine_each
 from ..formats.folder import SKEW, RGBDFolder, is_sequence, read_files
@@ -181,7 +180,8 @@ def check_agreement(
     problems = survey.report(findings, {}, scope, reader.name)
     if len({it.setting for it in findings.values() if not np.isnan(it.fit)}) > 1:
         problems.append("not all sequences follow one convention: `data.py convert` converts them")
-    return problems, [it.picture for it in findings.values() if it.picture is not None]
+    pictures = {item: it.picture for item, it in findings.items() if it.picture is not None}
+    return problems, [check_picture.named(reader.name(item), it) for item, it in pictures.items()]
 
 
 def draw_samples(reader: Reader, count: int, views: int) -> list[np.ndarray]:
@@ -193,8 +193,9 @@ def draw_samples(reader: Reader, count: int, views: int) -> list[np.ndarray]:
             sample = samples[(position, views, *SIZE)]
         except RuntimeError:
             break
-        names = [f"{sample['sequence'][-14:]} {frame}" for frame in sample["frames"]]
-        pictures.append(overlap_picture(sample["images"], overlap(sample), names))
+        names = [f"frame {frame}" for frame in sample["frames"]]
+        picture = overlap_picture(sample["images"], overlap(sample), names)
+        pictures.append(check_picture.named(sample["sequence"], picture))
     return pictures
 
 
@@ -507,9 +508,8 @@ def _check_all(readers: Iterable[Reader], args: argparse.Namespace) -> list[str]
     for line in problems:
         print(line)
     if pictures:
-        write_image(args.out, contact_sheet(pictures, columns=1, gap=12))
-        shown = "samples, what other views see of each view, and the shares in per cent"
-        print(f"{args.out}: pairs of views, moved into one another; {shown}")
+        write_image(args.out, check_picture.sheet(pictures, 1, CHECK_LEGEND))
+        print(f"{args.out}: warped frames, and the overlap between the views of some samples")
     return problems
 
 
@@ -584,6 +584,10 @@ def main() -> None:
     if problems:
         sys.exit(1)
 
+
+# ------------------------------------------------------------------------------ released names
+
+from common.draw import contact_sheet  # noqa: F401
 
 if __name__ == "__main__":
     dist.run(main)

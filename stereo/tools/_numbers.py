@@ -10,6 +10,7 @@ from common.sets.held_out import TRAIN, VAL, first_held_out
 from common.sets.sources import Source, Sources, has_record
 
 from ..formats.layouts import Pair
+from ..formats.names import read_names
 
 _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
 
@@ -57,11 +58,7 @@ def _read_names(out: Path) -> dict[str, tuple[str, int]]:
     """{pair: (side, number)} from the names.txt files of a converted set."""
     listed = {}
     for part, side in _PARTS.items():
-        path = out / part / "names.txt"
-        for line in storage.read_text(path).splitlines() if path.is_file() else []:
-            number, _, name = line.partition(" ")
-            if number.isdecimal():
-                listed[name] = side, int(number)
+        listed |= {name: (side, number) for number, name in read_names(out / part).items()}
     return listed
 
 

@@ -30,11 +30,10 @@ import numpy as np
 
 from common import config, dist
 from common.config import commands
-from common.draw import contact_sheet
-from common.files import index, storage
+from common.files import check_picture, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import noting
-from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing
+from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing, some_of
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 from common.runtime.bars import progress_bar
@@ -44,9 +43,10 @@ from common.sets.proof import Proof, compare, note_left_out
 from common.sets.sources import Sources
 from common.sets.user_set import is_class
 
-from ..draw import draw_disparity, move_right
+from ..draw import CHECK_LEGEND, check_row
 from ..formats.codes import encode_pfm, read_disparity
 from ..formats.layouts import FORMATS, Pair, find_pairs
+from ..formats.names import read_names, shown_name
 from ..readers import below, check_size, differing, examine_pairs, list_pairs, mean_fit
 from ..readers import read_truth, read_views, spread
 from ._numbers import open_sources, place_of
@@ -83,13 +83,12 @@ def check(
             raise ValueError(f"{pair.disparity}: hardly any pixel has a disparity")
         if pair.name not in drawn:
             return None
-        row = [left, move_right(right, truth), draw_disparity(truth)]
-        return contact_sheet(row, columns=3, height=240)
+        return check_picture.named(shown_name(pair), check_row(left, right, truth))
 
     pictures, unusable = survey.read_all(len(pairs), read, scope, "pair")
     findings = survey.examine(len(pairs), partial(examine_pairs, pairs), scope)
     if pictures:
-        write_image(out, contact_sheet(pictures))
+        write_image(out, check_picture.sheet(pictures, 2, CHECK_LEGEND))
     codecs = " or ".join(dict.fromkeys(pair.codec for pair in pairs))
     shares = [finding.fit for finding in findings.values()]
     settings = [finding.setting for finding in findings.values()]
@@ -131,6 +130,9 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
     proof.report()
     report_split(Path(out), *counts, val, "pair")
+    if counts[1]:
+        held_out = list(read_names(Path(out, "val")).values())
+        print(f"Validation {'pair' if len(held_out) == 1 else 'pairs'}: {some_of(held_out)}")
     return bad + proven
 
 
@@ -332,6 +334,8 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from ..draw import draw_disparity, move_right  # noqa: F401
+from common.draw import contact_sheet  # noqa: F401
 from common.sets.held_out import split  # noqa: F401
 
 

@@ -1,0 +1,24 @@
+"""names.txt of a converted set, whose pairs are numbered: a line `NUMBER NAME` for each."""
+
+from pathlib import Path
+
+from common.files import storage
+
+from .layouts import Pair
+
+
+def read_names(folder: Path) -> dict[int, str]:
+    """{number: name in the source}; empty if the folder has no names.txt."""
+    path = folder / "names.txt"
+    lines = storage.read_text(path).splitlines() if storage.is_file(path) else []
+    parts = (line.partition(" ") for line in lines)
+    return {int(number): name for number, _, name in parts if number.isdecimal()}
+
+
+def shown_name(pair: Pair) -> str:
+    """A pair's name for pictures. That of a converted pair begins with its name in the source."""
+    left = Path(pair.left)
+    if not (left.match("left/rgb/*") and left.stem.isdecimal()):
+        return pair.name
+    source = read_names(left.parents[2]).get(int(left.stem))
+    return f"{source} ({pair.name})" if source else pair.name
