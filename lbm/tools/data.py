@@ -575,6 +575,10 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.files.disk import write_whole  # noqa: F401
+from common.images import read_image  # noqa: F401
+from ..readers import load_pickle  # noqa: F401
+
 from common.draw import contact_sheet  # noqa: F401
 
 if __name__ == "__main__":
