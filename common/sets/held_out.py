@@ -35,8 +35,8 @@ def is_other_val(
 ) -> bool:
     """Whether --val has changed, so that the known samples are split again.
 
-    earlier: its recorded values. Without any, the split must prove the change: it holds out `held`,
-    which count as `size`, and a first conversion of the known samples would hold out `by_rule()`.
+    earlier: its recorded values. Without any, the split must prove the change. held: the known
+    samples that it holds out; by_rule(): those that `val` would; size: all that it holds out.
     """
     if not val or earlier:
         return not val or val not in earlier

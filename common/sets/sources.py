@@ -215,8 +215,9 @@ class Sources:
         def by_rule() -> set[str]:
             return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
 
-        held = {name for name, side in self.stored.items() if side != TRAIN}
-        size = val if BOTH in self.stored.values() else len(held)
+        held = {source.name for source in known if source.side != TRAIN}
+        stored = list(self.stored.values())
+        size = val if BOTH in stored else stored.count(VAL)
         if not known or is_other_val(val, self.earlier_vals(), held, size, by_rule):
             sides = rule(self.all) if val else [TRAIN] * len(self.all)
             for source, side in zip(self.all, sides, strict=True):

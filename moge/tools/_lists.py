@@ -81,9 +81,9 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
         return set(some[first_held_out(some, val) :])
 
     is_first = not any(source.side for source in sources.all)
-    if is_first or is_other_val(val, sources.earlier_vals(), held, len(held), by_rule):
-        return by_rule(names)
     chosen = held.intersection(names)
+    if is_first or is_other_val(val, sources.earlier_vals(), chosen, len(held), by_rule):
+        return by_rule(names)
     for source in sources.all:  # frames that were renamed within it
         images = set(source.entry.held)
         chosen.update(

@@ -233,7 +233,7 @@ def convert_folder(
                 if writing and not has_begun:
                     place = stack.enter_context(writing) or out
                     journal = place if isinstance(place, Journal) else None
-                    out = journal.folder if journal else place
+                    out = place.folder if isinstance(place, Journal) else place
                 has_begun = True
                 low, high = np.nanmin(metres, initial=np.inf), np.nanmax(metres, initial=0)
                 is_unusual = low < agreement.METRES[0] or high > agreement.METRES[1]
