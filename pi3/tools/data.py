@@ -587,6 +587,8 @@ def main() -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.runtime import system  # noqa: F401
+
 from common.draw import contact_sheet  # noqa: F401
 
 if __name__ == "__main__":
