@@ -89,7 +89,8 @@ def check(path: Path, source: Path | None = None) -> None:
     nothing is written to the data. source: where the user says that the source is now.
     """
     key = os.path.abspath(path)
-    if key in checked or ranks.rank() != 0:
+    is_main = ranks.rank() == 0 and os.environ.get("RANK", "0") == "0"  # also before dist.start
+    if key in checked or not is_main:
         return
     checked.add(key)
     packed, inner = packed_at(path)

@@ -5,7 +5,7 @@ The IDs are an ordinary file of the copy, so they are packed with it.
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from ..files import storage
@@ -16,34 +16,46 @@ from .sample_files import Image, ImageId, id_of
 IDS_FILE = ".image_ids.json"
 
 
-def load_ids(copy: Path) -> dict[str, ImageId]:
-    """{sample: ID}; empty for originals, and for the copies of earlier versions."""
-    if not storage.is_file(copy / IDS_FILE):
-        return {}
-    try:
-        return {
-            name: (size, crc) for name, (size, crc) in storage.read_json(copy / IDS_FILE).items()
-        }
-    except (OSError, ValueError, TypeError, AttributeError) as error:
-        tell_once(f"WARNING: {copy}: cannot tell which images it was made from: {error}")
-        return {}
+def load_ids(copy: Path) -> Callable[[str], ImageId | None]:
+    """A function that returns a sample's stored ID. Originals, and the copies of earlier versions,
+    have none.
+    """
+    numbers = _read(copy)
+    return lambda name: divmod(numbers[name], 2**32) if name in numbers else None
 
 
 def save_ids(copy: Path, images: Iterable[tuple[str, Image | None]]) -> None:
     """Store the IDs of these (sample, image). Other samples keep theirs."""
+    numbers = _read(copy)
     try:
-        ids = load_ids(copy) | {name: image and id_of(image) for name, image in images}
-        known = {name: it for name, it in ids.items() if it}
-        write_whole(copy / IDS_FILE, [json.dumps(known, sort_keys=True).encode()])
+        for name, image in images:
+            numbers.pop(name, None)
+            if found := image and id_of(image):
+                numbers[name] = found[0] * 2**32 + found[1]
+        write_whole(copy / IDS_FILE, [json.dumps(numbers, sort_keys=True).encode()])
     except OSError as error:
         tell_once(f"WARNING: {copy}: cannot record which images it was made from: {error}")
+
+
+def _read(copy: Path) -> dict[str, int]:
+    """Each ID is stored as one number, which loads several times faster than a pair."""
+    if not storage.is_file(copy / IDS_FILE):
+        return {}
+    try:
+        numbers = storage.read_json(copy / IDS_FILE)
+        if not isinstance(numbers, dict) or set(map(type, numbers.values())) - {int}:
+            raise ValueError(f"{copy / IDS_FILE} is damaged")
+    except (OSError, ValueError) as error:
+        tell_once(f"WARNING: {copy}: cannot tell which images it was made from: {error}")
+        return {}
+    return numbers
 
 
 def follow_move(
     outputs: Outputs,
     item: Item,
     images: Iterable[tuple[str, Image | None]],
-    ids: Mapping[str, ImageId],
+    stored_id: Callable[[str], ImageId | None],
 ) -> None:
     """Accept an item's source under a new path, if the old one is gone and one of its (sample,
     image) has the stored ID.
@@ -51,5 +63,5 @@ def follow_move(
     before = outputs.recorded_source(item)
     if not before or os.path.exists(before[0]):
         return
-    if any(image and name in ids and id_of(image) == ids[name] for name, image in images):
+    if any(image and stored_id(name) and id_of(image) == stored_id(name) for name, image in images):
         outputs.relocate(item)

@@ -15,10 +15,10 @@ def first_images(root: Path, names: Iterable[str]) -> Iterator[Image | None]:
     """For each clip of a folder, the first frame that training reads: its file, or its stored ID if
     the clip is prepared. None for the copies of earlier versions that have no originals.
     """
-    ids = load_ids(root)
+    stored_id = load_ids(root)
     for name in names:
-        if name in ids and any(storage.is_file(root / name / array) for array in ARRAYS):
-            yield ids[name]
+        if stored_id(name) and any(storage.is_file(root / name / array) for array in ARRAYS):
+            yield stored_id(name)
         else:
             yield first_frame(root / name)
 

@@ -26,10 +26,10 @@ def open_outputs(root: Path, out: Path, names: list[str], overwrite: bool) -> Ou
 
 def check(root: Path, outputs: Outputs, items: list[Item]) -> None:
     """`Outputs.check`, which accepts a root that has been moved or renamed."""
-    ids = load_ids(outputs.folder)
-    known = [item for item in items if item.name in ids]
+    stored_id = load_ids(outputs.folder)
+    known = [item for item in items if stored_id(item.name)]
     for item, image in zip(known, first_images(root, (it.name for it in known)), strict=True):
-        follow_move(outputs, item, [(item.name, image)], ids)
+        follow_move(outputs, item, [(item.name, image)], stored_id)
     outputs.check(items)
 
 

@@ -23,11 +23,11 @@ def first_images(source: object, names: Iterable[str]) -> Iterator[Image | None]
     stored ID of the original. None for a user's class, and for the copies of earlier versions.
     """
     if isinstance(source, Cache):
-        return map(load_ids(source.folder).get, names)
+        return map(load_ids(source.folder), names)
     if not isinstance(source, Renderings):
         return (None for _ in names)
     if source.is_prepared:
-        return map(load_ids(source.root).get, names)
+        return map(load_ids(source.root), names)
     return (source.path(name, "rgb", "front") for name in names)
 
 
@@ -53,12 +53,12 @@ def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
 def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
     if not storage.is_dir(root):
         return
-    cached = set(first_images(cache, names))
+    stored_id = load_ids(cache.folder)
     probes = list(islice(names, _PROBES))
-    if not cached.isdisjoint(filter(None, _ids_in(root, probes))):
-        return
-    if None in cached and any(_ids_in(root, probes)):  # of an earlier version: only names are known
-        return
+    for name, image_id in zip(probes, _ids_in(root, probes), strict=False):
+        if image_id and stored_id(name) in (image_id, None):  # an earlier version stored only names
+            return
+    cached = set(map(stored_id, names))
     present = []
     with suppress(OSError):
         present, _ = find_objects(root)
@@ -77,7 +77,7 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
 def _ids_in(root: Path, names: Sequence[str]) -> Iterator[ImageId | None]:
     """The IDs of some objects of a folder, as far as it can be read."""
     if storage.is_file(root / RECORD):
-        yield from map(load_ids(root).get, names)
+        yield from map(load_ids(root), names)
     elif names:
         with suppress(OSError):
             for image in first_images(Renderings(root, names, ("front",), 0), names):

@@ -16,7 +16,7 @@ from lbm.formats.prepared import first_images as first_frames
 from lbm.readers import list_sequences, load_frames, load_tracks
 from mvdiff import train
 from mvdiff.dataset import MultiViewDataset, open_data
-from mvdiff.formats.sources import first_images
+from mvdiff.formats.sources import check_cache, first_images
 from mvdiff.nets.camera import AZIMUTHS
 from mvdiff.weights import load_frozen
 
@@ -187,6 +187,13 @@ def test_a_damaged_record_warns_and_is_replaced(home, prepared, content):
     assert said(list_sequences, prepared) == ""
 
 
+@pytest.mark.parametrize("content", ["{", "[]", '{"a": "b"}'])
+def test_damaged_image_ids_warn(prepared, content, capsys):
+    (prepared / ".image_ids.json").write_text(content)
+    assert list(first_frames(prepared, "a")) == [None]
+    assert "cannot tell which images it was made from" in capsys.readouterr().out
+
+
 def test_a_record_that_cannot_be_written_warns(home, prepared):
     shutil.rmtree(prepared / ".written/copy")
     (prepared / ".written/copy").touch()
@@ -295,6 +302,9 @@ def test_latents_of_other_objects_are_refused_only_on_proof(home, monkeypatch):
         for root in (lamps, namesakes):
             with pytest.raises(ValueError, match="was made from other objects than those in"):
                 open_cached(root, place)
+
+    cached = open_cached(chairs, cache)
+    assert "chairs, not mine.py:Lamps" in said(check_cache, cached.cache, "mine.py:Lamps", "ab")
 
     (key,) = cache.iterdir()
     shutil.rmtree(key / ".written")  # as earlier versions left it
