@@ -8,9 +8,37 @@ import yaml
 from .. import __version__
 from . import licences
 from .licences import UNKNOWN, Origin
-from .provenance import Provenance, origins_in
+from .provenance import Provenance, is_unchanged, origins_in
 
+# A note that begins so replaces the official code's commands, and all other notes on it
+CANNOT_LOAD = "WARNING: the official code cannot load these weights"
 _SETS = {"own": "validation", "reference": "reference"}
+# {key of a stored score: (its name and unit, the factor to that unit)}
+_METRICS = {
+    "aj": ("AJ (%) ↑", 1),
+    "delta_avg": ("delta_avg (%) ↑", 1),
+    "error": ("median error (px) ↓", 1),
+    "epe": ("EPE (px) ↓", 1),
+    "bp2": ("bad-2 (%) ↓", 1),
+    "depth_scale_invariant.rel": ("depth AbsRel (%) ↓", 100),
+    "points_affine_invariant.rel": ("point Rel (%) ↓", 100),
+    "depth_metric.rel": ("metric AbsRel (%) ↓", 100),
+    "normal.mae": ("normal error (deg) ↓", 1),
+    "point_error": ("point error (%) ↓", 100),
+    "abs_rel": ("depth AbsRel (%) ↓", 100),
+    "auc@30": ("pose AUC@30 (%) ↑", 1),
+    "rot_deg": ("median rotation error (deg) ↓", 1),
+    "trans_deg": ("median translation error (deg) ↓", 1),
+    "loss/confidence": ("confidence loss ↓", 1),
+    "loss/metric": ("metric scale loss ↓", 1),
+    "loss/global_points": ("global point loss ↓", 1),
+    "normal_deg": ("normal error (deg) ↓", 1),
+    "psnr_unseen": ("novel-view PSNR (dB) ↑", 1),
+}
+_DATA_TERMS = (
+    "This does not take the training data into account. Its terms may restrict the use of these"
+    " weights further, for example to non-commercial research."
+)
 
 
 class System(NamedTuple):
@@ -39,18 +67,19 @@ def text(system: System, provenance: Provenance, loading: str, notes: Sequence[s
         f"---\n{yaml.safe_dump(metadata, sort_keys=False, allow_unicode=True)}---",
         f"# {system.title}: {system.task}",
         f"Weights for {system.title}, written by `{system.folder}/` of trainers3d {__version__}.",
+        "These are a run's initial weights, unchanged." if is_unchanged(provenance) else "",
         "## Origin and licence",
         "These weights come from:",
         "\n".join(map(_origin_line, origins)),
         licence_line(origins),
+        _DATA_TERMS,
         "## Validation",
         *_score_blocks(provenance.get("scores", {})),
         "## Use",
         "OWNER/NAME stands for this repository. With trainers3d, a folder's path works too:",
         code("python", *ours),
-        f"Its scripts take `--checkpoint OWNER/NAME`. With the [official code]({system.code}):",
-        loading,
-        "\n".join(f"- {line.removeprefix('note: ')}" for line in notes),
+        "Its scripts take `--checkpoint OWNER/NAME`.",
+        *_official_blocks(system, loading, notes),
     ]
     return "\n\n".join(filter(None, blocks)) + "\n"
 
@@ -69,6 +98,15 @@ def licence_line(origins: Sequence[Origin]) -> str:
         return "The licence is unknown: find out the initial weights' terms before use or sharing."
     line = f"The most restrictive licence of the initial weights is {licences.title(terms)}."
     return f"{line} That of some of them is unknown." if UNKNOWN in named else line
+
+
+def _official_blocks(system: System, loading: str, notes: Sequence[str]) -> list[str]:
+    link = f"[official code]({system.code})"
+    for line in notes:
+        if line.startswith(CANNOT_LOAD):
+            return [f"The {link} cannot load these weights{line.removeprefix(CANNOT_LOAD)}."]
+    advice = "\n".join(f"- {line.removeprefix('note: ')}" for line in notes)
+    return [f"With the {link}:", loading, advice]
 
 
 def _origin_line(origin: Origin) -> str:
@@ -91,9 +129,11 @@ def _score_blocks(scores: dict[str, Any]) -> list[str]:
     rows = ["| set | samples | measure | initial weights | these weights |", "|---" * 5 + "|"]
     for name, found in scores["sets"].items():
         for measure, score in found["now"].items():
-            before = f"{found['before'][measure]:.4g}" if measure in found["before"] else ""
-            cells = [_SETS.get(name, name), found["samples"], f"`{measure}`", before]
-            rows.append(f"| {' | '.join(map(str, cells))} | {score:.4g} |")
+            title, factor = _METRICS.get(measure, (f"`{measure}`", 1))  # or one that a user added
+            first = found["before"].get(measure)
+            before = "" if first is None else f"{factor * first:.4g}"
+            cells = [_SETS.get(name, name), found["samples"], title, before]
+            rows.append(f"| {' | '.join(map(str, cells))} | {factor * score:.4g} |")
     words = f"The run's own scores of {weights}, for the network alone. They are no benchmark."
     if "reference" in scores["sets"]:
         words += " The reference samples are of the kind that the initial weights were trained on."

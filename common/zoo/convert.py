@@ -54,6 +54,7 @@ def parse(
     args.output.parent.mkdir(parents=True, exist_ok=True)
     if args.lora_only:
         write_factors(args.input, args.output, args.provenance)
+        warn_if_unchanged(args)
         raise SystemExit
     return args
 
@@ -119,6 +120,7 @@ def finish(
     """
     for line in notes:
         print(line)
+    warn_if_unchanged(args)
     if not args.to_folder:
         return
     origins = provenance.origins_in(args.provenance)
@@ -133,7 +135,15 @@ def finish(
             link = f" ({origin['license_link']})" if "license_link" in origin else ""
             remedy = f"add a copy to {args.output} as a LICENSE file before you share it"
             print(f"WARNING: no licence text found for {licences.title(origin)}{link}: {remedy}")
-    print(f"To publish: {command('hf', 'upload', 'OWNER/NAME', args.output)}")
+    if not provenance.is_unchanged(args.provenance):
+        print(f"To publish: {command('hf', 'upload', 'OWNER/NAME', args.output)}")
+
+
+def warn_if_unchanged(args: argparse.Namespace) -> None:
+    """A run that did not improve keeps its initial weights as the best ones."""
+    if provenance.is_unchanged(args.provenance):
+        fault = f"{args.output} contains the run's initial weights (step 0), unchanged by training"
+        print(f"WARNING: {fault}: train again, or export a later step with -i RUN:STEP")
 
 
 def _write_text(path: Path, name: str, text: str) -> None:

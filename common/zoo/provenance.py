@@ -86,6 +86,11 @@ def origins_in(provenance: Provenance) -> list[Origin]:
     return provenance.get("origins", [_UNTRACED])
 
 
+def is_unchanged(provenance: Provenance) -> bool:
+    """Whether the weights are a run's step 0, which it keeps as its best if nothing improves."""
+    return provenance.get("scores", {}).get("step") == 0
+
+
 def _loaded(network: nn.Module) -> list[str]:
     """The names of the weights that have been loaded into a network."""
     sources = map(str, origins_of(network).sources.values())

@@ -70,8 +70,8 @@ def _differences(config: dict, settings: dict) -> list[str]:
     lines = []
     fixed = [own[key] for key in ("embed_dim", "backbone_dim", "in_channels") if key in own]
     if fixed:
-        fault = "these weights do not fit the official code's default network"
-        lines.append(f"{fault}, and it has no option for {', '.join(fixed)}")
+        fault = card.CANNOT_LOAD.removeprefix("WARNING: ")
+        lines.append(f"{fault}: it has no option for {', '.join(fixed)}")
     changes = [own[key] for key in _CONFIGURED if key in own]
     if changes:
         lines.append(f"set in the official code's config: {', '.join(changes)}")

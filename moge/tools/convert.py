@@ -96,7 +96,7 @@ def main() -> None:
     module = f"moge.model.{version}"
     note = f"note: give the official scripts --version {version}, or use {module}.MoGeModel"
     if own := _unofficial_parts(arguments):
-        note = f"WARNING: the official code cannot load these weights: they use {' and '.join(own)}"
+        note = f"{card.CANNOT_LOAD}: they use {' and '.join(own)}"
         note += f". {module} may not report that: run them with our moge/infer.py"
     elif path.suffix == ".safetensors":
         note = "the official code reads no .safetensors file: for that, name the output model.pt"

@@ -79,6 +79,7 @@ def main() -> None:
         about |= {"provenance": args.provenance} if args.provenance else {}
         _write_file(args.output, unet, about)
         print(f"{args.output}: the UNet alone, {len(weights)} tensors: name it with --unet")
+        convert.warn_if_unchanged(args)
         return
     unet_config = without_paths(unet_config)
     with outputs.staging(item) as stage:

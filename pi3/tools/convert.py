@@ -97,9 +97,8 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
             changed.append(key)
     lines = []
     if changed:
-        reason = f"the published network differs in {', '.join(changed)}"
-        fault = "the official inference code cannot load these weights, and may not report that"
-        lines.append(f"WARNING: {fault}; run them with our pi3/infer.py, as {reason}")
+        reason = f"The published network differs in {', '.join(changed)}"
+        lines.append(f"{card.CANNOT_LOAD}, and may fail silently: use pi3/infer.py. {reason}")
     lines += _other_parts(weights, is_x)
     base = config.get("rope_base", published["rope_base"])
     if base != published["rope_base"]:

@@ -90,7 +90,7 @@ def _differences(network: dict, inference: dict) -> list[str]:
     if own:
         # A user's argument may be a path, and this line goes into the model card
         values = ", ".join(key if key in added else f"{key}={network[key]}" for key in own)
-        return [f"WARNING: the official code cannot load these weights: it has no {values}"]
+        return [f"{card.CANNOT_LOAD}: it has no {values}"]
     lines = [_OVER_HEADS if network["legacy_head_attention"] else _OVER_DISPARITIES]
     iters = inference.get("iters", SETTINGS["iters"])
     if iters != SETTINGS["iters"]:

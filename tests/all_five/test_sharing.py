@@ -24,7 +24,7 @@ from common.weights import read_weights
 from common.zoo import hub, licences
 from common.zoo.find import find_weights
 from lbm.weights import IMAGENET
-from stereo.weights import BRANCHES
+from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 
 FILES = {
     "lbm": {"lbm.pt"},
@@ -120,7 +120,12 @@ def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp
     }
     assert (card.data.license, card.data.base_model) == ("mit", None)
     assert card.data.pipeline_tag in ("keypoint-detection", "depth-estimation", "image-to-3d")
-    assert LOADING[name] in card.text and f"from {name}.weights import load_model" in card.text
+    assert f"from {name}.weights import load_model" in card.text
+    assert "training data" in card.text and "may restrict the use" in card.text
+    is_official = name == "mvdiff"  # the official code cannot build the other small networks
+    assert (LOADING[name] in card.text) == is_official
+    assert ("cannot load these weights" in card.text) != is_official
+    assert is_official or "cannot load these weights" in card.text.splitlines()[-1]
     assert "the included `small` model" in card.text and "No validation scores" in card.text
     assert str(tmp_path) not in card.content and str(ROOT) not in card.content
 
@@ -183,6 +188,40 @@ def test_a_folder_with_other_weights_is_refused(tmp_path):
 
 
 # ------------------------------------------------------------------------------ each system
+
+
+@pytest.mark.parametrize(
+    "name, config",
+    [
+        ("lbm", {}),
+        ("stereo", {}),
+        ("moge", {"encoder": "dinov2_vits14"}),
+        ("pi3", {}),
+    ],
+)
+def test_the_card_of_an_official_network_has_its_commands(name, config, tmp_path):
+    weights = {LOOKUP_KERNEL: torch.zeros(1), PATCH_KERNEL: torch.zeros(384)}  # stereo needs them
+    torch.save({"model": weights, "config": config}, tmp_path / "in.pt")
+    text = shared(name, tmp_path / "in.pt", tmp_path / "out").text
+    assert LOADING[name] in text and "cannot load" not in text
+
+
+@pytest.mark.parametrize("step", [0, 5])
+def test_unchanged_weights_get_a_warning_and_scores_their_units(step, tmp_path):
+    best = tmp_path / "run/checkpoint/best.pt"
+    best.parent.mkdir(parents=True)
+    torch.save({"model": {"a": torch.ones(1)}, "step": step}, best)
+    row = {"own": {"abs_rel": 0.5622, "auc@30": 3.148, "mine": 2.0}}
+    progress = {"scores": {"0": row, "5": row}, "count": {"own": 3}}
+    (tmp_path / "run/progress.json").write_text(json.dumps(progress))
+    for target in (tmp_path / "file.safetensors", f"{tmp_path}/out/"):
+        output = convert("pi3", tmp_path / "run", target)
+        assert ("initial weights (step 0), unchanged" in output) == (step == 0)
+    assert ("hf upload" in output) == (step != 0)
+    text = ModelCard.load(tmp_path / "out/README.md").text
+    assert ("initial weights, unchanged" in text) == (step == 0)
+    assert "| depth AbsRel (%) ↓ | 56.22 | 56.22 |" in text
+    assert "| pose AUC@30 (%) ↑ | 3.148 | 3.148 |" in text and "| `mine` | 2 | 2 |" in text
 
 
 def test_lbm_names_what_the_official_demos_do_otherwise(tmp_path):
@@ -515,7 +554,7 @@ def test_the_card_has_the_scores_of_the_converted_weights(train, tmp_path):
     progress = read_json(run / "progress.json")
     epe = {int(step): f"{row['own']['epe']:.4g}" for step, row in progress["scores"].items()}
     assert len(set(epe.values())) == 3
-    row = lambda step: f"| validation | 1 | `epe` | {epe[0]} | {epe[step]} |"
+    row = lambda step: f"| validation | 1 | EPE (px) ↓ | {epe[0]} | {epe[step]} |"
     assert row(2) in shared("stereo", f"{run}:2", tmp_path / "last").text
     assert (
         row(progress["best"]) in shared("stereo", run / "checkpoint/best.pt", tmp_path / "a").text

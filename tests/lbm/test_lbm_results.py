@@ -148,4 +148,4 @@ def test_labels_of_any_version_and_own_tracks_keep_their_meaning(tmp_path, capsy
 
 def test_convert_says_that_the_official_code_has_another_network(tmp_path):
     output = script("lbm/tools/convert.py", "-i", "small", "-o", tmp_path / "a.pt")
-    assert "do not fit the official code" in output and "embed_dim" in output
+    assert "the official code cannot load these weights" in output and "embed_dim" in output
