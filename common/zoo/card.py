@@ -66,19 +66,19 @@ def text(system: System, provenance: Provenance, loading: str, notes: Sequence[s
     blocks = [
         f"---\n{yaml.safe_dump(metadata, sort_keys=False, allow_unicode=True)}---",
         f"# {system.title}: {system.task}",
-        f"Weights for {system.title}, written by `{system.folder}/` of trainers3d {__version__}.",
+        f"Weights for {system.title}, exported by trainers3d {__version__} (`{system.folder}/`).",
         "These are a run's initial weights, unchanged." if is_unchanged(provenance) else "",
         "## Origin and licence",
-        "These weights come from:",
+        "These weights are derived from:",
         "\n".join(map(_origin_line, origins)),
         licence_line(origins),
         _DATA_TERMS,
         "## Validation",
         *_score_blocks(provenance.get("scores", {})),
         "## Use",
-        "OWNER/NAME stands for this repository. With trainers3d, a folder's path works too:",
+        "Replace OWNER/NAME with this repository's name, or with a local path. In trainers3d:",
         code("python", *ours),
-        "Its scripts take `--checkpoint OWNER/NAME`.",
+        "Its scripts accept `--checkpoint OWNER/NAME`.",
         *_official_blocks(system, loading, notes),
     ]
     return "\n\n".join(filter(None, blocks)) + "\n"
@@ -92,12 +92,12 @@ def licence_line(origins: Sequence[Origin]) -> str:
     """What follows from the licences of the origins."""
     named = [origin["license"] for origin in origins if "license" in origin]
     if not named:
-        return "The licence is unknown: no initial weights impose one, so their author chooses it."
+        return "No licence has been chosen. The initial weights impose none, so the author decides."
     terms = licences.strictest(origins)
     if terms["license"] == UNKNOWN:
-        return "The licence is unknown: find out the initial weights' terms before use or sharing."
-    line = f"The most restrictive licence of the initial weights is {licences.title(terms)}."
-    return f"{line} That of some of them is unknown." if UNKNOWN in named else line
+        return "The licence is unknown: check the initial weights' terms before use or sharing."
+    line = f"The most restrictive licence among the initial weights is {licences.title(terms)}."
+    return f"{line} Some of them have an unknown licence." if UNKNOWN in named else line
 
 
 def _official_blocks(system: System, loading: str, notes: Sequence[str]) -> list[str]:
@@ -122,11 +122,13 @@ def _origin_line(origin: Origin) -> str:
 
 def _score_blocks(scores: dict[str, Any]) -> list[str]:
     if not scores:
-        return ["No validation scores are known for these weights."]
-    weights = f"the weights of step {scores['step']}"
+        return ["No validation scores are available for these weights."]
+    weights = f"step {scores['step']}"
     if scores["share"]:
-        weights = f"a blend, {scores['share']:.0%} of the way from the first weights to the last"
-    rows = ["| set | samples | measure | initial weights | these weights |", "|---" * 5 + "|"]
+        weights = (
+            f"an interpolation, {scores['share']:.0%} of the way from initial to final weights"
+        )
+    rows = ["| set | samples | metric | initial weights | these weights |", "|---" * 5 + "|"]
     for name, found in scores["sets"].items():
         for measure, score in found["now"].items():
             title, factor = _METRICS.get(measure, (f"`{measure}`", 1))  # or one that a user added
@@ -134,7 +136,7 @@ def _score_blocks(scores: dict[str, Any]) -> list[str]:
             before = "" if first is None else f"{factor * first:.4g}"
             cells = [_SETS.get(name, name), found["samples"], title, before]
             rows.append(f"| {' | '.join(map(str, cells))} | {factor * score:.4g} |")
-    words = f"The run's own scores of {weights}, for the network alone. They are no benchmark."
+    words = f"Validation results for {weights}, without refinement. These are not benchmarks."
     if "reference" in scores["sets"]:
-        words += " The reference samples are of the kind that the initial weights were trained on."
+        words += " The reference set resembles the data that the initial weights were trained on."
     return [words, "\n".join(rows)]

@@ -35,17 +35,17 @@ def parse(
     """
     options = parser(doc)
     add = options.add_argument
-    add("-i", "--input", "--ckpt", required=True, help="weights, named as for infer.py")
+    add("-i", "--input", "--ckpt", required=True, help="weights, as for infer.py --checkpoint")
     add("-o", "--output", "--export", "--o", required=True, help=output)
-    add("--lora", type=Path, metavar="FILE", help="merge these LoRA factors into the weights")
-    add("--lora_only", action="store_true", help="write only the LoRA factors, a .safetensors file")
+    add("--lora", type=Path, metavar="FILE", help="merge this LoRA adapter into the weights")
+    add("--lora_only", action="store_true", help="export only the LoRA adapter, as .safetensors")
     add_overwrite(options)
     args = options.parse_args()
     args.input = file_of(args.input)
     args.to_folder = args.output.endswith(("/", os.sep)) or Path(args.output).is_dir()
     args.output = Path(args.output)
     if args.lora_only and args.to_folder:
-        raise ValueError(f"{args.output} is a folder: for --lora_only, name a .safetensors file")
+        raise ValueError(f"{args.output} is a folder, but --lora_only needs a .safetensors file")
     if args.lora_only or not is_folder:
         inputs = [find_weights(args.input), args.lora]  # downloads them
         if not args.to_folder:
@@ -96,7 +96,7 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
     refuse_run(args.output)
     for other in hub.ALL_FILES:
         if other != name and (args.output / other).exists():
-            raise ValueError(f"{args.output} holds other weights, {other}: choose another folder")
+            raise ValueError(f"{args.output} contains other weights ({other}): use another folder")
     inputs = [find_weights(args.input), args.lora]
     check_file(args.output / name, inputs)  # plain.py's checkpoint may have that name
     outputs = Outputs(args.output, "convert.py", inputs, args.overwrite, "--output")
@@ -109,7 +109,7 @@ def writing(args: argparse.Namespace, name: str, *others: str) -> Iterator[Path]
 def refuse_run(folder: Path) -> None:
     """ValueError for a folder with checkpoints, which its name stands for."""
     if find_checkpoint(folder) or find_best(folder):
-        raise ValueError(f"{folder} holds a run's checkpoints: choose another folder")
+        raise ValueError(f"{folder} contains a run's checkpoints: choose another folder")
 
 
 def finish(
@@ -153,8 +153,8 @@ def _write_text(path: Path, name: str, text: str) -> None:
     if not text:
         outputs.remove(item)
     elif os.path.lexists(path) and not outputs.files_of(item):
-        remedy = "check that it describes the new weights, or remove it and convert again"
-        print(f"WARNING: {path} is kept, as it was edited or written by others: {remedy}")
+        remedy = "check that it matches the new weights, or delete it and convert again"
+        print(f"WARNING: {path} is kept because it was edited or is not from this tool: {remedy}")
     else:
         with outputs.staging(item) as stage:
             (stage / path.name).write_text(text, encoding="utf-8", newline="\n")
@@ -170,11 +170,13 @@ def add_factors(weights: dict[str, Tensor], path: Path) -> dict[str, Tensor]:
     factors, about = read_tensors(find_weights(path))
     norms = about.get("config", {}).get("norms")
     if norms is None:
-        raise ValueError(f"{path} holds no LoRA factors: tools/convert.py --lora_only writes them")
+        raise ValueError(f"{path} contains no LoRA adapter: export one with --lora_only")
     for layer, norm in norms.items():
         weight = weights.get(f"{layer}.weight")
         if weight is None or abs(weight.float().norm().item() - norm) > norm / 100:
-            raise ValueError(f"{path} was trained on other weights than these: {layer} differs")
+            raise ValueError(
+                f"{path} was trained on different base weights: {layer} does not match"
+            )
     return lora.merge(weights | factors)
 
 
@@ -198,14 +200,16 @@ def write_factors(
             if f"{layer}.weight" not in new:
                 norms[layer] = weights[f"{layer}.weight"].float().norm().item()
     if not factors:
-        raise ValueError(f"{name} has no LoRA factors: train with --lora 8")
+        raise ValueError(f"{name} contains no LoRA adapter: train with --lora 8")
     config: dict = {"norms": norms}
     if new:
         config["model"] = {key: it for key, it in about["config"].items() if key != LOADED_FROM}
     metadata = {"config": json.dumps(config)} | provenance.as_metadata(origin or {})
     save_safetensors(new | factors, path, metadata)
-    content = f"{len(factors) // 2} layers" + (f" and {len(whole)} new tensors" if new else "")
-    print(f"{path}: LoRA factors of {content}, {path.stat().st_size / 1000:.0f} kB")
+    count = len(factors) // 2
+    content = f"{count} layer{'s' * (count != 1)}"
+    content += f" and {len(whole)} new tensor{'s' * (len(whole) != 1)}" if new else ""
+    print(f"{path}: LoRA adapter for {content}, {path.stat().st_size / 1000:.0f} kB")
 
 
 # ------------------------------------------------------------------------------ released names

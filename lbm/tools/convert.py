@@ -1,11 +1,11 @@
-"""Write the format of the official weights, {'model': weights}, from any LBM checkpoint: a run, an
-official training file, or a state dict. The model's arguments and the settings of its inference are
-added if they are known. Warnings say what to set in the official code for the same results. A name
-that ends in .safetensors gives that format.
+"""Export an LBM checkpoint in the official format, {'model': weights}. The input may be a run, an
+official training checkpoint or a state dict. Model arguments and inference settings are included if
+known. Warnings list the settings that the official code needs to give the same results. An output
+name that ends in .safetensors selects that format.
 
 python lbm/tools/convert.py -i checkpoint.pt -o lbm.pt
 python lbm/tools/convert.py -i workspace/lbm -o my_model/     to upload: lbm.pt and a model card
-python lbm/tools/convert.py -i workspace/lbm -o mine.safetensors --lora_only    LoRA factors
+python lbm/tools/convert.py -i workspace/lbm -o mine.safetensors --lora_only    LoRA adapter
 python lbm/tools/convert.py -i lbm.pt --lora mine.safetensors -o merged.pt
 """
 
@@ -43,7 +43,7 @@ _LOADING = card.code(
 
 
 def main() -> None:
-    words = "a .pt file for the public code, a .safetensors file, or FOLDER/ to upload"
+    words = "a .pt file for the official code, a .safetensors file, or FOLDER/ to upload"
     args = convert.parse(__doc__, file_of, words)
     weights, about = convert.read(args)
     about = {key: about[key] for key in ("config", "inference", "provenance") if key in about}
@@ -54,7 +54,7 @@ def main() -> None:
         else:
             with replacing(path) as new:
                 torch.save({"model": weights} | about, new)
-    print(f"{args.output}: {len(weights)} tensors, without the optimizer")
+    print(f"{args.output}: {len(weights)} tensors, no optimizer state")
     lines = _differences(about.get("config", {}), about.get("inference", {}))
     convert.finish(args, _SYSTEM, _LOADING, [f"WARNING: {line}" for line in lines])
 
@@ -77,18 +77,20 @@ def _differences(config: dict, settings: dict) -> list[str]:
         lines.append(f"set in the official code's config: {', '.join(changes)}")
     if "visibility_threshold" in own:
         setting = f"model.visibility_treshold = {ours['visibility_threshold']}"
-        lines.append(f"after building the official model, set {setting} (spelled so there)")
+        lines.append(f"after building the official model, set {setting} (sic)")
     if ours["spatial_penalty"]:
         setting = f"add_spatial_penalty: true, spa_corr_thre: {ours['spatial_penalty']}"
         fault = "the official code's spatial penalty was removed in cf39292 (October 2025)"
-        lines.append(f"{fault}: in an earlier commit, the nearest to ours is {setting}")
+        lines.append(f"{fault}: in earlier commits, the closest setting is {setting}")
     size = settings.get("memory_size", MEMORY)
     if size != ours["memory_size"]:
-        fault = f"infer.py remembers {size} frames, the official demos {ours['memory_size']}"
-        lines.append(f"{fault}: call set_memory_size({size}) there")
+        fault = (
+            f"the memory size is {size} in infer.py, {ours['memory_size']} in the official demos"
+        )
+        lines.append(f"{fault}: call set_memory_size({size}) in the demos")
     lines.append("the official demos skip the first frame: call online_forward on it too")
     if settings.get("refine"):
-        lines.append("the official code does not refine by OpenCV: compare it with --no-refine")
+        lines.append("the official code has no refinement: its results match --no-refine")
     return lines
 
 

@@ -1,8 +1,8 @@
-"""Write the published form {"model_config", "model"} from any MoGe checkpoint, for the public code.
+"""Export a MoGe checkpoint in the official format, {"model_config", "model"}.
 
 python moge/tools/convert.py -i workspace/moge -o model.pt
 python moge/tools/convert.py -i workspace/moge -o my_model/     to upload: model.pt and a model card
-python moge/tools/convert.py -i workspace/moge -o mine.safetensors --lora_only    LoRA factors
+python moge/tools/convert.py -i workspace/moge -o mine.safetensors --lora_only    LoRA adapter
 python moge/tools/convert.py -i model.pt --lora mine.safetensors -o merged.pt
 """
 
@@ -63,7 +63,7 @@ def _unofficial_parts(arguments: dict) -> list[str]:
     if set(section.get("encoder_options") or {}) - {"trained_blocks"}:  # which only freezes
         own.append("encoder_options")
     if section["backbone"].startswith(PREFIX):
-        own.append("an encoder of timm")
+        own.append("a timm encoder")
     if "neck" in arguments and len(arguments["neck"]["dim_res_blocks"]) != 5:
         own.append("a neck that does not have five levels")
     if arguments.get("res_block_norm") in ("instance_norm", "none"):
@@ -76,7 +76,7 @@ def _unofficial_parts(arguments: dict) -> list[str]:
 
 
 def main() -> None:
-    words = "a .pt file for the public code, a .safetensors file, or FOLDER/ to upload"
+    words = "a .pt file for the official code, a .safetensors file, or FOLDER/ to upload"
     args = convert.parse(__doc__, file_of, words)
     weights, about = convert.read(args)
     refuse_moge3(weights, about, args.input)
@@ -90,16 +90,16 @@ def main() -> None:
         else:
             with replacing(path) as new:
                 torch.save({"model_config": arguments, "model": weights} | stored, new)
-    print(f"{args.output}: {len(weights)} tensors, without optimizer")
+    print(f"{args.output}: {len(weights)} tensors, no optimizer state")
 
     version = kind_and_arguments(arguments)[0].version
     module = f"moge.model.{version}"
-    note = f"note: give the official scripts --version {version}, or use {module}.MoGeModel"
+    note = f"note: pass --version {version} to the official scripts, or use {module}.MoGeModel"
     if own := _unofficial_parts(arguments):
         note = f"{card.CANNOT_LOAD}: they use {' and '.join(own)}"
-        note += f". {module} may not report that: run them with our moge/infer.py"
+        note += f". {module} may fail silently: use moge/infer.py"
     elif path.suffix == ".safetensors":
-        note = "the official code reads no .safetensors file: for that, name the output model.pt"
+        note = "note: the official code cannot read .safetensors: export a .pt file for it"
     loading = card.code(
         "python",
         f"from {module} import MoGeModel  # its scripts need --version {version}",

@@ -1,8 +1,8 @@
-"""Write a weights folder in the layout of diffusion pipelines, from any checkpoint of a run.
+"""Export a checkpoint as a folder in the layout of a diffusers pipeline.
 
 python mvdiff/tools/convert.py -i workspace/mvdiff -o released/     to upload, with a model card
-python mvdiff/tools/convert.py -i workspace/mvdiff -o unet.safetensors      the UNet alone; or .pt
-python mvdiff/tools/convert.py -i workspace/mvdiff -o mine.safetensors --lora_only    LoRA factors
+python mvdiff/tools/convert.py -i workspace/mvdiff -o unet.safetensors      only the UNet; or .pt
+python mvdiff/tools/convert.py -i workspace/mvdiff -o mine.safetensors --lora_only    LoRA adapter
 python mvdiff/tools/convert.py -i released --lora mine.safetensors -o merged
 """
 
@@ -46,7 +46,7 @@ _LOADING = card.code(
 
 
 def main() -> None:
-    words = "a weights folder; or a .safetensors or .pt file for the UNet alone"
+    words = "a pipeline folder, or a .safetensors or .pt file for only the UNet"
     args = convert.parse(__doc__, folder_of, words, is_folder=True)
     args.to_folder = args.to_folder or args.output.suffix not in _FILE_SUFFIXES
     is_file = not args.to_folder
@@ -78,16 +78,16 @@ def main() -> None:
         about = {"config": unet_config, "inference": inference}
         about |= {"provenance": args.provenance} if args.provenance else {}
         _write_file(args.output, unet, about)
-        print(f"{args.output}: the UNet alone, {len(weights)} tensors: name it with --unet")
+        print(f"{args.output}: UNet only, {len(weights)} tensors; load it with --unet")
         convert.warn_if_unchanged(args)
         return
     unet_config = without_paths(unet_config)
     with outputs.staging(item) as stage:
         start_pipeline(stage, roots, frozen, unet_config)
         write_part(stage, "unet", unet_config, unet, inference, args.provenance)
-    print(f"{args.output}: a weights folder, its UNet has {len(weights)} tensors")
+    print(f"{args.output}: pipeline folder, {len(weights)} UNet tensors")
     needs = _official_needs(unet, inference, unet.sample_size * frozen.vae.stride)
-    note = f"WARNING: the official pipeline reads no stored settings: use {', '.join(needs)}"
+    note = f"WARNING: the official pipeline ignores the stored settings: use {', '.join(needs)}"
     convert.finish(args, _SYSTEM, _LOADING, [note] if needs else [])
 
 
@@ -108,7 +108,7 @@ def _official_needs(unet: UNet, inference: dict[str, Any], size: int) -> list[st
     if unet.num_views != len(VIEWS) or view != "front":
         needs.append(f"num_views={unet.num_views} with the cameras as seen from {view}")
     if unet.camera_numbers == 6:
-        needs.append("a camera_embedding without the two numbers of the domain")
+        needs.append("a camera_embedding without the two domain entries")
     if inference.get("domain", "joint") != "joint":
         needs.append(f"only the {inference['domain']} views")
     return needs

@@ -1,12 +1,12 @@
-"""Write the weights of a checkpoint as a flat file with the names of the published one.
+"""Export a checkpoint as a state dict with the official parameter names.
 
 python pi3/tools/convert.py -i outputs/pi3_conf -o pi3.safetensors
 python pi3/tools/convert.py -i outputs/pi3_conf -o my_model/     to upload, with a model card
-python pi3/tools/convert.py -i outputs/pi3_conf -o mine.safetensors --lora_only    LoRA factors
+python pi3/tools/convert.py -i outputs/pi3_conf -o mine.safetensors --lora_only    LoRA adapter
 python pi3/tools/convert.py -i pi3.safetensors --lora mine.safetensors -o merged.safetensors
 
-The suffix of the output chooses its format. Where the official code would compute something else
-with these weights, a line says what to set there.
+The output's extension selects the format. Warnings list the settings that the official code needs
+to give the same results.
 """
 
 import json
@@ -35,10 +35,10 @@ from ..weights import file_of
 _TRAINING = ("checkpointing", "num_dec_blk_not_to_checkpoint", "checkpoint_heads", "keep_features")
 _NAMED = ("train_conf", "use_global_points", "conditions", "rope_base", "rope_angles")
 _CODE = "https://github.com/yyfz/Pi3"
-_SYSTEM = card.System("pi3", "Pi3", "cameras and 3-D points from many images", "image-to-3d", _CODE)
+_SYSTEM = card.System("pi3", "Pi3", "camera poses and 3-D points from images", "image-to-3d", _CODE)
 _NOT_FLAT = (
-    'WARNING: beside the tensors this file has the keys "model" and "config", which a strict loader'
-    " such as the official example.py refuses: for the official code, write a .safetensors file"
+    'WARNING: this file has the extra keys "model" and "config", which strict loaders such as the'
+    " official example.py reject: for the official code, write a .safetensors file"
 )
 
 
@@ -102,35 +102,35 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
     lines += _other_parts(weights, is_x)
     base = config.get("rope_base", published["rope_base"])
     if base != published["rope_base"]:
-        remedy = "set that base in its RoPE" if is_x else f'build Pi3(pos_type="rope{base:g}")'
-        lines.append(f"WARNING: rope_base is {base:g}, and 100 in the official code: {remedy}")
+        remedy = "change the base of its RoPE" if is_x else f'build Pi3(pos_type="rope{base:g}")'
+        lines.append(f"WARNING: rope_base is {base:g}, but 100 in the official code: {remedy}")
     if config.get("rope_angles") == "float32":
-        fault = "under autocast the official code rounds the rotary angles, unlike this training"
+        fault = "under autocast, the official code rounds the RoPE angles, which this run did not"
         lines.append(f"note: {fault}: run it in float32 for the same results")
     if config.get("resolution"):
         width, height = config["resolution"]
         remedy = f"pass PIXEL_LIMIT={width * height} to the official load_images_as_tensor"
-        lines.append(f"note: these weights were trained on images of {width}x{height}: {remedy}")
+        lines.append(f"note: these weights were trained on {width}x{height} images: {remedy}")
     if inference.get("refine"):
-        lines.append("note: the official code has no refinement: it computes what --no-refine does")
+        lines.append("note: the official code has no refinement: its results match --no-refine")
     return lines
 
 
 def _other_parts(weights: dict[str, Tensor], is_x: bool) -> list[str]:
     """A line for each part that the official class has and the weights lack, or the reverse."""
     has = lambda prefix: any(name.startswith(prefix) for name in weights)
-    refused = "WARNING: the official example.py --ckpt refuses weights"
+    refused = "WARNING: the official example.py --ckpt rejects weights"
     lines = []
     if not has("conf_head."):
         remedy = "train stage 3 first, or load them with strict=False and ignore its random `conf`"
-        silent = "from_pretrained loads them silently, with a random one"
+        silent = "from_pretrained loads them silently and leaves that head random"
         lines.append(f"{refused} without a confidence head; {silent}: {remedy}")
     if has("global_point_head."):
         lines.append(f"{refused} with a global point head: load them with strict=False")
     if is_x and not has("depth_encoder."):
-        fault = "the official Pi3X loads weights without the layers for conditions silently"
-        remedy = "build it with use_multimodal=False, and give it images alone"
-        lines.append(f"WARNING: {fault}, and those stay random: {remedy}")
+        fault = "these weights lack the layers for conditions"
+        remedy = "build it with use_multimodal=False, and pass only images"
+        lines.append(f"WARNING: {fault}, which the official Pi3X silently leaves random: {remedy}")
     return lines
 
 

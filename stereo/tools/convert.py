@@ -1,9 +1,9 @@
-"""Write any checkpoint in the published form: FILE with model, global_step and epoch, and cfg.yaml.
+"""Export a checkpoint in the official format: a file (model, global_step, epoch) and cfg.yaml.
 
 python stereo/tools/convert.py -i workspace/stereo -o released/model.pth
 python stereo/tools/convert.py -i workspace/stereo -o my_model/     to upload, with a model card
 python stereo/tools/convert.py -i workspace/stereo -o shared/model.safetensors       for our scripts
-python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_only    LoRA factors
+python stereo/tools/convert.py -i workspace/stereo -o mine.safetensors --lora_only    LoRA adapter
 python stereo/tools/convert.py -i model.pth --lora mine.safetensors -o merged/model.pth
 """
 
@@ -40,16 +40,16 @@ _COPIED = (*_REQUIRED, "valid_iters", "low_memory", "corr_implementation", "slow
 _FIXED = ("hidden_dims", "n_gru_layers", "volume_dim", "cnn_dims", "cnn_depths")
 # It reads these from cfg.yaml, or they only concern the training
 _SAME = ("vit_size", "max_disp", "corr_levels", "corr_radius", "checkpointing", "bn_frozen")
-_OVER_HEADS = "note: these weights attend over heads: use official code later than b5de537"
+_OVER_HEADS = "note: these weights attend over heads: use official code after commit b5de537"
 _OVER_DISPARITIES = (
-    "WARNING: these weights attend over disparities, as the published ones do. Today's official"
-    " code attends over heads, and gives other results: use its commit b5de537 (25 June 2025; it"
-    " needs flash_attn, and predates July's revision of the ONNX export); or in its disparity"
-    " transformer swap axes 1 and 2 of the attention's queries, keys, values and result; or train"
+    "WARNING: these weights attend over disparities, like the published ones. Official code after"
+    " commit b5de537 (25 June 2025) attends over heads and gives different results. Use that commit"
+    " (it needs flash_attn and lacks the July 2025 changes to the ONNX export), or swap axes 1 and"
+    " 2 of the queries, keys, values and output in its disparity transformer's attention, or train"
     " with model.legacy_head_attention=true"
 )
 _SYSTEM = card.System(
-    "stereo", "FoundationStereo", "disparity from an image pair", "depth-estimation", PAGE
+    "stereo", "FoundationStereo", "disparity from a stereo pair", "depth-estimation", PAGE
 )
 _LOADING = card.code(
     "bash",
@@ -90,18 +90,18 @@ def _differences(network: dict, inference: dict) -> list[str]:
     if own:
         # A user's argument may be a path, and this line goes into the model card
         values = ", ".join(key if key in added else f"{key}={network[key]}" for key in own)
-        return [f"{card.CANNOT_LOAD}: it has no {values}"]
+        return [f"{card.CANNOT_LOAD}: it does not support {values}"]
     lines = [_OVER_HEADS if network["legacy_head_attention"] else _OVER_DISPARITIES]
     iters = inference.get("iters", SETTINGS["iters"])
     if iters != SETTINGS["iters"]:
-        lines.append(f"note: give the official code --valid_iters {iters}, as in the validation")
+        lines.append(f"note: pass --valid_iters {iters} to the official code, as in validation")
     if inference.get("refine"):
-        lines.append("note: the official code has no refinement: it matches our --no-refine")
+        lines.append("note: the official code has no refinement: its results match --no-refine")
     return lines
 
 
 def main() -> None:
-    args = convert.parse(__doc__, file_of, "a file for the public code, or FOLDER/ to upload")
+    args = convert.parse(__doc__, file_of, "a file for the official code, or FOLDER/ to upload")
     weights, about = convert.read(args)
     arguments = yaml.safe_load(yaml.safe_dump(arguments_of(weights, about, args.input)))
     if args.to_folder:  # they may come from a cfg.yaml
@@ -122,10 +122,10 @@ def main() -> None:
         _write(path, weights, stored, progress)
         if cfg != existing:
             path.with_name("cfg.yaml").write_text(yaml.safe_dump(cfg), encoding="utf-8")
-    place = "in" if args.to_folder else "beside"
-    print(f"{args.output}: {len(weights)} tensors, without the optimizer; cfg.yaml is {place} it")
+    place = "in" if args.to_folder else "next to"
+    print(f"{args.output}: {len(weights)} tensors, no optimizer state; cfg.yaml is {place} it")
     if path.suffix == ".safetensors":
-        print("note: the official code cannot read .safetensors: for it, name a .pth file")
+        print("note: the official code cannot read .safetensors: export a .pth file for it")
     convert.finish(args, _SYSTEM, _LOADING, _differences(_network(cfg), inference))
 
 

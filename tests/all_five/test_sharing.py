@@ -175,7 +175,7 @@ def test_only_an_unedited_card_is_replaced(name, tmp_path):
 def test_a_folder_with_other_weights_is_refused(tmp_path):
     convert("moge", "small", f"{tmp_path}/a/")
     before = (tmp_path / "a/model.pt").read_bytes()
-    assert "holds other weights, model.pt" in convert("lbm", "small", tmp_path / "a", code=2)
+    assert "contains other weights (model.pt)" in convert("lbm", "small", tmp_path / "a", code=2)
     assert "is an input" in convert("moge", tmp_path / "a", tmp_path / "a", "--overwrite", code=2)
     assert "a .safetensors file" in convert("moge", "small", tmp_path, "--lora_only", code=2)
     assert "is a file" in convert("moge", "small", f"{tmp_path}/a/model.pt/", code=2)
@@ -184,7 +184,7 @@ def test_a_folder_with_other_weights_is_refused(tmp_path):
     torch.save({"optimizer": {"param_groups": []}}, tmp_path / "model.pt")  # as plain.py does
     assert "a run's checkpoint" in convert("moge", "small", tmp_path, "--overwrite", code=2)
     torch.save({}, tmp_path / "00000001.pt")
-    assert "holds a run's checkpoints" in convert("pi3", "small", tmp_path, code=2)
+    assert "contains a run's checkpoints" in convert("pi3", "small", tmp_path, code=2)
 
 
 # ------------------------------------------------------------------------------ each system
@@ -251,7 +251,9 @@ def test_moge_names_the_official_version(version, encoder, tmp_path):
 
 def test_a_pt_file_of_pi3_loads_whole_and_by_its_key(tmp_path):
     output = convert("pi3", "small", tmp_path / "pi3.pt")
-    assert "WARNING: beside the tensors" in output and "write a .safetensors file" in output
+    assert (
+        "WARNING: this file has the extra keys" in output and "write a .safetensors file" in output
+    )
     assert "from_pretrained loads them silently" in output  # without a confidence head
     content = torch.load(tmp_path / "pi3.pt", weights_only=True)
     model = import_module("pi3.weights").load_model(tmp_path / "pi3.pt")

@@ -663,7 +663,7 @@ def test_an_export_that_hides_a_run_is_named(start, tmp_path):
         RELEASED / "5285555/mvdiff/stored.tar.xz", tmp_path / "mvdiff", filter="data"
     )
     code, output = start("mvdiff/tools/convert.py -i small -o mvdiff/run")
-    assert code == 2 and "holds a run's checkpoints" in output
+    assert code == 2 and "contains a run's checkpoints" in output
 
 
 def test_old_views_and_meshes_go(start, tmp_path):

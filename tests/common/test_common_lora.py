@@ -110,5 +110,5 @@ def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factor
     with pytest.raises(ValueError, match="holds LoRA factors alone: merge them"):
         read_weights(factors)
     other = {key: 2 * value for key, value in frozen.items()}
-    with pytest.raises(ValueError, match="was trained on other weights than these"):
+    with pytest.raises(ValueError, match="was trained on different base weights"):
         convert.add_factors(other, factors)

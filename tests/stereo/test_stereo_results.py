@@ -51,8 +51,16 @@ def test_a_network_that_the_official_code_lacks_is_named(tmp_path):
         ({}, {}, ["attend over disparities"]),
         ({"legacy_head_attention": True, "corr_levels": 4}, {"iters": 32}, ["attend over heads"]),
         ({}, {"iters": 8, "refine": True}, ["disparities", "--valid_iters 8", "--no-refine"]),
-        ({"hidden_dims": [64] * 3}, {}, ["cannot load these weights: it has no hidden_dims"]),
-        ({"n_gru_layers": 2}, {}, ["cannot load these weights: it has no n_gru_layers=2"]),
+        (
+            {"hidden_dims": [64] * 3},
+            {},
+            ["cannot load these weights: it does not support hidden_dims"],
+        ),
+        (
+            {"n_gru_layers": 2},
+            {},
+            ["cannot load these weights: it does not support n_gru_layers=2"],
+        ),
     ],
 )
 def test_what_the_official_code_does_otherwise_is_told(config, inference, told, tmp_path):
