@@ -19,7 +19,7 @@ ERROR_LIMIT = "25%"  # what red stands for in the error of a `held_out_row`
 ROW_HEIGHT = 256  # pixels, of a `held_out_row`
 COLUMNS = ["views", "ground truth", "depth", "error", "cameras"]  # of a `held_out_row`
 CHECK_LEGEND = [
-    "Warped: the second frame, seen from the first. They should look alike. Black: no data.",
+    "The warped second frame should look like the first, except at occlusions. Black: no data.",
     Scale("Overlap", "0%", "100%", "of the other views see the pixel. Grey: none, or no depth."),
     "Table: percentage of the row's view that the column's view sees, in the same colours.",
 ]
