@@ -26,7 +26,8 @@ from common.files.results import check_results
 from common.runtime import watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Result
+from common.scoring.history import Measure, Result
+from common.scoring.report import metric_table
 from common.sets import verdict
 from common.sets.overlap import warn_if_trained
 from common.zoo.messages import NAMES
@@ -36,13 +37,19 @@ from .draw import held_out_row
 from .formats import agreement, held_out
 from .inference.network import add_model_options, choose_settings, open_model
 from .inference.settings import MEMORY_SIZE
-from .metrics import AVERAGED, REPORTED, summary, video_metrics
+from .metrics import AVERAGED, REPORTED, THRESHOLDS, summary, video_metrics
 from .model import LBM
 from .readers import find_files, make_sample, open_videos
 from .weights import file_of
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 Tracker = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray]]
+# The rows of a run's final table, which lead that of eval.py
+MEASURES = (
+    Measure("aj", "AJ", "%", higher_is_better=True),
+    Measure("delta_avg", "delta_avg", "%", higher_is_better=True),
+    Measure("error", "median error", "px"),
+)
 
 
 def tracker(
@@ -178,11 +185,9 @@ def validate(track: Tracker | LBM, root: str, cfg, drawn: int = 0) -> Result:
 
 def table(results: dict[str, dict]) -> str:
     """A text table of named results."""
-    lines = [f"{'':24}" + "".join(f"{name:>11}" for name in AVERAGED)]
-    for method, result in results.items():
-        cells = "".join(f"{result[name]:11.2f}" for name in AVERAGED)
-        lines.append(f"{method:24}" + cells.replace("nan", "  -"))
-    return "\n".join(lines)
+    others = [Measure("oa", "occlusion accuracy", "%", higher_is_better=True)]
+    others += [Measure(f"delta_{d}", f"within {d} px", "%", 1, True) for d in THRESHOLDS]
+    return metric_table("", [*MEASURES, *others], results)
 
 
 def _about_left_out(result: dict) -> list[str]:

@@ -27,7 +27,6 @@ from common.log import Logger, due, warn_if_short
 from common.resume.record import OptionKinds
 from common.resume.saved import Saved
 from common.run import Run
-from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.training.result import log_result
@@ -39,7 +38,7 @@ from .baselines import lucas_kanade
 from .command_line import SHARED, idle_options, warn_of_frozen_resnet, warn_of_small_factor
 from .dataset import open_data, training_data
 from .draw import draw_batch
-from .eval import check, table, validate
+from .eval import MEASURES, check, table, validate
 from .formats.held_out import open_held_out, with_held_out
 from .inference.network import tell_kernel
 from .loss import total_loss, with_balanced_visibility
@@ -332,16 +331,11 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     """What scores the videos of `val.root`."""
     if not sets.held_out:
         return NoValidation(cfg, state.log)
-    measures = [
-        Measure("aj", "AJ", "%", higher_is_better=True),
-        Measure("delta_avg", "delta_avg", "%", higher_is_better=True),
-        Measure("error", "median error", "px"),
-    ]
     return Validation(
         cfg,
         state,
         checkpoints,
-        measures,
+        list(MEASURES),
         own=sets.held_out,
         score=lambda root, drawn: validate(state.model, root, cfg, drawn),
         reference=sets.reference_source(),
@@ -367,7 +361,7 @@ def _validation_note(cfg, settings: dict) -> str:
     if not options:
         return ""
     differences = " and ".join(options.values())
-    return f"validation {differences}: `eval.py {' '.join(options)}` reproduces this table"
+    return f"validation {differences}: `eval.py {' '.join(options)}` reproduces its scores"
 
 
 def _draw(log: Logger, batch: dict, out: dict, step: int) -> None:
@@ -376,6 +370,7 @@ def _draw(log: Logger, batch: dict, out: dict, step: int) -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.scoring.history import Measure  # noqa: F401
 from common.sets.user_set import is_class  # noqa: F401
 from common.state import begins_trained  # noqa: F401
 from common.training.replay import named  # noqa: F401

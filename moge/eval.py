@@ -41,6 +41,7 @@ from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
+from common.scoring.report import heading
 from common.sets.opened import Opened, RunData
 from common.sets.overlap import warn_if_trained
 from common.sets.sample_files import SampleFiles
@@ -98,6 +99,13 @@ PROTOCOL = (
 # A method: (image (H, W, 3) uint8, its intrinsics (3, 3), None unless --oracle) -> tensors on the
 # CPU under the names of metrics.py. One with `input_keys` gets those of the sample too, by name.
 Method = Callable[[np.ndarray, Tensor | None], dict[str, Tensor]]
+# The rows of a run's final table, which lead that of eval.py
+MEASURES = (
+    Measure("depth_scale_invariant.rel", "depth AbsRel", "%", 100),
+    Measure("points_affine_invariant.rel", "point Rel", "%", 100),
+    Measure("depth_metric.rel", "metric AbsRel", "%", 100),
+    Measure("normal.mae", "normal error", "deg"),
+)
 
 
 def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
@@ -473,12 +481,14 @@ def benchmark_result(benchmark: Benchmark, rows: list[dict], method: str) -> dic
 
 
 def table(results: dict[str, dict[str, float]]) -> str:
-    """A text table of {method: means}."""
+    """A text table of {method: means}: MEASURES, then the others under their keys."""
+    names = {name: name for result in results.values() for name in result}
+    leading = {it.name: heading(it) for it in MEASURES if it.name in names}
     lines = [f"{'':36}" + "".join(f"{method[:18]:>20}" for method in results)]
-    for name in dict.fromkeys(name for result in results.values() for name in result):
+    for name, title in (leading | names | leading).items():
         values = [in_printed_unit(name, result.get(name, math.nan)) for result in results.values()]
         cells = "".join(f"{value:20.2f}" for value in values)
-        lines.append(f"{name:36}" + cells.replace("nan", "  -"))
+        lines.append(f"{title:36}" + cells.replace("nan", "  -"))
     return "\n".join(lines)
 
 

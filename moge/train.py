@@ -31,7 +31,6 @@ from common.command_line import warn_if_frozen, warn_of_idle
 from common.log import Logger, due, warn_if_short
 from common.resume.record import OptionKinds
 from common.run import Run
-from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.training.result import log_result
@@ -45,7 +44,8 @@ from .command_line import SHARED, check_encoder, idle_options, warn_of_idle_rate
 from .command_line import warn_of_single_rate
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
-from .eval import changing_first, open_held_out, predictor, validate, validation_note, with_held_out
+from .eval import MEASURES, changing_first, open_held_out, predictor, validate, validation_note
+from .eval import with_held_out
 from .formats.extra_inputs import further_inputs, warn_of_unlisted
 from .loss import check_table, sample_losses, total_loss
 from .model import MoGe
@@ -276,13 +276,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     model = state.ema or state.model
     device = next(model.parameters()).device
     method = predictor(model, num_tokens=state.model.num_tokens_range[1])
-    measures = [
-        Measure("depth_scale_invariant.rel", "depth AbsRel", "%", 100),
-        Measure("points_affine_invariant.rel", "point Rel", "%", 100),
-        Measure("depth_metric.rel", "metric AbsRel", "%", 100),
-    ]
-    if has_output(model, "normal"):
-        measures.append(Measure("normal.mae", "normal error", "deg"))
+    measures = [it for it in MEASURES if it.name != "normal.mae" or has_output(model, "normal")]
     measures = changing_first(measures, state)
     if not measures:
         state.log.text("no validation score depends on what is trained: the last weights are used")
@@ -347,6 +341,7 @@ def _draw(state: TrainState, shown: list[dict], step: int) -> None:
 
 # ------------------------------------------------------------------------------ released names
 
+from common.scoring.history import Measure  # noqa: F401
 from common.runtime.patches import forward_patches
 from common.state import begins_trained  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401

@@ -35,7 +35,8 @@ from common.images import write_image
 from common.runtime import watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Result
+from common.scoring.history import Measure, Result
+from common.scoring.report import heading
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -62,6 +63,11 @@ NORMAL_METRICS |= {"within_22.5": "within_22.5", "within_30": "within_30.0"}
 _FORMER = ("iou_normal", "iou_color", "agreement")
 _NOT_FINITE = "the samples are not finite: check the weights, or try --amp off"
 _FRAMED = 16  # objects whose framing is compared with that of infer.py
+# The rows of a run's final table, which lead that of eval.py
+MEASURES = (
+    Measure("normal_deg", "normal error", "deg"),
+    Measure("psnr_unseen", "novel-view PSNR", "dB", higher_is_better=True),
+)
 
 
 def evaluate(
@@ -267,12 +273,15 @@ def summary(rows: list[dict]) -> dict[str, dict[str, float]]:
 
 
 def table(results: dict[str, dict]) -> str:
-    """A text table of named results: a line for each metric."""
-    lines = ["".join([f"{'':14}", *(f"{name:>27}" for name in results)])]
-    for metric in dict.fromkeys(chain(*(result["mean"] for result in results.values()))):
+    """A text table of named results: MEASURES, then the other metrics under their keys."""
+    names = {name: name for result in results.values() for name in result["mean"]}
+    leading = {it.name: heading(it) for it in MEASURES if it.name in names}
+    width = max(map(len, [*leading.values(), *names]))
+    lines = ["".join([" " * width, *(f"{name:>27}" for name in results)])]
+    for metric, title in (leading | names | leading).items():
         if metric in (*_FORMER, "unjudged"):
             continue
-        line = f"{metric:14}"
+        line = title.ljust(width)
         for result in results.values():
             known = math.isfinite(result["mean"].get(metric, math.nan))
             cell = f"{result['mean'][metric]:.3f} ± {result['error'][metric]:.3f}" if known else "-"

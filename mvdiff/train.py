@@ -30,7 +30,6 @@ from common.log import Logger, due, warn_if_short
 from common.resume import backups
 from common.resume.record import OptionKinds
 from common.run import Run
-from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.training.result import log_result
@@ -44,7 +43,7 @@ from .augment import compose
 from .baselines import repeat_input
 from .command_line import SHARED, fit_to_colours, idle_options
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
-from .eval import sample_others, sampler, validate
+from .eval import MEASURES, sample_others, sampler, validate
 from .inference import settings
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
@@ -381,17 +380,13 @@ def _build_validation(
     device = next(state.model.parameters()).device
     options = (cfg.val.steps, cfg.val.guidance[0], cfg.val.eta, state.dtype)
     generate = sampler(state.ema or state.model, frozen, *options)
-    measures = [
-        Measure("normal_deg", "normal error", "deg"),
-        Measure("psnr_unseen", "novel-view PSNR", "dB", higher_is_better=True),
-    ]
     rows = 4 if held_out.pred_type == "joint" else 2  # of views, in the image of an object
     stored = settings.from_config(state.config) | state.inference
     return Validation(
         cfg,
         state,
         checkpoints,
-        measures[1:] if cfg.data.pred_type == "color" else measures,
+        list(MEASURES[1:] if cfg.data.pred_type == "color" else MEASURES),
         own=held_out,
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
         reference=sets.reference_source(),
@@ -428,6 +423,7 @@ def _write_unet(workspace: Path, unet_config: dict, unet: UNet, inference: dict)
 
 # ------------------------------------------------------------------------------ released names
 
+from common.scoring.history import Measure  # noqa: F401
 from common.resume import backups as aside  # noqa: F401
 from common.training.replay import named  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401

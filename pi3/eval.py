@@ -11,7 +11,7 @@ trajectory  every --stride-th frame in one pass: ATE and RPE after the best simi
 points      of the same: accuracy, completeness, normal consistency after similarity and ICP
 depth       of the same: errors after one alignment
 metres      of the same, with Pi3X: errors of depth and trajectory without any scale
-table       with a run's weights and its held-out sequences: the figures of its final table
+table       with a run's weights and its held-out sequences: the scores of its validation
 """
 
 import math
@@ -49,6 +49,7 @@ from common.runtime.bars import phase, progress_bar
 from common.runtime.gpu import DEVICES
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
+from common.scoring.report import counted, metric_table
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -70,7 +71,7 @@ from .inference.refine import MOST_VIEWS, refine
 from .model import Pi3, Pi3X, as_arrays
 from .nets.geometry import inference_size, scale_intrinsics, transform, window
 from .nets.given import known_views, resize_depth
-from .readers import KINDS, Reader, depth_flags, open_reader
+from .readers import KINDS, Reader, open_reader
 from .training.pi3x_loss import total_loss
 from .weights import file_of, load_model, round_weights
 
@@ -266,7 +267,7 @@ def table_measures(has_depth: bool) -> list[Measure]:
 
 
 def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | None) -> dict:
-    """Print and return the scores of a run's validation samples. table: see `settings.of_run`."""
+    """The scores of a run's validation samples. table: see `settings.of_run`."""
     reader = copy(reader)
     reader.z_far = table["z_far"]
     if isinstance(reader, CO3D):  # no other set has masks
@@ -281,13 +282,7 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
         rows.append(sample_scores(as_arrays(out), truth_of(batch, published), published))
-    means = summary([row for part in dist.gather(rows) for row in part])
-    measures = [it for it in table_measures(any(depth_flags(reader))) if it.name in means]
-    if dist.is_main():
-        figures = ", ".join(f"{it.title} {it.text(means[it.name])}" for it in measures)
-        scored = f"{table['samples']} samples of {table['views']} views, the network alone"
-        print(f"as in the run's table, {scored}: {figures}")
-    return means
+    return summary([row for part in dist.gather(rows) for row in part])
 
 
 def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list[Measure]:
@@ -688,11 +683,17 @@ def report(
             print(f"left out: {line}")
     if dist.is_main() and rows:
         result = total(list(rows.values()))
-        print(f"{len(rows)} {kind}s")
-        for line in filter(None, [*_lines(result), _about_baselines(result)]):
+        measures = table_measures("point_error" in result or "abs_rel" in result)
+        print(metric_table(counted(len(rows), kind), measures, {"mean": result}))
+        others = {key: result[key] for key in result.keys() - {it.name for it in measures}}
+        for line in filter(None, [*_lines(others), _about_baselines(result)]):
             print(line)
         if any(refined.values()):
             print("refined by OpenCV; --no-refine: the network alone")
+        if repeated:
+            known = [it for it in table_measures("abs_rel" in repeated) if it.name in repeated]
+            figures = ", ".join(f"{it.title} {it.text(repeated[it.name])}" for it in known)
+            print(f"on the run's validation samples, unrefined: {figures}")
         if out:
             each = {name: total([rows[name]]) | {"refined": refined[name]} for name in sorted(rows)}
             table = [{kind: name} | row for name, row in each.items()]
@@ -784,6 +785,7 @@ from .augment import nearest  # noqa: F401
 from .inference import network as _network
 from .inference.refine import is_wanted  # noqa: F401
 from .nets.given import Given  # noqa: F401
+from .readers import depth_flags  # noqa: F401
 
 forward_patches(__name__, _network)
 

@@ -32,7 +32,8 @@ from common.files.tables import names_as_text
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Result
+from common.scoring.history import Measure, Result
+from common.scoring.report import metric_table
 from common.sets import check_files
 from common.sets.overlap import warn_if_trained
 from common.sets.proof import Proof, note_left_out
@@ -54,7 +55,8 @@ from .readers import read_further, read_seen, read_truth, read_views
 from .weights import SETTINGS, file_of, round_weights
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
-COLUMNS = ("epe", "bp1", "bp2", "bp3", "d1_kitti", "rmse")
+# The rows of a run's final table, which lead that of eval.py
+MEASURES = (Measure("epe", "EPE", "px"), Measure("bp2", "bad-2", "%"))
 # A set's format, whether only what both cameras see counts, and the number that papers report
 PROTOCOLS = {format: (format, "all", "epe") for format in FORMATS}
 PROTOCOLS["middlebury"] = ("middlebury", "noc", "bp2")
@@ -200,11 +202,10 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
 
 def table(results: dict[str, dict], mean: str) -> str:
     """A text table of named results. mean: per_image | per_pixel."""
-    lines = [f"{mean:28}" + "".join(f"{column:>10}" for column in COLUMNS)]
-    for name, result in results.items():
-        values = [f"{result[mean][column]:10.3f}" for column in COLUMNS]
-        lines.append(f"{name[:28]:28}" + "".join(values).replace("nan", "  -"))
-    return "\n".join(lines)
+    others = [Measure("bp1", "bad-1", "%"), Measure("bp3", "bad-3", "%")]
+    others += [Measure("d1_kitti", "D1", "%"), Measure("rmse", "RMSE", "px")]
+    methods = {name: result[mean] for name, result in results.items()}
+    return metric_table(f"mean {mean.replace('_', ' ')}", [*MEASURES, *others], methods)
 
 
 def _about_labels(scored: dict, pairs: int) -> list[str]:
@@ -341,7 +342,9 @@ def main() -> None:
     not_finite += ": check the weights, or try --amp off"
     if len(wrong) == last["images"]:
         raise ValueError(f"{args.checkpoint}: {not_finite}")
-    print(f"\n{table(results, 'per_image')}\n\n{table(results, 'per_pixel')}\n")
+    print(f"\n{table(results, 'per_image')}\n")
+    if len({row["pixels"] for row in last["per_pair"]}) > 1:  # else both means weigh pairs alike
+        print(f"{table(results, 'per_pixel')}\n")
     each = f"{last['images']} pairs, {last['seconds']:.2f} s each"
     if args.dataset == "auto":
         print(f"{each}, mask {mask}; --benchmark NAME follows a paper's protocol")
@@ -393,6 +396,7 @@ from .model import FoundationStereo, match  # noqa: F401
 from .nets.inputs import further_inputs  # noqa: F401
 from .weights import load_model  # noqa: F401
 
+COLUMNS = ("epe", "bp1", "bp2", "bp3", "d1_kitti", "rmse")
 forward_patches(__name__, _network)
 
 

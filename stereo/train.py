@@ -31,7 +31,6 @@ from common.draw import sample_sheet
 from common.log import Logger, due, warn_if_short
 from common.resume.record import OptionKinds
 from common.run import Run
-from common.scoring.history import Measure
 from common.sets.opened import RunData
 from common.state import NoValidation, TrainState, new_state
 from common.training.result import log_result
@@ -43,7 +42,7 @@ from .baselines import sgbm
 from .command_line import SHARED, idle_options
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
-from .eval import predictor, validate, validation_note, with_further
+from .eval import MEASURES, predictor, validate, validation_note, with_further
 from .formats.disparity_range import limit_of, range_warning
 from .loss import check_losses, total_loss
 from .metrics import training_metrics
@@ -260,14 +259,13 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
         return NoValidation(cfg, state.log)
     _warn_of_missing_inputs(sets, state)
     run = predictor(state.ema or state.model, cfg.val.iters, state.dtype)
-    measures = [Measure("epe", "EPE", "px"), Measure("bp2", "bad-2", "%")]
     best = checkpoints.folder / "best.pt"  # may be of an earlier version, or of other options
     inference = stored_settings(best) if best.exists() else state.inference
     return Validation(
         cfg,
         state,
         checkpoints,
-        measures,
+        list(MEASURES),
         own=sets.held_out,
         score=lambda scored, drawn: validate(run, scored, cfg, drawn, state.log.text),
         reference=sets.reference_source(),
@@ -316,6 +314,7 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
 
 # ------------------------------------------------------------------------------ released names
 
+from common.scoring.history import Measure  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
 from .dataset import names_to_compare, reference_source, with_replay as replay_pairs  # noqa: F401
 from .readers import left_images  # noqa: F401

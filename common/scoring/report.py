@@ -18,8 +18,8 @@ def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str
     for measure in measures:
         cells = [_cell(measure, _get(means, measure)) for means in methods.values()]
         if any(cells):
-            rows.append([_heading(measure), *cells])
-    return "\n".join([caption, *aligned(rows)])
+            rows.append([heading(measure), *cells])
+    return "\n".join([caption, *aligned(rows)]).strip("\n") if rows[1:] else caption
 
 
 def counted(count: int, noun: str) -> str:
@@ -99,8 +99,8 @@ class Report:
         baseline = [_cell(row.measure, row.baseline) for row in rows]
         if any(baseline):
             columns[self.progress.baseline["name"]] = baseline
-        headings = [_heading(row.measure) for row in rows]
-        cells = map(list, zip(headings, *columns.values(), strict=True))
+        names = [heading(row.measure) for row in rows]
+        cells = map(list, zip(names, *columns.values(), strict=True))
         return [self._caption(), *aligned([["", *columns], *cells])]
 
     def _caption(self) -> str:
@@ -191,7 +191,7 @@ def _cell(measure: Measure, value: float) -> str:
     return f"{value:.0f}" if abs(value) >= 1000 else f"{value:#.4g}"
 
 
-def _heading(measure: Measure) -> str:
+def heading(measure: Measure) -> str:
     """The metric's name, unit and direction. Words replace an arrow that stdout cannot encode."""
     name = f"{measure.title} ({measure.unit})" if measure.unit else measure.title
     arrow, word = ("↑", "higher") if measure.higher_is_better else ("↓", "lower")

@@ -71,12 +71,12 @@ def validation_size(cfg: Config) -> tuple[int, int]:
 
 
 def table_note(stored: dict[str, Any], cfg: Config) -> str:
-    """The line below the final table of a run."""
+    """For log.txt: how eval.py reproduces a run's validation."""
     if "table" not in stored:  # a copy of an earlier train.py
         return ""
     width, height = validation_size(cfg)
     note = (
-        f"The table scores samples of {cfg.val.image_num} views of {width}x{height}. Given the"
+        f"Validation uses samples of {cfg.val.image_num} views of {width}x{height}. Given the"
         " held-out sequences, eval.py prints the same figures too (--table)."
     )
     if stored.get("refine"):

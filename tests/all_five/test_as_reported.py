@@ -78,10 +78,13 @@ def test_eval_gives_the_best_column(system, tmp_path):
     output = script(f"{system}/train.py", *words, f"workspace={run}")
     assert re.search(r"^ +step \d\b", output, re.M)
     best = re.search(rf"^{case.row} \(\S+\) ↓ +([\d.]+)", output, re.M)[1]
+    rows = re.findall(r"^(.* \(\S+\) [↓↑]) ", output, re.M)
 
     held_out = case.held_out.format(data).split()
     output = script(f"{system}/eval.py", "--checkpoint", run, *held_out, "--out", scores)
     assert output.count("settings: ") == 1
+    leading = re.findall(r"^(.* \(\S+\) [↓↑]) ", output, re.M)
+    assert leading[: len(rows)] == rows and len(set(leading)) == len(leading)
     figure = json.loads(scores.read_text())
     for key in case.keys:
         figure = figure[key]

@@ -72,7 +72,7 @@ def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     init = shutil.copy(refined, tmp_path)
     validation = f"val.root={videos}", "val.memory_size=3", "val.drawn=0"
     fine_tune(data / "movi_f", init, run, *validation)
-    assert "`eval.py --no-refine` reproduces this table" in log_of(run)
+    assert "`eval.py --no-refine` reproduces its scores" in log_of(run)
     Path(init).unlink()
     fine_tune(data / "movi_f", init, run, *validation, "max_steps=2")
     wanted = {"refine": True, "memory_size": 3}

@@ -335,7 +335,7 @@ def test_evaluation_shares_the_images_out(images, straight, tmp_path):
     words = f"""--data {images} --split .val.txt --width 56 --height 42 --baselines
         --out {tmp_path}/scores.json --pictures {tmp_path}/pictures"""
     output = run("moge/eval.py", "--checkpoint", straight, *words.split(), ranks=2)
-    assert "constant plane" in output and output.count("points_affine_invariant.rel") == 1
+    assert "constant plane" in output and output.count("point Rel (%)") == 1
     content = json.loads((tmp_path / "scores.json").read_text())
     assert len(content["per_image"]) == 2 * 2 and "64 x 64" in content["protocol"]
     mine = content["results"][images.name][straight.name]

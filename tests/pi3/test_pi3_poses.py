@@ -98,7 +98,8 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
     assert "median rotation error" in trained and "point error" not in trained
-    assert (tmp_path / "out" / "poses" / "checkpoint" / "best.pt").exists() and "auc@30" in scored
+    assert (tmp_path / "out" / "poses" / "checkpoint" / "best.pt").exists()
+    assert "pose AUC@30 (%)" in scored
 
     words = ["--data", posed, "--pictures", tmp_path, "--out", tmp_path / "scores.json"]
     output = script("pi3/eval.py", "--checkpoint", "small", "--width", 56, *words)

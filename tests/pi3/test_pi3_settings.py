@@ -69,10 +69,12 @@ def test_eval_prints_the_figures_of_the_table(home, tmp_path):
     assert scores["refined"]
     for name in ("point_error", "abs_rel", "auc@30"):
         assert scores["table"][name] == pytest.approx(best[name])
-    figure = re.search(r"as in the run's table.*point error (\S+) %", output)[1]
+    figure = re.search(r"on the run's validation samples.*point error (\S+) %", output)[1]
     assert float(figure) == pytest.approx(100 * best["point_error"], rel=0.01)
     words += ["--data", home / "data/one", "--no-refine"]
-    assert "run's table" not in script(*words) and "run's table" in script(*words, "--table")
+    assert "run's validation" not in script(*words) and "run's validation" in script(
+        *words, "--table"
+    )
 
 
 @pytest.mark.parametrize("name", ["a.pt", "a.safetensors"])

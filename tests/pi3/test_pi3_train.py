@@ -280,7 +280,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     more = ["--max_points", "500", "--permutation", "--pictures", tmp_path / "pictures"]
     more += ["--align", "median"]
     output = run(*command, *more, ranks=2)
-    assert "2 sequences" in output and "abs_rel" in output
+    assert "2 sequences" in output and "depth AbsRel (%)" in output
     content = json.loads(scores.read_text())
     assert len(content["sequences"]) == 2 and content["all"]["ate"] > 0
     assert content["all"]["permutation"] < 1e-4  # the order of the views does not matter
@@ -426,7 +426,7 @@ def test_evaluation_names_what_it_leaves_out(sequences, tmp_path, monkeypatch, c
         write(sequences / f"a/depth/{i:03d}.png", np.zeros((96, 128), np.uint16))
     call(monkeypatch, evaluation, *words[:-1], "depth", "--align", "median")
     output = capsys.readouterr().out
-    assert "a: no score for depth: no valid depth" in output and "abs_rel" in output
+    assert "a: no score for depth: no valid depth" in output and "depth AbsRel (%)" in output
     with pytest.raises(ValueError, match="no sequence of 5 usable frames"):
         call(monkeypatch, evaluation, *words, "--min_frames", "5")
 
