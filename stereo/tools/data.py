@@ -160,7 +160,8 @@ def _write_pairs(
                         journal.add(job, [journal.folder / file for file in files], files)
                     origins |= dict.fromkeys(files, job)
                     names.append(f"{name} {pair.name}\n")
-            write_bytes(journal.folder / part / "names.txt", "".join(sorted(names)).encode())
+            if names:  # training would refuse an empty val/
+                write_bytes(journal.folder / part / "names.txt", "".join(sorted(names)).encode())
             counts[side] = len(names)
             if side == 0 and not proof.kept and len(names) == proof.written:
                 unknown = proof.reasons() or "0, NaN and infinity mean unknown"
