@@ -332,7 +332,11 @@ def autocast_dtype(amp: str | bool, device: torch.device) -> torch.dtype | None:
 
 # ------------------------------------------------------------------------------ released names
 
+from .runtime import ranks as _ranks
 from .runtime.errors import ROOT, is_own, message_for, report  # noqa: F401
 from .runtime.gpu import DRIVER  # noqa: F401
+from .runtime.patches import forward_patches
 from .runtime.ranks import CALLS, first, is_first_on_machine  # noqa: F401
 from .runtime.rendezvous import own_store  # noqa: F401
+
+forward_patches(__name__, _ranks)

@@ -63,4 +63,8 @@ def read_metadata(path: str | Path) -> dict[str, str]:
 
 from ..runtime import system  # noqa: F401
 from .disk import tell_once  # noqa: F401
+from ..runtime.patches import forward_patches
+from . import mapping as _mapping
 from .mapping import T, load_bytes, load_numpy  # noqa: F401
+
+forward_patches(__name__, _mapping)
