@@ -496,6 +496,8 @@ class Validation:
                 sheets.append(read_image(path))
             except (OSError, ValueError):  # also if a full disk has cut it short
                 return None
+        if len({sheet.shape[1] for sheet in sheets}) > 1:  # an earlier version drew other columns
+            return None
         # With another `val.drawn` there are more rows, or fewer: the first ones are the same
         height = min(map(len, sheets))
         start = (sheets[0].shape[1] + GAP) * self.given // len(self.columns)

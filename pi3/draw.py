@@ -90,7 +90,8 @@ def _cameras(poses: np.ndarray, truth: np.ndarray, frames: Sequence[int]) -> np.
     poses[:, :3, 3] *= true_extent / max(extent, 1e-12)
     no_points = np.zeros((0, 3))
     names = [str(frame) for frame in frames]
-    image = top_down(poses, no_points, no_points, truth, ROW_HEIGHT, names, camera_size=0.14)
+    image = top_down(poses, no_points, no_points, truth, ROW_HEIGHT - 18, names, camera_size=0.12)
+    image = cv2.copyMakeBorder(image, 18, 0, 9, 9, cv2.BORDER_CONSTANT, value=WHITE)
     return label(image, "top view; grey: ground truth")
 
 
@@ -128,6 +129,9 @@ def top_down(
     order = np.flatnonzero(inside)[np.argsort(points[inside] @ up)]  # the highest last, on top
     image[y[order], x[order]] = colours[order]
 
+    if truth is not None and len(truth) == len(poses):  # a line from each camera to its true place
+        for ends in np.rint(pixels(places)).astype(int).reshape(2, -1, 2).swapaxes(0, 1).tolist():
+            cv2.line(image, *ends, (190, 190, 190), 1, cv2.LINE_AA)
     shades = colorize(np.linspace(0, 1, len(poses))[None], 0, 1)[0].tolist()
     shades = [[130, 130, 130]] * (len(every) - len(poses)) + shades
     for pose, shade in zip(every, shades, strict=True):
