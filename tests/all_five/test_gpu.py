@@ -127,9 +127,10 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "stereo" else slow) for name in NAMES]
 )
-def test_two_ranks(name, train):
+def test_two_ranks(name, train, tmp_path):
     """They share the card. stereo's batch statistics are those of both."""
-    assert "x 2 processes" in train(name, "h100", {"max_steps": 1}, ranks=2)
+    train(name, "h100", {"max_steps": 1}, ranks=2)
+    assert "x 2 processes" in log_of(tmp_path / "run")
 
 
 @cases(moge="t4", mvdiff="h100")

@@ -188,14 +188,16 @@ def test_an_edited_forward_beside_a_teacher(second_stage):
     assert "mask is preserved" in python(PROGRAMS / "edited_forward.py", *second_stage(), indoors)
 
 
-def test_the_encoders_rate_in_a_second_stage(second_stage):
+def test_the_encoders_rate_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_rate.py", *second_stage(trained_blocks=None))
-    assert "section `base`" in output and "decoder's learning rate" not in output
+    assert "section `base`" in runs.log_of(tmp_path / "run")
+    assert "decoder's learning rate" not in output
 
 
-def test_the_normals_in_a_second_stage(second_stage):
+def test_the_normals_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_normals.py", *second_stage(normals=True))
-    assert "section `base`" in output and "no label of" not in output
+    assert "section `base`" in runs.log_of(tmp_path / "run")
+    assert "no label of" not in output
 
 
 def test_each_worker_has_its_own_generator(one_step):

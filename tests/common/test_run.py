@@ -364,7 +364,8 @@ SHARED += ["patience", "timeout", "max_bad_steps", "data.replay"]
 def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path):
     run, rate = tmp_path / "run", SYSTEMS[name].rate
     total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
-    assert "x 1 process x accumulation 2" in runs.script(*words(total))
+    assert f"batch size {total['total_batch_size']} " in runs.script(*words(total))
+    assert "x 1 process x accumulation 2" in runs.log_of(run)
     assert "only reports" in runs.script(f"{name}/train.py", "--config", run / "config.yaml")
     assert not (run / "earlier_1").exists()
     first = runs.checkpoint(run, 1)

@@ -121,7 +121,8 @@ def test_two_nodes_on_the_loopback_address(clips, tmp_path):
         return forks.start(*words, output=tmp_path / f"output{number}", **values)
 
     outputs = [process.end() for process in two_nodes(clips, tmp_path, node)]
-    assert "batch size 1 x 2 processes" in outputs[0]
+    assert "batch size 2 samples" in outputs[0]
+    assert "batch size 1 x 2 processes" in log_of(tmp_path / "run")
     assert checkpoint(tmp_path / "run", 1)["step"] == 1
 
 
@@ -138,7 +139,8 @@ def test_two_nodes_by_torchrun(clips, tmp_path):
     nodes = two_nodes(clips, tmp_path, node)
     outputs = [process.communicate(timeout=180)[0] for process in nodes]
     assert [process.returncode for process in nodes] == [0, 0], outputs
-    assert "batch size 1 x 2 processes" in outputs[0]
+    assert "batch size 2 samples" in outputs[0]
+    assert "batch size 1 x 2 processes" in log_of(tmp_path / "run")
     assert checkpoint(tmp_path / "run", 1)["step"] == 1
 
 
