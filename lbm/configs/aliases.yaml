@@ -1,5 +1,5 @@
-# Other names of the options, from the official configurations and commands: {other name: option}.
-# null: it means nothing here, and is accepted. An example:
+# Option aliases, from the official configurations and commands: {alias: option}.
+# null: accepted but ignored. Example:
 # torchrun --nproc_per_node 4 lbm/train.py --config_path lbm/configs/default.yaml --movi_f_root data/kubric_lbm --tapvid_root data/tapvid_davis --eval_dataset davis --epoch_num 150 --lr 5e-4 --wd 1e-5 --bs 4 --model_save_path lbm_run
 movi_f_root: data.root
 train_root: data.root

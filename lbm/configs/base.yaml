@@ -1,4 +1,4 @@
-# The included tracker `base`: the small one, trained further on clips made of real images. base.sh has all steps.
+# The included tracker `base`: the small one, trained further on clips made of real images. See base.sh for the full procedure.
 init: small
 data: {root: data/base/clips, frames: 6, points: 128, augment: true, aug_scale: 0.4, replay: 0.2}
 val: {root: null, keep: "off", first: false, memory_size: 8}

@@ -1,4 +1,4 @@
-# The second part of the training of `base`, see base.sh
+# The second training stage of `base`, see base.sh
 init: workspace/lbm_base_2
 resnet18: timm/resnet18.a1_in1k  # from Hugging Face, 47 MB
 trained_stages: 0

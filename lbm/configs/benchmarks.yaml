@@ -1,9 +1,9 @@
 # The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys.
-# Videos are reduced to 256 x 256, and scores are means over videos, in per cent.
+# Videos are resized to 256 x 256; metrics are averaged over videos, in per cent.
 shared:
   unit: videos
   options:
-    query_mode: first     # each point is queried where it is first visible; later frames count
+    query_mode: first     # each point is queried where it is first visible; only later frames are evaluated
     vis_threshold: 0.8
     amp: "off"
     refine: false
@@ -24,8 +24,8 @@ benchmarks:
         scores: {aj: 65.1, delta_avg: 77.5, oa: 89.5}
   kinetics:
     title: TAP-Vid Kinetics
-    count: 1144           # of 1189 labelled clips, those in the archive of Kinetics-700-2020
-    count_within: 50      # fewer than in one of the ten files
+    count: 1144           # the clips available in the Kinetics-700-2020 archive, out of 1189 labelled
+    count_within: 50      # tolerance; smaller than any one of the ten files
     options: {dataset: kinetics, memory_size: 36}
     published:
       official:

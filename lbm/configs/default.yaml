@@ -1,110 +1,110 @@
-# LBM, the published recipe: an ImageNet ResNet-18, 16 clips a step (4 a GPU on 4 GPUs), 150 epochs of Kubric MOVi-F, two days on four H800.
-# Every option is here; `python lbm/train.py --help all` prints this file.
+# LBM, the published recipe: ImageNet ResNet-18, 16 clips per step (4 per GPU on 4 GPUs), 150 epochs of Kubric MOVi-F, two days on four H800.
+# All options are listed here; `python lbm/train.py --help all` prints this file.
 
 data:
-  root: data/kubric_lbm              # training sequences: NAME/frames/000.png ..., NAME/NAME.npy; or FILE.py:NAME, a data set class
-  exclude: null                      # file with sequences to leave out, as `tools/data.py check --exclude` writes it
-  frames: 24                         # in a clip
-  max_stride: 1                      # with `augment`, take every n-th frame, n sampled from 1 to this: more motion in short clips
-  points: 256                        # tracks in a clip
+  root: data/kubric_lbm              # training sequences (NAME/frames/000.png ..., NAME/NAME.npy), or a data set class as FILE.py:NAME
+  exclude: null                      # file listing sequences to skip, as written by `tools/data.py check --exclude`
+  frames: 24                         # frames per clip
+  max_stride: 1                      # with `augment`, sample a frame stride from 1 to this, for more motion in short clips
+  points: 256                        # tracks per clip
   min_points: 16                     # minimum number of points visible in a crop's first frame, if the clip has that many
-  resize: null                       # true: resize frames to just cover the crop; false: cut it out of the original frames; null: true, or as the run began
-  whole_frame: false                 # with `resize`, stretch portrait and wide frames to the crop, as inference does; false: lose their ends
-  late_points: false                 # also train points that the first frame does not show, queried where they appear
-  augment: true                      # colours, occluders, a moving crop; false: the middle of the image
-  aug_scale: 1.0                     # scales the augmentations' lengths in pixels; 1: for frames of 512x512
-  check: true                        # before training, test in some clips that the tracks follow the image content
-  replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated clips | a folder or class like `root`
+  resize: null                       # true: resize frames to just cover the crop; false: crop at the original resolution;
+                                     # null: true, but a resumed run keeps its setting
+  whole_frame: false                 # with `resize`, stretch portrait and wide frames to the crop size, as in inference; false: crop them
+  late_points: false                 # also train on points that are not visible in the first frame, queried where they appear
+  augment: true                      # colour jitter, occluders and a moving crop; false: centre crop only
+  aug_scale: 1.0                     # scale factor for the augmentations' pixel sizes; 1 suits 512x512 frames
+  check: true                        # before training, check on a few clips that the tracks follow the image content
+  replay: 0.0                        # fraction of samples drawn from replay data, to reduce forgetting
+  replay_from: generated             # replay data: generated (synthetic clips) | a folder or class, as for `root`
 
 val:
-  root: null                         # TAP-Vid file (davis, rgb_stacking) or folder (kinetics, robotap); a folder or class like
-                                     # data.root, whose clips are scored whole; null: no validation
-  dataset: davis                     # davis | kinetics | robotap | rgb_stacking
-  videos: null                       # use only the first N; null: all
-  memory_size: null                  # frames of memory; null: 36 kinetics, 60 robotap, else that of init, or 20.
-                                     # The weights store it, for infer.py, eval.py and export.py
-  drawn: 4                           # videos that are plotted at every validation
-  first: null                        # score before the first step too, and tell at the end what was gained;
-                                     # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a set like `root`;
-                                     # auto: generated, if init is small
-  keep_within: 0.05                  # the best weights may be worse there by this share
+  root: null                         # validation data: a TAP-Vid file (davis, rgb_stacking) or folder (kinetics, robotap), or a folder or class as for
+                                     # data.root (its clips are evaluated at full length); null: no validation
+  dataset: davis                     # TAP-Vid subset: davis | kinetics | robotap | rgb_stacking
+  videos: null                       # use only the first N videos; null: all
+  memory_size: null                  # memory length in frames, saved with the weights for infer.py, eval.py and export.py; null: 36 for
+                                     # kinetics, 60 for robotap, otherwise the value in `init`, or 20
+  drawn: 4                           # number of videos to visualize at each validation
+  first: null                        # also validate before the first step, and report the gain at the end; null: only when fine-tuning (init is set)
+  keep: auto                         # reference data for measuring forgetting: generated | off | a folder or class, as
+                                     # for `root` | auto (generated if init is small)
+  keep_within: 0.05                  # maximum relative regression on the reference data for a checkpoint to count as best
 
 model:
-  input_size: [384, 512]             # height and width of a crop, multiples of 32
+  input_size: [384, 512]             # crop height and width, multiples of 32
   in_channels: 3                     # 4: RGB and an extra input in 0..255, such as depth, from a data set class
-  embed_dim: 256                     # width of tokens and backbone; 64 makes a small tracker for a CPU
-  backbone_dim: null                 # width of the backbone, if another one; 256: that of ResNet-18
+  embed_dim: 256                     # token and backbone width; 64 gives a small tracker for CPUs
+  backbone_dim: null                 # backbone width, if different from embed_dim; ResNet-18 has 256
   num_layers: 3                      # transformer layers, at least 2
-  num_heads: 4                       # of every attention
-  num_neighbors: 9                   # sampling points of a deformable attention, for each level and head
-  top_k_regions: 9                   # candidate cells of the first layer
+  num_heads: 4                       # heads per attention layer
+  num_neighbors: 9                   # deformable attention sampling points per level and head
+  top_k_regions: 9                   # number of candidate cells in the first layer
   dropout: 0.1
-  memory_size: 12                    # frames that a point remembers
-  random_memory_mask_drop: 0.1       # probability that a frame of the memory is ignored in training
+  memory_size: 12                    # memory length per point, in frames
+  random_memory_mask_drop: 0.1       # probability of masking a memory frame during training
   visibility_threshold: 0.8          # probability above which a point counts as visible
-  spatial_penalty: null              # in inference, prefer near matches: weigh them by exp(-distance in cells / this number)
-  msda: auto                         # deformable attention: auto | torch | triton | mmcv
-resnet18: null                       # ImageNet weights of torchvision's ResNet-18 for the backbone; null: timm/resnet18.tv_in1k from
-                                     # Hugging Face, if the backbone is 256 wide and there is no init. If init has a narrower
-                                     # backbone, the features of this one first learn to resemble its own
-allow_random_backbone: false         # download nothing: without resnet18 and init, the backbone starts from random weights
-trained_stages: null                 # of the backbone's three stages, train the last N alone, and keep the batch statistics of
-                                     # all, as suits a pretrained ResNet; null: train all
-bn: null                             # batch norms: train | frozen: they keep their statistics; null: frozen with lora, else train
+  spatial_penalty: null              # at inference, favour nearby matches by weighting them with exp(-distance in cells / this value)
+  msda: auto                         # deformable attention backend: auto | torch | triton | mmcv
+resnet18: null                       # ImageNet weights (torchvision ResNet-18) for the backbone; null: download timm/resnet18.tv_in1k from
+                                     # Hugging Face if the backbone width is 256 and init is not set. If init has a narrower backbone, the ResNet
+                                     # is first trained to match that backbone's features
+allow_random_backbone: false         # skip the download: without resnet18 or init, the backbone is initialized randomly
+trained_stages: null                 # train only the last N of the backbone's three stages and freeze all its batch norm
+                                     # statistics (suits a pretrained ResNet); null: train all stages
+bn: null                             # batch norm mode: train | frozen (statistics are not updated); null: frozen with lora, otherwise train
 
-loss:                                # weights
-  classification: 3.0                # the right cell
+loss:                                # loss weights
+  classification: 3.0                # which cell contains the point
   visibility: 1.0
-  regression: 1.0                    # the offset within the cell
-  uncertainty: 1.0                   # whether the position is more than 8 pixels off
-  candidates: 1.0                    # the same for every candidate cell
+  regression: 1.0                    # offset within the cell
+  uncertainty: 1.0                   # whether the predicted position is more than 8 pixels off
+  candidates: 1.0                    # whether each candidate cell is more than 8 pixels off
 loss_after_query: true               # compute the losses only for frames after a point's first frame
-train_visibility: null               # whether the clips of data.root train visibility and uncertainty; null: yes, and a run that starts
-                                     # from weights gives rare hidden points more weight, so as not to learn "always visible"
+train_visibility: null               # whether to train visibility and uncertainty on data.root; null: yes, and fine-tuning upweights occluded
+                                     # points if they are rare, so that the model does not learn "always visible"
 
 # Recipe
-steps: null                          # length of the schedule; null: set by `epochs`
+steps: null                          # total optimizer steps; null: derived from `epochs`
 epochs: 150                          # passes over the training sequences
-batch_size: 4                        # clips a GPU
-accumulation: 1                      # gradient accumulation: batches of one optimizer step
-total_batch_size: null               # clips of one step on all GPUs together; sets `accumulation` for any number of GPUs
-lr: 5.0e-4                           # AdamW; a warm-up over 1 % of the steps, then a cosine to 0
-backbone_lr: 1.0                     # factor on it for the backbone; 0 freezes it with its batch statistics.
-                                     # --encoder_lr RATE and --freeze_encoder set this factor
+batch_size: 4                        # clips per GPU
+accumulation: 1                      # gradient accumulation: batches per optimizer step
+total_batch_size: null               # clips per optimizer step across all GPUs; sets `accumulation` to match
+lr: 5.0e-4                           # peak AdamW learning rate: warm-up over 1 % of the steps, then cosine decay to 0
+backbone_lr: 1.0                     # learning rate multiplier for the backbone; 0 freezes its weights and batch norm statistics.
+                                     # Also set by --encoder_lr RATE and --freeze_encoder
 weight_decay: 1.0e-5
-grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
-amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
-allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
-bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: false                 # gradient checkpointing: less memory, more time (docs/planning.md)
-compile: auto                        # torch.compile of the work for each frame: on | off | auto: on a GPU
-cuda_graphs: false                   # record the forward and backward pass once, and replay them; not yet run on a real GPU
+grad_clip: 1.0                       # maximum global gradient norm; 0: no clipping
+amp: "on"                            # mixed precision: bf16 | fp16 | off | on (bf16 if the device supports it, otherwise fp16)
+allow_tf32: false                    # use TF32 for float32 matrix multiplications on GPUs: faster if amp is off, accurate to three digits
+bf16_gradients: false                # all-reduce gradients in bf16: halves the traffic between GPUs, for slow networks
+checkpointing: false                 # gradient checkpointing: saves memory but is slower (docs/planning.md)
+compile: auto                        # torch.compile the per-frame computation: on | off | auto (on with a GPU)
+cuda_graphs: false                   # capture the forward and backward pass as CUDA graphs; not yet tested on a real GPU
 
 # Run
-workspace: workspace/lbm             # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
-checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-init: null                           # weights to start from: small | base | official | owner/name on Hugging Face | a file | a run's folder
-init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
-init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
-lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
-lora_layers: ["*"]                   # the linear layers that get them, by name
-validation: false                    # score the checkpoint, or init, and stop
-seed: 42                             # of data, initial weights and dropout
-max_steps: null                      # stop after this many steps in total; the schedule stays the same
-overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
-patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
-workers: 8                           # loader processes a GPU
-log_every: 20                        # steps; 0: only at the end
-save_every: 700                      # 0: only at the end; null: once an epoch
-validate_every: 700                  # 0: only at the end; null: once an epoch
-vis_every: 700                       # images of predictions; 0: never
-keep_last: 3                         # checkpoints; 0: all
-keep_every: 0                        # also keep those whose step is a multiple of this
-max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient
-max_bad_fraction: 0.01               # stop if a larger share of the samples is unreadable
-remote_cache: null                   # cache folder for data sets at an address such as s3://; may be deleted at any time
-remote_cache_gb: 100                 # size of the cache in GB, for each machine
-deterministic: false                 # prefer kernels that sum in a fixed order; slower, and on a GPU still not bit-identical
-timeout: 600                         # end the run after this many seconds without progress; 0: never
+workspace: workspace/lbm             # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
+init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
+lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
+lora_layers: ["*"]                   # name patterns of the linear layers that get LoRA adapters
+validation: false                    # only validate the checkpoint (or init), then exit
+seed: 42                             # random seed for data, weight initialization and dropout
+max_steps: null                      # stop after this many steps in total, without changing the learning rate schedule
+overfit: false                       # sanity check: train on the first step's batches only, without early stopping; the loss should fall
+patience: 0                          # stop early after this many validations without improvement; 0: never
+workers: 8                           # data loader workers per GPU
+log_every: 20                        # steps between log lines; 0: only at the end
+save_every: 700                      # steps between checkpoints; 0: only at the end; null: once per epoch
+validate_every: 700                  # steps between validations; 0: only at the end; null: once per epoch
+vis_every: 700                       # steps between visualizations of predictions; 0: never
+keep_last: 3                         # number of recent checkpoints to keep; 0: all
+keep_every: 0                        # also keep checkpoints whose step is a multiple of this
+max_bad_steps: 20                    # stop after this many consecutive steps with a non-finite loss or gradient
+max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
+remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
+remote_cache_gb: 100                 # cache size limit in GB per machine
+deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+timeout: 600                         # abort after this many seconds without progress; 0: never

@@ -1,5 +1,5 @@
 # Only for runs and commands of earlier versions: see common/options/presets.py.
-changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+changed:  # keys of own.yaml that changed in each version, by checkpoint format
   7: [data.whole_frame, data.late_points]
 base_until_0_10:
   data: {frames: 6, points: 128, aug_scale: 0.5, replay: 0.5, whole_frame: false, late_points: false}

@@ -1,14 +1,14 @@
-# Fine-tuning on your own frames with tracks, or with a few key points a frame: see docs/fine-tuning.md.
-# The commands, from the data to a folder to share, are under "Fine-tune" in lbm/README.md.
+# Fine-tuning on your own frames with tracks, or with a few keypoints per frame: see docs/fine-tuning.md.
+# For the commands, from data preparation to export, see "Fine-tune" in lbm/README.md.
 # `--init small` needs no GPU
 data:
   root: data/own/kubric
-  frames: 24                           # of a clip, as in `convert --frames`
+  frames: 24                           # frames per clip, as in `convert --frames`
   points: 64
   whole_frame: true
   late_points: true
 val:
-  root: data/own/tapvid_davis.pkl      # the videos that `convert --val` has held out; without --val those that are trained on
+  root: data/own/tapvid_davis.pkl      # the videos held out by `convert --val`; without --val, the training videos
 epochs: 100
 patience: 6
 batch_size: 2
@@ -19,14 +19,14 @@ log_every: 10
 save_every: 200
 validate_every: 100
 vis_every: 0
-small: &small                          # replaces the above with `--init small`, which needs no GPU
+small: &small                          # overrides for `--init small`, which needs no GPU
   data: {frames: 6, points: 128, aug_scale: 0.25, replay: 0.5}
   val: {memory_size: 8}
   lr: 3.0e-4
   amp: off
   workers: 1
   validate_every: 50
-base:                                  # with `--init base`
+base:                                  # overrides for `--init base`
   <<: *small
   data: {frames: 6, max_stride: 4, points: 128, aug_scale: 0.5, replay: 0.2}
   trained_stages: 0

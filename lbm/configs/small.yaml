@@ -6,7 +6,7 @@
 data: {root: data/small/lbm/movi_f, frames: 6, points: 128, augment: true, aug_scale: 0.25}
 val: {root: data/small/lbm/tapvid_davis.pkl, memory_size: 8}
 model:
-  input_size: [192, 256]   # generated clips are half as large: cells of 4 pixels then tell 2 of theirs apart
+  input_size: [192, 256]   # twice the size of the generated clips, so a 4-pixel cell covers 2 of their pixels
   embed_dim: 64
   num_layers: 2
   num_heads: 2
@@ -14,7 +14,7 @@ model:
   top_k_regions: 2
   dropout: 0.0
   memory_size: 6
-  visibility_threshold: 0.5  # at 0.8 it remembers nothing until it is that sure
+  visibility_threshold: 0.5  # at 0.8, the memory stays empty until the model is that confident
 epochs: 13
 batch_size: 2
 lr: 1.0e-3

@@ -1,5 +1,5 @@
-# Other names of the options, from the official configurations and commands: {other name: option}.
-# null: it means nothing here, and is accepted. An example:
+# Option aliases, from the official configurations and commands: {alias: option}.
+# null: accepted but ignored. Example:
 # torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v1.json --workspace workspace/debug --gradient_accumulation_steps 2 --batch_size_forward 2 --checkpoint latest --enable_gradient_checkpointing True --vis_every 1000
 # Both layouts of the official configs are read, but all optimizer groups must have the same `type`.
 # --precision fp32 also turns TF32 off; --checkpoint_every lowers save_every to a divisor if needed.
@@ -15,16 +15,16 @@ initial_checkpoint: init?
 enable_ema: ema
 num_workers: workers
 num_load_workers: workers
-checkpoint_every: keep_every  # and save_every is fitted to it: see moge/training/official_configs.py
+checkpoint_every: keep_every  # save_every is adjusted to match: see moge/training/official_configs.py
 rolling_checkpoint_every: save_every
 data.val_datasets: val.datasets
 validate_images: val.images
 data.depth_interpolation: null
 enable_mlflow: null
 log_type: null  # every run logs to TensorBoard and metrics.jsonl
-name: null  # a run is named by its workspace
+name: null  # runs are named after their workspace
 skip_zero_lr_backward: null
-tb_log_root: null  # the events are in the workspace
+tb_log_root: null  # TensorBoard logs go to the workspace
 wandb_project: null
 vis_gt: null  # the ground truth is always plotted
 debug: null

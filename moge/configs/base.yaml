@@ -1,4 +1,4 @@
-# The included network `base`: a MoGe-2 with a decoder of 0.3 M parameters on DINOv2 ViT-S. base.sh has all steps.
+# The included network `base`: a MoGe-2 with a decoder of 0.3 M parameters on DINOv2 ViT-S. See base.sh for the full procedure.
 data:
   datasets:
     - {name: rooms, path: data/base/rooms, index: .train.txt, label_type: synthetic, weight: 9.0}

@@ -1,4 +1,4 @@
-# The second stage of `base`, on top of base.yaml, see base.sh: 3.5 s of CPU time a step.
+# The second stage of `base`, on top of base.yaml, see base.sh: 3.5 s of CPU time per step.
 init: workspace/moge_base
 workspace: workspace/moge_encoder
 data:

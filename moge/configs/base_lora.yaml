@@ -1,5 +1,5 @@
-# The last stage of `base`, on top of base.yaml, see base.sh: LoRA factors in the encoder, and views of a camera
-# that is held askew. 5 to 7 s of CPU time a step.
+# The last stage of `base`, on top of base.yaml, see base.sh: LoRA adapters in the encoder, and random
+# camera roll. 5 to 7 s of CPU time per step.
 init: workspace/moge_last
 workspace: workspace/moge_lora
 data:

@@ -1,12 +1,12 @@
 # The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys, except for
 #   sets        the data sets of a benchmark, which are folders in --data
-#   views       how each set is scored: KEYS in eval.py
+#   views       how each set is evaluated: KEYS in eval.py
 #   all_views   extra KEYS, for every set
-#   images      the size of a set; for the others it is the length of their index
-# Scores are means over images, then over sets: per cent, or degrees for fov_x.
+#   images      number of images per set; default: the length of its index
+# Metrics are averaged over images, then over sets; in per cent, or degrees for fov_x.
 shared:
   unit: images
-  count: null                     # of a single set: see `images`
+  count: null                     # counted per set: see `images`
   images: {iBims-1: 100}
   views:
     NYUv2: {width: 640, height: 480, depth_unit: 1.0}

@@ -1,23 +1,23 @@
 # Fine-tuning on your own images with depth: see docs/fine-tuning.md.
-# The commands, from the data to a folder to share, are under "Fine-tune" in moge/README.md.
+# For the commands, from data preparation to export, see "Fine-tune" in moge/README.md.
 # A data set class: --data my_data.py:Train --val my_data.py:HeldOut, see docs/changing.md
 # official: the published MoGe-2, see README.md; `--init base` needs no GPU
 data:
-  datasets:                          # sfm: the losses for measured depth, lidar: for sparse depth; unknown pixels say nothing about the mask
+  datasets:                          # label_type sfm: measured depth; lidar: sparse depth. Pixels without depth do not train the mask
     - {name: own, path: data/own, index: .train.txt, label_type: sfm, finite_depth_mask: only_known}
   fov_range_relative: [0.3, 1.0]
-  match_aspect: true                 # portrait and wide images keep their shape
+  match_aspect: true                 # portrait and wide images keep their aspect ratio
   whole_frame: true
 val:
   datasets:
-    - {name: own, path: null, split: .val.txt}   # null: that of the training
+    - {name: own, path: null, split: .val.txt}   # null: the training set's path
   images: 50
-optimizer:                           # MoGe's authors advise at most these learning rates, and at least 32 images a step
+optimizer:                           # MoGe's authors advise at most these learning rates, and at least 32 images per step
   type: AdamW
   params:
     - {params: {include: ["*"], exclude: ["*backbone.*"]}, lr: 1.0e-5}
     - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}
-lr_scheduler:                        # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
+lr_scheduler:                        # warm-up over 5 % of the steps, then cosine decay to 1 % of the peak
   type: LambdaLR
   params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
 steps: 2000
@@ -31,7 +31,7 @@ log_every: 20
 save_every: 500
 validate_every: 100
 vis_every: 0
-small:                               # replaces the above with `--init small`, which needs no GPU
+small:                               # overrides for `--init small`, which needs no GPU
   data:
     image_sizes: [[112, 84]]
     fov_range_relative: [0.6, 1.0]
@@ -43,7 +43,7 @@ small:                               # replaces the above with `--init small`, w
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16}}
       mask_l2: {function: mask_l2_loss, weight: 0.3}
     synthetic: *small_losses
-    lidar:                           # sparsity_aware: an image counts fully, however few of its pixels have depth
+    lidar:                           # sparsity_aware: every image has full weight, however sparse its depth
       <<: *small_losses
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 16, sparsity_aware: true}}
   optimizer:
@@ -57,7 +57,7 @@ small:                               # replaces the above with `--init small`, w
   workers: 1
   save_every: 100
   validate_every: 50
-base:                                # with `--init base`, which needs no GPU either; the encoder stays frozen
+base:                                # overrides for `--init base`, which needs no GPU either; the encoder stays frozen
   data:
     image_sizes: [[224, 168]]
     fov_range_relative: [0.7, 1.0]
@@ -68,7 +68,7 @@ base:                                # with `--init base`, which needs no GPU ei
       global: {function: affine_invariant_global_loss, weight: 1.0, params: {align_resolution: 12}}
       mask: {function: mask_bce_loss, weight: 0.1}
       metric_scale: {function: metric_scale_loss, weight: 0.1}   # if a scale head is added, see docs/changing.md
-      normal_map: {function: normal_map_loss, weight: 0.1, optional: true}   # the same for a normal head
+      normal_map: {function: normal_map_loss, weight: 0.1, optional: true}   # if a normal head is added
     synthetic: *base_losses
     good_real: *base_losses
     lidar: &base_sparse_losses
@@ -79,11 +79,11 @@ base:                                # with `--init base`, which needs no GPU ei
   optimizer:
     type: AdamW
     params:
-      - params:                      # all but the encoder's pretrained tensors; LoRA's factors end in A.weight and B.weight
+      - params:                      # everything except the pretrained encoder weights; LoRA parameter names end in A.weight and B.weight
           include: ["*"]
           exclude: ["*backbone.*[!AB].weight", "*backbone.*.bias", "*backbone.*.gamma", "*backbone.*_token*", "*backbone.*pos_embed"]
         lr: 2.0e-4
-      - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}   # if it is unfrozen, here or in an earlier run
+      - {params: {include: ["*backbone.*"]}, lr: 1.0e-6}   # applies if the encoder is unfrozen, here or in an earlier run
   steps: 200
   low_resolution_training_steps: 200
   accumulation: 4

@@ -1,5 +1,5 @@
-# Other names of the options, from other trainers' files and commands: {other name: option}.
-# null: it means nothing here, and is accepted. An example:
+# Option aliases, from other trainers' files and commands: {alias: option}.
+# null: accepted but ignored. Example:
 # torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --train_data_dir data/mvdiff --pretrained_model_name_or_path weights/sd-image-variations --output_dir workspace/mvdiff_official
 train_data_dir: data.root
 train_dir: data.root
@@ -30,7 +30,7 @@ validation_train_samples: val.train_objects
 validation_dir: val.pictures
 validation_steps_ddim: val.steps
 validation_guidance_scales: val.guidance
-validation_guidance_scale: val.guidance.0?   # null leaves it as it is
+validation_guidance_scale: val.guidance.0?   # null keeps the current value
 validation_eta: val.eta
 pipe_validation_kwargs: null
 pipe_validation_kwargs.eta: val.eta

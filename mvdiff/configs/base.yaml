@@ -1,4 +1,4 @@
-# The included UNet `base`: 4.6 M parameters, with the other parts in mvdiff/base. base.sh has all steps.
+# The included UNet `base`: 4.6 M parameters, with the other components in mvdiff/base. See base.sh for the full procedure.
 init: mvdiff/base
 from_scratch: true
 data:

@@ -1,6 +1,6 @@
 # The protocol of `eval.py --benchmark gso`. common/scoring/benchmarks.py explains the keys.
-# Wonder3D's own protocol is not published. This one samples as its code does, and scores as
-# SyncDreamer's: views on white, the input view included; means over views, then over objects.
+# Wonder3D's own protocol is not published. This one samples like Wonder3D's code and evaluates like
+# SyncDreamer's: views on white, including the input view; averaged over views, then over objects.
 shared:
   unit: objects
   options:

@@ -1,122 +1,122 @@
-# The published first stage: 32 objects a GPU on 8 GPUs, twice a step. image.yaml, joint.yaml and variation.yaml say what
-# their recipes change. Every option is here; `python mvdiff/train.py --help all` prints this file.
+# Stage 1 as published: 32 objects per GPU on 8 GPUs, 2 batches per step. image.yaml, joint.yaml and variation.yaml
+# override these defaults. All options are listed here; `python mvdiff/train.py --help all` prints this file.
 
 data:
-  root: data/mvdiff                  # renderings, <name[:3]>/<name>/rgb_000_<view>.png ..., prepared or packed ones;
-                                     # or FILE.py:NAME, a data set class of your own
+  root: data/mvdiff                  # renderings (<name[:3]>/<name>/rgb_000_<view>.png ...), a prepared or packed data
+                                     # set, or a data set class as FILE.py:NAME
   object_list: null                  # JSON list of objects; null: all in the folder
-  invalid_list: null                 # JSON list of objects to leave out
-  max_objects: null                  # train on the first N; null: all
-  pred_type: mix                     # joint: normals and colours of each object | mix: one of them at random | normal | color
-  resolution: 256                    # side of the images
-  condition_view: front              # the view that is the input image
-  augment: false                     # sample the input image among the views
-  background: three_choices          # white | black | gray | "0.5" | random | three_choices; validation is on white
-  crop: null                         # null: files are square | center | random: fit the shorter side, one window an object
-  check: true                        # before training, test in some objects that normals and views fit together
-  clean_normals: false               # unit length after resizing, no undefined values at soft edges; false as published
-  clip_resize: pil                   # image for CLIP: pil as in sampling | tensor_noaa as in the published training
-  cache: null                        # folder written by `python mvdiff/tools/data.py cache`, to train from
-  replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated objects | a folder or FILE.py:NAME, like `root`
-debug: false                         # train on 300 objects of noise instead of files, to try a set-up
+  invalid_list: null                 # JSON list of objects to skip
+  max_objects: null                  # train on the first N objects only; null: all
+  pred_type: mix                     # what to predict per object: joint (normals and colours) | mix (one of the two at random) | normal | color
+  resolution: 256                    # image width and height in pixels
+  condition_view: front              # the view used as the input image
+  augment: false                     # use a random view as the input image
+  background: three_choices          # background colour: white | black | gray | "0.5" | random | three_choices; validation uses white
+  crop: null                         # square crop: center | random (resize the shorter side; one crop per object); null: images must be square
+  check: true                        # before training, check on a few objects that normals and views are consistent
+  clean_normals: false               # renormalize normals after resizing and remove undefined values at soft edges; false: as published
+  clip_resize: pil                   # how to resize the CLIP input: pil (as in sampling) | tensor_noaa (as in the published training)
+  cache: null                        # train from this cache folder, written by `python mvdiff/tools/data.py cache`
+  replay: 0.0                        # fraction of samples drawn from replay data, to reduce forgetting
+  replay_from: generated             # replay data: generated (synthetic objects) | a folder or FILE.py:NAME, as for `root`
+debug: false                         # train on 300 random-noise objects instead of files, to test a setup
 
 val:
-  objects: 32                        # number of last objects that are not trained on, but sampled and scored; 0: none
-  root: null                         # use the first of this folder or FILE.py:NAME instead, and train on all
-  train_objects: 32                  # number of training objects to score as well
-  pictures: null                     # also sample from every image of this folder
-  steps: 50                          # of the sampler. Stored with the weights as their default, like eta and the largest guidance
-  guidance: [1.0, 3.0]               # the first one chooses the best weights; the others are only logged
+  objects: 32                        # hold out the last N objects for validation; 0: none
+  root: null                         # validate on the first objects of this folder or FILE.py:NAME instead of holding any out
+  train_objects: 32                  # number of training objects to evaluate as well
+  pictures: null                     # also generate views for every image in this folder
+  steps: 50                          # sampling steps; saved with the weights as their default, as are eta and the largest guidance scale
+  guidance: [1.0, 3.0]               # guidance scales; the first selects the best checkpoint, the others are only logged
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
-  batch_size: 4                      # objects at a time
-  drawn: 4                           # objects of each set that are plotted
-  first: false                       # score before the first step too, and tell at the end what was gained;
-                                     # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or FILE.py:NAME;
-                                     # auto: generated, if init is small
-  keep_within: 0.05                  # the best weights may be worse there by this share
+  batch_size: 4                      # objects per validation batch
+  drawn: 4                           # number of objects per data set to visualize
+  first: false                       # also validate before the first step, and report the gain at the end; null: only when fine-tuning (init is set)
+  keep: auto                         # reference data for measuring forgetting: generated | off | a folder |
+                                     # FILE.py:NAME | auto (generated if init is small)
+  keep_within: 0.05                  # maximum relative regression on the reference data for a checkpoint to count as best
 
-# Weights to start from: folders with unet/ vae/ image_encoder/ scheduler/
-init: null                           # weights of all parts: small | base | official | variations | owner/name on Hugging Face | their folder | a run's folder
-init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
-init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
-lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
-lora_layers: ["*.to_*"]              # the linear layers that get them, by name
-parts:                               # other folders for single parts
+# Initial weights: folders with unet/ vae/ image_encoder/ scheduler/
+init: null                           # initial weights for all components: small | base | official | variations | owner/name on
+                                     # Hugging Face | a pipeline folder | a run folder
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
+lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
+lora_layers: ["*.to_*"]              # name patterns of the linear layers that get LoRA adapters
+parts:                               # load individual components from other folders
   unet: null
-  unet_config: null                  # a folder or file with another config.json for the UNet
+  unet_config: null                  # folder or file with a different config.json for the UNet
   vae: null
   image_encoder: null
   scheduler: null
-from_scratch: false                  # random weights for the UNet
-model:                               # what is changed in the UNet's config.json
-  num_views: 6                       # 1 to 6; 4: front, right, back, left; 5: these and front_right
-  cd_attention_mid: false            # attention over the domains; needs pred_type joint
-  cd_attention_last: false           # the same, after the feed-forward
-  multiview_attention: true          # attention over the views
-  sparse_mv_attention: false         # ... each view to the first one and itself only
-  projection_class_embeddings_input_dim: 10 # camera and domain; 6: camera alone, for a network of one domain
-  block_out_channels: []             # width of each level; empty: as it is there
-  layers_per_block: null             # the same
-trainable_modules: []                # train only modules whose names end like this, such as [joint_mid]; empty: all
+from_scratch: false                  # initialize the UNet randomly
+model:                               # overrides for the UNet's config.json
+  num_views: 6                       # number of views, 1 to 6; 4: front, right, back, left; 5: also front_right
+  cd_attention_mid: false            # cross-domain attention; requires pred_type joint
+  cd_attention_last: false           # cross-domain attention after the feed-forward layer; requires pred_type joint
+  multiview_attention: true          # attention across views
+  sparse_mv_attention: false         # each view attends only to itself and the first view
+  projection_class_embeddings_input_dim: 10 # 10: camera and domain embedding; 6: camera only, for single-domain models
+  block_out_channels: []             # channels per level; empty: as in config.json
+  layers_per_block: null             # layers per block; null: as in config.json
+trainable_modules: []                # train only modules whose names end in one of these, such as [joint_mid]; empty: all
 
 noise:
-  timestep_sharing: group            # one time step for: group, an object's views in a domain | row, a view | object
-  one_step: false                    # train on pure noise alone: a network that finds the mean of all likely views, in one step
-  offset: 0.0                        # times one more normal number for each view and channel
-  perturbation: 0.0                  # of the input alone, not of the target
+  timestep_sharing: group            # sample one time step per: group (an object's views in one domain) | row (a view) | object
+  one_step: false                    # train on pure noise only: gives a one-step model that predicts the mean of all plausible views
+  offset: 0.0                        # strength of offset noise, sampled per view and channel
+  perturbation: 0.0                  # strength of input perturbation: extra noise on the input but not on the target
   cond_latent: mode                  # latent of the input image: mode | sample
-  drop_conditions: true              # sometimes train without the input image, for guidance in sampling
+  drop_conditions: true              # randomly drop the input image, for classifier-free guidance
   drop_rate: 0.05
-  drop_rule: separate                # separate: its embedding, both, or its latent, with this probability each | both: both together
-  drop_type: drop_as_a_whole         # for: drop_as_a_whole, an object | drop_joint, a view in both domains | drop_independent, a view
-prediction_type: null                # epsilon | v_prediction | sample; null: the scheduler's
+  drop_rule: separate                # separate: drop the embedding, the latent or both, each with probability drop_rate | both: always drop both
+  drop_type: drop_as_a_whole         # drop per: object (drop_as_a_whole) | view, in both domains (drop_joint) | view and domain (drop_independent)
+prediction_type: null                # epsilon | v_prediction | sample; null: from the scheduler config
 
 loss:
-  snr_gamma: 5.0                     # min-SNR weights; null: none
-  snr_rule: seed                     # for v_prediction: seed | paper | wonder3d, see loss.py
+  snr_gamma: 5.0                     # gamma for min-SNR loss weighting; null: no weighting
+  snr_rule: seed                     # min-SNR variant for v_prediction: seed | paper | wonder3d, see loss.py
 
 # Recipe
-steps: 30000                         # length of the schedule
-epochs: 100                          # the same, where steps is null
-batch_size: 32                       # objects a GPU
-accumulation: 2                      # gradient accumulation: batches of one optimizer step
-total_batch_size: null               # objects of one step on all GPUs together; sets `accumulation` for any number of GPUs
-lr: 1.0e-4                           # AdamW
-camera_lr: 10.0                      # factor on it for the camera embedding
-scale_lr: false                      # multiply lr by the objects of a step
+steps: 30000                         # total optimizer steps
+epochs: 100                          # number of epochs; used only if steps is null
+batch_size: 32                       # objects per GPU
+accumulation: 2                      # gradient accumulation: batches per optimizer step
+total_batch_size: null               # objects per optimizer step across all GPUs; sets `accumulation` to match
+lr: 1.0e-4                           # peak AdamW learning rate
+camera_lr: 10.0                      # learning rate multiplier for the camera embedding
+scale_lr: false                      # multiply lr by the total batch size
 lr_scheduler: constant_with_warmup   # constant | constant_with_warmup | linear | cosine | cosine_with_restarts | polynomial
-warmup_steps: 100                    # null: a twentieth of the steps
+warmup_steps: 100                    # learning rate warm-up steps; null: 5 % of the steps
 betas: [0.9, 0.999]
 eps: 1.0e-8
 weight_decay: 1.0e-2
-grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
-ema: true                            # moving average of the weights: validated, and written to pipeline/
-ema_decay: 0.9999                    # at most; (1 + n) / (10 + n) at first
-amp: "on"                            # bf16 | fp16 | off | on: bf16 if the device supports it, else fp16
-allow_tf32: true                     # on a GPU, float32 matrix products in TF32: faster, accurate to three digits
-bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: less memory, more time (docs/planning.md)
-compile: false                       # torch.compile of the UNet
+grad_clip: 1.0                       # maximum global gradient norm; 0: no clipping
+ema: true                            # keep a moving average of the weights, which is validated and saved to pipeline/
+ema_decay: 0.9999                    # maximum EMA decay; ramps up as (1 + step) / (10 + step)
+amp: "on"                            # mixed precision: bf16 | fp16 | off | on (bf16 if the device supports it, otherwise fp16)
+allow_tf32: true                     # use TF32 for float32 matrix multiplications on GPUs: faster, accurate to three digits
+bf16_gradients: false                # all-reduce gradients in bf16: halves the traffic between GPUs, for slow networks
+checkpointing: true                  # gradient checkpointing: saves memory but is slower (docs/planning.md)
+compile: false                       # torch.compile the UNet
 
 # Run
-workspace: workspace/mvdiff          # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/, pipeline/
-checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-seed: 42                             # of data, initial weights, noise and sampling
-max_steps: null                      # stop after this many steps in total; the schedule stays that of `steps`
-overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
-patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
-workers: 8                           # loader processes a GPU
-log_every: 50                        # steps; 0: only at the end
-save_every: 5000                     # 0 or null: only at the end
-validate_every: 1250                 # 0 or null: never, not even at the end
-vis_every: 0                         # images between validations, without scores; validations plot them anyway; 0: never
-keep_last: 3                         # checkpoints; 0: all
-keep_every: 0                        # also keep those whose step is a multiple of this
-max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient
-max_bad_fraction: 0.01               # stop if a larger share of the samples is unreadable
-remote_cache: null                   # cache folder for data sets at an address such as s3://; may be deleted at any time
-remote_cache_gb: 100                 # size of the cache in GB, for each machine
-deterministic: false                 # prefer kernels that sum in a fixed order; slower, and on a GPU still not bit-identical
-timeout: 600                         # end the run after this many seconds without progress; 0: never
+workspace: workspace/mvdiff          # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/, pipeline/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
+seed: 42                             # random seed for data, weight initialization, noise and sampling
+max_steps: null                      # stop after this many steps in total, without changing the learning rate schedule
+overfit: false                       # sanity check: train on the first step's batches only, without early stopping; the loss should fall
+patience: 0                          # stop early after this many validations without improvement; 0: never
+workers: 8                           # data loader workers per GPU
+log_every: 50                        # steps between log lines; 0: only at the end
+save_every: 5000                     # steps between checkpoints; 0 or null: only at the end
+validate_every: 1250                 # steps between validations; 0 or null: never, not even at the end
+vis_every: 0                         # steps between extra visualizations, without metrics (validation always saves some); 0: never
+keep_last: 3                         # number of recent checkpoints to keep; 0: all
+keep_every: 0                        # also keep checkpoints whose step is a multiple of this
+max_bad_steps: 20                    # stop after this many consecutive steps with a non-finite loss or gradient
+max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
+remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
+remote_cache_gb: 100                 # cache size limit in GB per machine
+deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+timeout: 600                         # abort after this many seconds without progress; 0: never

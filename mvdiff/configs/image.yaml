@@ -1,4 +1,4 @@
-# Stage 1, one domain at a time: each object is all colours or all normals, no cross-domain attention; everything trains.
+# Stage 1, one domain at a time: colours or normals per object, no cross-domain attention; the whole UNet is trained.
 # The training command is under "Reproduce the paper" in mvdiff/README.md.
 data: {pred_type: mix}
 model: {cd_attention_mid: false}

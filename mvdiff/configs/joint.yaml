@@ -1,4 +1,4 @@
-# Stage 2, joint: normals and colours of every object; only the new cross-domain attention trains, from the end of stage 1.
+# Stage 2, joint: normals and colours of every object; starts from stage 1 and trains only the new cross-domain attention.
 # The training command is under "Reproduce the paper" in mvdiff/README.md.
 init: workspace/mvdiff_image
 data: {pred_type: joint}

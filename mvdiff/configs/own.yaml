@@ -1,8 +1,8 @@
-# Fine-tuning on your own objects: meshes with normals, or turntable images, which have colours alone. See docs/fine-tuning.md.
-# The commands, from the data to a folder to share, are under "Fine-tune" in mvdiff/README.md.
+# Fine-tuning on your own objects: meshes with normals, or turntable images (colours only). See docs/fine-tuning.md.
+# For the commands, from data preparation to export, see "Fine-tune" in mvdiff/README.md.
 # `--init small` needs no GPU
 data: {root: data/own, pred_type: joint}
-val: {objects: 2, train_objects: 2, first: true}    # the last objects, and all other poses of their meshes, are not trained on
+val: {objects: 2, train_objects: 2, first: true}    # the last objects are held out, along with all other poses of their meshes
 model: {cd_attention_mid: true}
 steps: 2000
 patience: 6
@@ -15,7 +15,7 @@ workspace: workspace/mvdiff_own
 workers: 2
 save_every: 500
 validate_every: 250
-small: &small                          # replaces the above with `--init small`, which needs no GPU
+small: &small                          # overrides for `--init small`, which needs no GPU
   data: {resolution: 64, background: white, replay: 0.5}
   val: {train_objects: 0, steps: 20, guidance: [1.0]}
   noise: {timestep_sharing: object}
@@ -29,7 +29,7 @@ small: &small                          # replaces the above with `--init small`,
   checkpointing: false
   workers: 1
   validate_every: 100
-base:                                  # with `--init base`
+base:                                  # overrides for `--init base`
   <<: *small
   val: {train_objects: 0, steps: 1, guidance: [1.0]}
   noise: {timestep_sharing: object, one_step: true}

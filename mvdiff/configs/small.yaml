@@ -1,4 +1,4 @@
-# The included small UNet, mvdiff/small.safetensors: 1.6 M parameters, with the parts of mvdiff/tiny.
+# The included small UNet, mvdiff/small.safetensors: 1.6 M parameters, with the other components from mvdiff/tiny.
 # python -m synth mvdiff data/small/mvdiff --scenes 1500 --size 64x64
 # python mvdiff/tools/data.py cache data/small/latents --config mvdiff/configs/small.yaml
 # python mvdiff/train.py --config mvdiff/configs/small.yaml --data.cache data/small/latents

@@ -1,4 +1,4 @@
-# A small network on generated objects, 64 x 64, no downloaded weights: learns on a CPU in minutes. One joint training.
+# A small network on generated objects, 64 x 64, no downloaded weights: learns on a CPU in minutes. A single joint stage.
 # python -m synth mvdiff data/tiny/mvdiff
 # python mvdiff/train.py --config mvdiff/configs/tiny.yaml
 init: mvdiff/tiny                    # a small trained autoencoder, a random image encoder: see mvdiff/tools/make_tiny.py
@@ -10,14 +10,14 @@ data:
   resolution: 64
   background: white
 val:
-  objects: 2                         # that it never sees
+  objects: 2                         # held out from training
   train_objects: 4
   steps: 20
   guidance: [1.0]
-  first: true                        # scores before training
+  first: true                        # validate before training too
 model: {cd_attention_mid: true}
 noise: {timestep_sharing: object}
-prediction_type: v_prediction        # learns in few steps what noise prediction needs many for
+prediction_type: v_prediction        # converges in far fewer steps than noise prediction
 steps: 300
 batch_size: 2
 accumulation: 1

@@ -1,4 +1,4 @@
-# One joint training from image-variation weights, with a time step for every view, both
+# A single joint stage from image-variation weights, with a time step for every view, both
 # conditions dropped together, a sampled latent of the input image.
 # torchrun --nproc_per_node 4 mvdiff/train.py --config mvdiff/configs/variation.yaml --data DATA --init variations
 data: {pred_type: joint, background: white}
@@ -9,7 +9,7 @@ noise:
   cond_latent: sample
   drop_rate: 0.1                     # p_uncond
   drop_rule: both
-  drop_type: drop_as_a_whole         # or drop_independent: but the sampler drops the image for all views together
+  drop_type: drop_as_a_whole         # drop_independent also works, but the sampler drops the image for all views together
 loss: {snr_gamma: null}
 steps: 200
 batch_size: 2

@@ -1,5 +1,5 @@
-# Other names of the options, from the official configurations and commands: {other name: option}.
-# null: it means nothing here, and is accepted.
+# Option aliases, from the official configurations and commands: {alias: option}.
+# null: accepted but ignored.
 model:
   ckpt: init
   load_vggt: load_vggt
@@ -33,11 +33,11 @@ train:
   clip_loss: clip_loss
   optimizer: {lr: lr, encoder_lr: encoder_lr, weight_decay: weight_decay, betas: betas}
   lr_scheduler: {cycle_momentum: cycle_momentum}
-data:                                # of earlier versions
+data:                                # keys from earlier versions
   tartanair: {whole_prob: null}      # always 0.1
-  scannet: {whole_prob: null, invalid_list: null}  # frames without a pose are found once
+  scannet: {whole_prob: null, invalid_list: null}  # frames without a pose are detected automatically
   co3d: {index: null}
-  folder: {label: null}              # has_normals says it
+  folder: {label: null}              # replaced by has_normals
 log:
   ckpt_interval: ckpt_interval
   max_checkpoints: keep_last

@@ -1,4 +1,4 @@
-# The included network `base`: a decoder of 1.5 M parameters on DINOv2 ViT-S. base.sh has all steps.
+# The included network `base`: a decoder of 1.5 M parameters on DINOv2 ViT-S. See base.sh for the full procedure.
 workspace: workspace/pi3_base
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}

@@ -1,4 +1,4 @@
-# The second part of the training of `base`, see base.sh: LoRA factors in every linear layer, also in those of the encoder.
+# The second training stage of `base`, see base.sh: LoRA adapters in all linear layers, including the encoder's.
 init: workspace/pi3_base
 workspace: workspace/pi3_lora
 freeze_encoder: false

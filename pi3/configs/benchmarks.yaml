@@ -1,15 +1,15 @@
 # The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys, except for
-#   reader       extra arguments of the reader of `kind`
+#   reader       extra arguments for the `kind` reader
 #   sequences    regular expression for the names of the sequences' folders
-#   list         file in --data that names the sequences, in the order in which views are sampled
+#   list         file in --data that lists the sequences, in the order in which views are sampled
 #   last         categories that come after the others in that order
 #   first        the first frame that is used
-#   frames       how many frames all sequences have together
-#   lost_poses   sequences with a frame without a pose are skipped by the protocol itself
+#   frames       total number of frames in all sequences
+#   lost_poses   the protocol itself skips sequences with missing poses
 #   cameras      whether the data has poses and intrinsics
 # With `pose`, a generator with seed 42 samples `views` frames of each sequence in turn, and all pairs
-# are pooled. Otherwise every stride-th frame is used, and scores are means over sequences: for
-# depth, weighted by valid pixels.
+# are pooled. Otherwise every stride-th frame is used, and metrics are averaged over sequences
+# (for depth, weighted by the number of valid pixels).
 shared:
   unit: sequences
   reader: {fewest: 0}
@@ -22,7 +22,7 @@ shared:
   cameras: true
   options:
     split: test
-    width: 512            # 504 after a second resizing, to whole patches
+    width: 512            # then resized again to 504, a multiple of the patch size
     amp: bf16
     refine: false
     conditions: null

@@ -1,13 +1,13 @@
-# Pi3: every option, with the values of stage 1, lowres. `python pi3/train.py --help all` prints this file.
+# Pi3: all options, with the defaults for stage 1 (lowres). `python pi3/train.py --help all` prints this file.
 # The stages, in order: train_pi3_lowres.yaml, train_pi3_highres.yaml, train_pi3_conf.yaml.
 # Out of memory? Lower batch_size, then data.pixel_count_range, then model.num_dec_blk_not_to_checkpoint;
-# on several GPUs take parallel: fsdp as well.
+# on several GPUs, also set parallel: fsdp.
 
-name: pi3_lowres                     # of the run
-workspace: null                      # config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/; null: outputs/NAME
+name: pi3_lowres                     # run name
+workspace: null                      # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/; null: outputs/NAME
 
 data:
-  weights:                           # share of the samples; 0: none
+  weights:                           # relative sampling weight of each data set; 0: not used
     tartanair: 8000.0
     scannet: 20000.0
     co3d: 10000.0
@@ -22,44 +22,44 @@ data:
     folder: 0.0
   tartanair:                         # ENV/ENV/{Easy,Hard}/P000/{image_left,depth_left,pose_left.txt}
     root: null
-    exclude: null                    # file with sequences not to train on, as `tools/data.py check --exclude` writes it
-    test_root: null                  # sequences to validate on; null: those of root
+    exclude: null                    # file listing sequences to skip in training, as written by `tools/data.py check --exclude`
+    test_root: null                  # validation sequences; null: use root
   scannet:                           # scene0000_00/{color,depth,pose,intrinsic}; scenes above 660 are the test split
     root: null
     exclude: null
   co3d:                              # CATEGORY_{train,test}.jgz and CATEGORY/SEQUENCE/{images,depths,masks}
     root: null
     exclude: null
-    mask_bg: rand                    # mask the background: on | off | rand: in half of the samples
+    mask_bg: rand                    # mask the background: on | off | rand (in half of the samples)
     metres: false
-  wai:                               # SCENE/scene_meta.json, or SET/SCENE/...: 15 public sets, by map-anything's converters
+  wai:                               # SCENE/scene_meta.json or SET/SCENE/...: 15 public data sets, as converted by map-anything
     root: null
     exclude: null
-    test_root: null                  # scenes to validate on; null: those of root
-    scenes: null                     # file with the names of the scenes to use, one a line; null: all
-    test_scenes: null                # the same for validation; null: as `scenes`
-    depth: null                      # modality; null: depth, rendered_depth or pred_depth/mvsanywhere
-    masks: null                      # modalities that say where depth is used; null: those of the published training; []: none
-    half_pixel: false                # as in data.folder
-    z_far: null                      # ignore depth from this value on; 0: use all; null: 80 m for rendered sets with a sky
-    has_normals: null                # the depth is smooth enough to train normals; null: by the set's name
-    metres: null                     # lengths are metres, from which Pi3X learns its scale; null: as scene_meta.json says
+    test_root: null                  # validation scenes; null: use root
+    scenes: null                     # file listing the scenes to use, one per line; null: all
+    test_scenes: null                # file listing the validation scenes; null: same as `scenes`
+    depth: null                      # depth modality to load; null: depth, rendered_depth or pred_depth/mvsanywhere
+    masks: null                      # modalities that mask valid depth; null: as in the published training; []: none
+    half_pixel: false                # see data.folder.half_pixel
+    z_far: null                      # ignore depth at or beyond this value; 0: no limit; null: 80 m for synthetic data sets with sky
+    has_normals: null                # whether the depth is smooth enough to supervise normals; null: inferred from the data set's name
+    metres: null                     # whether lengths are in metres, which supervises Pi3X's scale; null: from scene_meta.json
   vggt_omega:                        # SCENE/{image_names.json,cam_from_worlds.npy,intrinsics.npy,images,depths}, or SET/SCENE/...
     root: null
     exclude: null
     test_root: null
     scenes: null
     test_scenes: null
-    masks: null                      # folder in each scene, its images are 0 where depth is not valid
+    masks: null                      # name of the mask folder in each scene; 0 marks invalid depth
     frame_window: 80                 # the next view is sampled from this many neighbours in ranking.npy; uCO3D: 256
-    z_far: null                      # null: all depth is used; uCO3D: 256
+    z_far: null                      # ignore depth at or beyond this value; null: no limit; uCO3D: 256
     has_normals: false
     metres: false
-  sintel:                            # training/{final,depth,camdata_left}/; this and the next five as in docs/benchmarks.md
+  sintel:                            # training/{final,depth,camdata_left}/; see docs/benchmarks.md for this and the next five data sets
     root: null
     exclude: null
     test_root: null
-  seven_scenes:                      # SCENE/seq-01/; TrainSplit.txt and TestSplit.txt give the splits
+  seven_scenes:                      # SCENE/seq-01/; TrainSplit.txt and TestSplit.txt define the splits
     root: null
     exclude: null
   nrgbd:                             # SCENE/{images,depth,poses.txt}
@@ -76,36 +76,36 @@ data:
     test_root: null
   re10k:                             # {train,test}/SEQUENCE.txt and SEQUENCE/images; poses without depth
     root: null
-  folder:                            # your own: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
-    root: null                       # or your data set class, FILE.py:NAME, as for every root and test_root: formats/user_class.py
+  folder:                            # your own data: NAME/{color,depth,pose}/X.*, NAME/intrinsics.txt
+    root: null                       # a folder, or a data set class as FILE.py:NAME (works for any root or test_root; see formats/user_class.py)
     exclude: null
-    test_root: null                  # sequences to validate on; null: those of root
+    test_root: null                  # validation sequences; null: use root
     depth_scale: 1000.0              # depth units per metre in 16-bit files
-    pose_scale: 1.0                  # units of the poses per metre
-    poses: camera_to_world           # or world_to_camera
-    axes: opencv                     # of the cameras: opencv | opengl (also ARKit, Blender, NeRF) | ros | ned
-    half_pixel: false                # intrinsics: the first pixel's centre is at (0.5, 0.5), as in COLMAP, not at (0, 0)
-    camera: null                     # its name, where the camera file describes several that fit the images
-    z_far: null                      # ignore depth from this many metres on; null: use all
-    has_normals: true                # the depth is smooth enough to train normals
-    metres: null                     # as of `wai`; null: unless `convert` has made the sequence of images alone
-  image_num_range: [2, 24]           # views of a sample; sampled for each step, as is the image size
+    pose_scale: 1.0                  # pose translation units per metre
+    poses: camera_to_world           # pose convention: camera_to_world | world_to_camera
+    axes: opencv                     # camera axis convention: opencv | opengl (also ARKit, Blender, NeRF) | ros | ned
+    half_pixel: false                # whether the intrinsics put the first pixel's centre at (0.5, 0.5), as COLMAP does, instead of (0, 0)
+    camera: null                     # camera name, if several cameras in the calibration file match the images
+    z_far: null                      # ignore depth at or beyond this many metres; null: no limit
+    has_normals: true                # whether the depth is smooth enough to supervise normals
+    metres: null                     # whether lengths are in metres; null: yes, unless `convert` built the sequence from images only
+  image_num_range: [2, 24]           # range of views per sample; sampled per step, like the image size
   resolution: [224, 224]             # width and height; null: sampled from the two ranges below
   pixel_count_range: [100000, 255000]
-  aspect_ratio_range: [0.5, 2.0]     # width / height
-  num_resolution: -1                 # number of sizes to sample from, new ones in each epoch; -1: all multiples of 14
-  match_aspect: false                # keep only the number of pixels of these sizes, and take the aspect ratio from the data, as infer.py
-                                     # does. A resolution or aspect_ratio_range on the command line or in a later file turns it off
-  whole_frame: false                 # where a view cannot show all of a frame, cut it anywhere; false: around the principal point
-  augment: true                      # crops, colours, JPEG artefacts, blur
-  aug_focal: 0.9                     # each view keeps 0.9 to 1 of the field of view; 0: all of it
-  aug_crop: 16                       # each view is resized to up to 16 pixels more than needed; 0: off
-  check: true                        # before training, test in some sequences that poses and depth fit together
-  replay: 0.0                        # share of the samples that come from other data, so that a model keeps what it knows
-  replay_from: generated             # generated sequences | a folder like that of `folder` | FILE.py:NAME
+  aspect_ratio_range: [0.5, 2.0]     # range of aspect ratios (width / height)
+  num_resolution: -1                 # number of image sizes to sample from, redrawn every epoch; -1: all multiples of 14
+  match_aspect: false                # keep the pixel count of these sizes but use the data's aspect ratio, as infer.py does. Turned off by setting
+                                     # resolution or aspect_ratio_range on the command line or in a later config file
+  whole_frame: false                 # if a frame must be cropped, place the crop anywhere; false: centre it on the principal point
+  augment: true                      # random crops, colour jitter, JPEG artefacts and blur
+  aug_focal: 0.9                     # random zoom: minimum fraction of the field of view to keep; 0: off
+  aug_crop: 16                       # resize each view up to this many pixels larger before cropping; 0: off
+  check: true                        # before training, check on a few sequences that poses and depth are consistent
+  replay: 0.0                        # fraction of samples drawn from replay data, to reduce forgetting
+  replay_from: generated             # replay data: generated (synthetic sequences) | a folder laid out as for data.folder | FILE.py:NAME
 
 val:
-  samples:                           # validation samples of each data set; the same every time
+  samples:                           # number of validation samples per data set; the same samples are used every time
     tartanair: 0
     scannet: 2000
     co3d: 2000
@@ -118,124 +118,123 @@ val:
     eth3d: 0
     re10k: 0
     folder: 0
-  image_num: 8                       # views of a sample
-  resolution: []                     # width and height; []: those of data.resolution, or 518 x 336, adapted by data.match_aspect
-  drawn: 4                           # samples of the first set that are plotted at every validation
-  first: null                        # score before the first step too, and tell at the end what was gained;
-                                     # null: where the run starts from weights (init)
-  keep: auto                         # score also what the weights were trained on: generated scenes | off | a folder or class as of data.folder;
-                                     # auto: generated, if init is small
-  keep_within: 0.05                  # the best weights may be worse there by this share
+  image_num: 8                       # views per sample
+  resolution: []                     # width and height; []: data.resolution if set, otherwise 518 x 336; adjusted by data.match_aspect
+  drawn: 4                           # number of samples from the first data set to visualize at each validation
+  first: null                        # also validate before the first step, and report the gain at the end; null: only when fine-tuning (init is set)
+  keep: auto                         # reference data for measuring forgetting: generated | off | a folder or class, as for
+                                     # data.folder | auto (generated if init is small)
+  keep_within: 0.05                  # maximum relative regression on the reference data for a checkpoint to count as best
 
 model:
-  network: pi3                       # pi3 | pi3x: lengths in metres, and known cameras and depth beside the images
-  metric_dim: 512                    # Pi3X: width and heads of the transformer that finds the metric scale
+  network: pi3                       # pi3 | pi3x (metric scale; also accepts known cameras and depth as inputs)
+  metric_dim: 512                    # Pi3X: width of the transformer that predicts the metric scale
   metric_heads: 8
-  conv_widths: [256, 128, 64]        # Pi3X: of the convolutional heads
+  conv_widths: [256, 128, 64]        # Pi3X: channels of the convolutional heads
   enc_dim: 1024                      # encoder: width, depth, heads
   enc_depth: 24
   enc_heads: 16
   enc_registers: true                # DINOv2 with registers
-  enc_num_registers: 4               # and how many
+  enc_num_registers: 4               # number of register tokens
   enc_ffn: mlp                       # mlp | swiglufused, as in ViT-g
   enc_mlp_ratio: 4.0
-  encoder: null                      # timm/NAME instead of a DINOv2. `encoder_weights` sets this and all enc_*
-  dec_dim: 1024                      # decoder
+  encoder: null                      # timm/NAME to use instead of DINOv2; `encoder_weights` sets this and all enc_* options
+  dec_dim: 1024                      # decoder: width, depth, heads
   dec_depth: 36
   dec_heads: 16
-  head_dim: 1024                     # transformers of the heads
+  head_dim: 1024                     # output head transformers: width, depth, heads
   head_depth: 5
   head_heads: 16
-  point_out: 1024                    # output width of those for points and confidence
-  camera_dim: 512                    # and for cameras
-  pos_img_size: 518                  # side of the images that the encoder's position embedding is for
-  train_conf: false                  # with the confidence head
-  use_global_points: false           # with a head for points in the first view's frame: no longer permutation-equivariant
-  matches: false                     # show the decoder where patches lie in the other views: for small networks
-  rope_base: 100.0                   # frequency of the rotary position embedding
-  rope_angles: float32               # activation: rounded to 16 bits, as in the official code
-  num_dec_blk_not_to_checkpoint: 4   # with `checkpointing`, the first decoder blocks keep their activations: a LARGER number needs MORE memory
+  point_out: 1024                    # output width of the point and confidence transformers
+  camera_dim: 512                    # output width of the camera transformer
+  pos_img_size: 518                  # image size that the encoder's position embedding was built for
+  train_conf: false                  # add the confidence head
+  use_global_points: false           # add a head that predicts points in the first view's frame; breaks permutation equivariance
+  matches: false                     # give the decoder patch correspondences between views; helps small models
+  rope_base: 100.0                   # base frequency of the rotary position embedding
+  rope_angles: float32               # precision of the RoPE angles: float32 | activation (rounded to 16 bits, as in the official code)
+  num_dec_blk_not_to_checkpoint: 4   # with `checkpointing`, the first N decoder blocks keep their activations: a LARGER number needs MORE memory
   checkpoint_heads: false            # with `checkpointing`, also recompute the activations of the heads
-num_dec_blk_to_checkpoint: null      # alternative to the former, the number of decoder blocks that recompute theirs: a LARGER number needs LESS memory
+num_dec_blk_to_checkpoint: null      # alternatively, the number of decoder blocks that recompute their activations: a LARGER number needs LESS memory
 
-conditions:                          # what the training tells Pi3X beside the images
-  plain: 0.5                         # share of the samples with images alone
-  depths: 0.3                        # in the others, share of the views whose depth is given
-  rays: 0.5                          # or intrinsics
+conditions:                          # Pi3X: how often training provides extra inputs besides the images
+  plain: 0.5                         # fraction of samples with images only
+  depths: 0.3                        # in the remaining samples, fraction of views with input depth
+  rays: 0.5                          # in the remaining samples, fraction of views with input intrinsics
   poses: 0.2
 
-loss:                                # weights
+loss:                                # loss weights
   points: 1.0
   normals: 1.0
-  translation: 10.0                  # of relative poses
+  translation: 10.0                  # translation error of relative poses
   rotation: 0.1
   global_points: 1.0
   confidence: 0.05
-  rays: 1.0                          # here and below: of Pi3X, which has no term `points`
+  rays: 1.0                          # this and the following terms are for Pi3X, which does not use `points`
   depth: 1.0
-  given_depth: 1.0                   # where the depth was given to the network
-  given_translation: 10.0            # between views whose poses were given
+  given_depth: 1.0                   # depth loss where depth was an input
+  given_translation: 10.0            # translation loss between views whose poses were inputs
   given_rotation: 0.1
-  metric: 1.0                        # the scale that makes metres
-conf_target: threshold               # what the confidence learns: threshold, is the error of a point below 0.02; or exp(-50 error), as always with Pi3X
+  metric: 1.0                        # loss on the metric scale
+conf_target: threshold               # confidence target: threshold (is the point's error below 0.02?) | exp (exp(-50 error); always used by Pi3X)
 sky:
-  ckpt: ckpts/segformer.b0.512x512.ade.160k.pth  # SegFormer, which finds the sky, where confidence is 0; null: there is none
-  normalize: true                    # false: it sees the images as in the official code, not as it was trained
+  ckpt: ckpts/segformer.b0.512x512.ade.160k.pth  # SegFormer weights for sky segmentation (sky gets confidence 0); null: assume no sky
+  normalize: true                    # normalize SegFormer's input as in its training; false: as in the official Pi3 code
 
 # Recipe
-load_vggt: true                      # encoder and decoder start from VGGT-1B; false: from random values
-vggt_path: null                      # its file; null: ckpts/VGGT-1B/model.safetensors, or else it is fetched, 5 GB
+load_vggt: true                      # initialize encoder and decoder from VGGT-1B; false: randomly
+vggt_path: null                      # VGGT weights file; null: ckpts/VGGT-1B/model.safetensors if it exists, otherwise downloaded (5 GB)
 encoder_weights: null                # with load_vggt false: any DINOv2, such as facebook/dinov2-small, or timm/NAME (docs/fine-tuning.md)
 freeze_encoder: true
-keep_features: false                 # run a frozen encoder once for each image, needs data.augment false; up to 4 GB of memory
+keep_features: false                 # cache the frozen encoder's features for each image; requires data.augment false; uses up to 4 GB of memory
 conf_freeze: true                    # with model.train_conf: train only the confidence head
-conf_init: random                    # if `init` has no confidence head: random | point_decoder: a copy of the point head's
-steps: null                          # length of the schedule; null: epochs x iters_per_epoch
+conf_init: random                    # how to initialize the confidence head if `init` has none: random | point_decoder (copy the point decoder)
+steps: null                          # total optimizer steps; null: epochs x iters_per_epoch
 epochs: 80
 iters_per_epoch: 800
-batch_size: 64                       # IMAGES a GPU: as many samples as fit
-accumulation: 1                      # gradient accumulation: batches of one optimizer step
-total_batch_size: null               # images, at most, of one step on all GPUs together; sets `accumulation` for any number of GPUs
-lr: 5.0e-5                           # AdamW; a cosine to lr / 100000
-encoder_lr: 5.0e-6                   # needs freeze_encoder: false
-weight_decay: 0.05                   # not on biases and other vectors
+batch_size: 64                       # IMAGES per GPU, not samples: a batch has as many samples as fit in this limit
+accumulation: 1                      # gradient accumulation: batches per optimizer step
+total_batch_size: null               # maximum images per optimizer step across all GPUs; sets `accumulation` to match
+lr: 5.0e-5                           # peak AdamW learning rate, with cosine decay to lr / 100000
+encoder_lr: 5.0e-6                   # encoder learning rate; requires freeze_encoder: false
+weight_decay: 0.05                   # not applied to biases and other 1-D parameters
 betas: [0.9, 0.999]
-cycle_momentum: true                 # the first beta goes from 0.85 to 0.95 instead, as in the published runs
-grad_clip: 1.0                       # global norm of the gradient; 0: no clipping
-clip_loss: 10.0                      # a batch with a larger loss gives no gradient: raise it with the weights in `loss`
-amp: bf16                            # bf16 | fp16 | off
-allow_tf32: false                    # on a GPU, float32 matrix products in TF32: faster if amp is off, accurate to three digits
-bf16_gradients: false                # send gradients between GPUs in 16 bits: half the traffic, for a slow network
-checkpointing: true                  # gradient checkpointing: less memory, more time (docs/planning.md)
-compile: false                       # torch.compile of the transformer blocks
-parallel: ddp                        # several GPUs: ddp | fsdp, which splits weights, gradients and optimizer among them
+cycle_momentum: true                 # vary beta1 from 0.85 to 0.95 instead of using betas[0], as in the published runs
+grad_clip: 1.0                       # maximum global gradient norm; 0: no clipping
+clip_loss: 10.0                      # batches with a larger loss contribute no gradient; raise this if you raise the weights in `loss`
+amp: bf16                            # mixed precision: bf16 | fp16 | off
+allow_tf32: false                    # use TF32 for float32 matrix multiplications on GPUs: faster if amp is off, accurate to three digits
+bf16_gradients: false                # all-reduce gradients in bf16: halves the traffic between GPUs, for slow networks
+checkpointing: true                  # gradient checkpointing: saves memory but is slower (docs/planning.md)
+compile: false                       # torch.compile the transformer blocks
+parallel: ddp                        # multi-GPU strategy: ddp | fsdp (shards weights, gradients and optimizer state)
 
 # Run
-checkpoint: latest                   # resume from: latest | none (start over; the same command then resumes) | a step | a run's folder or a file
-auto_resume: true                    # false: checkpoint none
-init: null                           # weights to start from: small | base | official | owner/name on Hugging Face | a file | a run's folder
-init_section: auto                   # the section of own.yaml to apply: small | base | none | auto: the model that `init` descends from
-init_allow: []                       # parts that may be new or left over in `init`, or of another shape: names such as my_head, or patterns
-preserve: null                       # outputs that stay as in `init`: confidence, whose head is then frozen, and Pi3X's metric_scale, for
-                                     # which a frozen copy of the network is the target, at the cost of a forward pass and its memory.
-                                     # null: those that the data cannot supervise, as nothing marks the sky or it has no unit; []: none
-lora: null                           # fine-tune only LoRA factors of this rank, such as 8; all else is frozen
-lora_layers: ["*"]                   # the linear layers that get them, by name
-seed: 666                            # of data and initial weights
-max_steps: null                      # stop after this many steps in total; the schedule stays the same
-overfit: false                       # repeat the first step's batches for the whole run, without early stopping: the loss must fall
-patience: 0                          # early stopping after this many validations in a row without better weights; 0: never
-workers: 16                          # loader processes a GPU
-log_every: 10                        # steps; 0: only at the end
-save_every: null                     # 0: only at the end; null: every `ckpt_interval` epochs
-ckpt_interval: 1                     # epochs
-validate_every: null                 # 0: only at the end; null: once an epoch
-vis_every: 800                       # images of predictions; 0: never
-keep_last: 3                         # checkpoints; 0: all
-keep_every: 0                        # also keep those whose step is a multiple of this
-max_bad_steps: 20                    # stop after this many steps in a row with a non-finite loss or gradient
-max_bad_fraction: 0.01               # stop if a larger share of the samples is unreadable
-remote_cache: null                   # cache folder for data sets at an address such as s3://; may be deleted at any time
-remote_cache_gb: 100                 # size of the cache in GB, for each machine
-deterministic: false                 # prefer kernels that sum in a fixed order; slower, and on a GPU still not bit-identical
-timeout: 600                         # end the run after this many seconds without progress; 0: never
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
+auto_resume: true                    # false is equivalent to checkpoint: none
+init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
+preserve: null                       # outputs to keep as in `init`: confidence (freezes its head) and Pi3X's metric_scale (distilled from a frozen
+                                     # copy of the model, which costs memory and a forward pass). null: whichever the data cannot supervise, because
+                                     # it has no sky labels or no metric unit; []: none
+lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
+lora_layers: ["*"]                   # name patterns of the linear layers that get LoRA adapters
+seed: 666                            # random seed for data and weight initialization
+max_steps: null                      # stop after this many steps in total, without changing the learning rate schedule
+overfit: false                       # sanity check: train on the first step's batches only, without early stopping; the loss should fall
+patience: 0                          # stop early after this many validations without improvement; 0: never
+workers: 16                          # data loader workers per GPU
+log_every: 10                        # steps between log lines; 0: only at the end
+save_every: null                     # steps between checkpoints; 0: only at the end; null: every `ckpt_interval` epochs
+ckpt_interval: 1                     # epochs between checkpoints, if save_every is null
+validate_every: null                 # steps between validations; 0: only at the end; null: once per epoch
+vis_every: 800                       # steps between visualizations of predictions; 0: never
+keep_last: 3                         # number of recent checkpoints to keep; 0: all
+keep_every: 0                        # also keep checkpoints whose step is a multiple of this
+max_bad_steps: 20                    # stop after this many consecutive steps with a non-finite loss or gradient
+max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
+remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
+remote_cache_gb: 100                 # cache size limit in GB per machine
+deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+timeout: 600                         # abort after this many seconds without progress; 0: never

@@ -1,5 +1,5 @@
 # Only for runs and commands of earlier versions: see common/options/presets.py.
-changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+changed:  # keys of own.yaml that changed in each version, by checkpoint format
   7: [data.match_aspect, data.whole_frame]
 base_until_0_10:
   data: {resolution: [168, 126], image_num_range: [2, 4], replay: 0.5, match_aspect: false, whole_frame: false}

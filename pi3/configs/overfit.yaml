@@ -1,5 +1,5 @@
 # Overfits a small network to one RGB-D sequence of yours: shows within minutes
-# whether colour, depth, poses and intrinsics belong together. It validates on the same sequence.
+# whether colour, depth, poses and intrinsics are consistent. It validates on the same sequence.
 # python pi3/train.py --config pi3/configs/overfit.yaml --data my_sequences
 workspace: workspace/pi3_overfit
 data:

@@ -1,16 +1,16 @@
 # Fine-tuning on your own sequences: see docs/fine-tuning.md.
-# The commands, from the data to a folder to share, are under "Fine-tune" in pi3/README.md.
+# For the commands, from data preparation to export, see "Fine-tune" in pi3/README.md.
 # It starts from the published weights, https://huggingface.co/yyfz233/Pi3; `--init base` needs no GPU
-# Pi3X, for lengths in metres, and known cameras and depth beside the images: `--init x`
-name: pi3_own                        # the run goes to outputs/pi3_own, unless --workspace names another folder
+# Pi3X, for metric scale and for known cameras and depth as extra inputs: `--init x`
+name: pi3_own                        # the run goes to outputs/pi3_own, unless --workspace is set
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}
   resolution: null                   # 100,000 to 255,000 pixels, as in stage highres
-  match_aspect: true                 # portrait and wide images keep their shape
+  match_aspect: true                 # portrait and wide images keep their aspect ratio
   whole_frame: true
 val:
-  samples: {scannet: 0, co3d: 0, folder: 20}   # of data.folder.test_root; null: the folder `val` in root, or root itself
-model: {train_conf: true}            # keep the published confidence, which infer.py uses; it trains where the sky is known: see `preserve`
+  samples: {scannet: 0, co3d: 0, folder: 20}   # drawn from data.folder.test_root; if that is null, from root/val, or else from root
+model: {train_conf: true}            # keep the published confidence head, which infer.py uses; it is trained only with sky labels: see `preserve`
 conf_freeze: false
 sky: {ckpt: null}
 init: official                       # downloaded, 3.8 GB, unless it is in ckpts/Pi3/model.safetensors
@@ -21,7 +21,7 @@ batch_size: 24
 lr: 1.0e-5
 save_every: 500
 vis_every: 0
-small: &small                        # replaces the above with `--init small`, which needs no GPU
+small: &small                        # overrides for `--init small`, which needs no GPU
   data: {resolution: [112, 84], image_num_range: [2, 4], replay: 0.5}
   val: {image_num: 4, samples: {folder: 12}}
   model: {train_conf: false}
@@ -34,7 +34,7 @@ small: &small                        # replaces the above with `--init small`, w
   amp: off
   checkpointing: false
   workers: 1
-base:                                # with `--init base`, whose encoder stays frozen
+base:                                # overrides for `--init base`, whose encoder stays frozen
   <<: *small
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true

@@ -1,4 +1,4 @@
-# A small Pi3X from scratch on generated scenes: known cameras and depth help it, docs/results.md.
+# A small Pi3X from scratch on generated scenes: extra camera and depth inputs improve it, see docs/results.md.
 # python -m synth pi3 data/small/pi3 --scenes 199 --val_scenes 64 --size 120x160
 # python pi3/train.py --config pi3/configs/tiny_x.yaml
 # python pi3/eval.py --checkpoint workspace/pi3x_tiny:1200 --kind tartanair --data data/small/pi3/val --metrics pose depth trajectory

@@ -1,4 +1,4 @@
-# Stage 3: the confidence head alone, from the weights of stage 2. Needs sky.ckpt.
+# Stage 3: train only the confidence head, starting from stage 2. Requires sky.ckpt.
 # The training command is under "Reproduce the paper" in pi3/README.md.
 name: pi3_conf
 data: {resolution: null}

@@ -1,5 +1,5 @@
-# Other names of the options, from stereo_v1.json and the published configurations: {other name: option}.
-# null: it means nothing here, and is accepted. An example:
+# Option aliases, from stereo_v1.json and the published configurations: {alias: option}.
+# null: accepted but ignored. Example:
 # torchrun --nproc_per_node 8 stereo/train.py --config stereo/configs/stereo_v1.json --workspace workspace/stereo_official --checkpoint latest --batch_size_forward 4 --gradient_accumulation_steps 1 --enable_gradient_checkpointing true --enable_mixed_precision true --enable_ema true --num_iterations 100000 --save_every 5000 --log_every 500 --vis_every 1000
 num_iterations: steps
 lr: optimizer.params.0.lr
@@ -14,7 +14,7 @@ finetune: init
 eval_every: validate_every
 validate_pairs: val.pairs
 valid_iters: val.iters
-sync_bn: null                        # what is not frozen takes its statistics from all GPUs
+sync_bn: null                        # batch norms that are not frozen are always synchronized across GPUs
 data:
   val_datasets: val.datasets
   epoch_sampling: null

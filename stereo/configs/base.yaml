@@ -1,4 +1,4 @@
-# The included network `base`: the small one, trained further on surfaces from real images. base.sh has all steps.
+# The included network `base`: the small one, trained further on surfaces from real images. See base.sh for the full procedure.
 data:
   datasets:
     - {name: collage, path: data/base/collage, weight: 2}
@@ -10,7 +10,7 @@ val:
   datasets:
     - {name: rooms, path: data/base/pairs/val}
   iters: 8
-  keep: "off"                        # toy scenes do not count any more
+  keep: "off"                        # forgetting the generated scenes does not matter here
   first: false
 model:
   vit_size: null

@@ -1,7 +1,7 @@
 # The protocols of `eval.py --benchmark NAME`. common/scoring/benchmarks.py explains the keys, except for
 #   mean         per_image, or per_pixel: all pixels pooled
 #   without      folders of the same download that belong to another benchmark
-#   other_mask   score with this mask too
+#   other_mask   also evaluate with this mask
 shared:
   unit: pairs
   without: []

@@ -1,5 +1,5 @@
 # Only for runs and commands of earlier versions: see common/options/presets.py.
-changed:  # the keys of own.yaml that each version has changed, by its checkpoint format
+changed:  # keys of own.yaml that changed in each version, by checkpoint format
   7: []
 base_until_0_10:
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}

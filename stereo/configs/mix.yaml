@@ -1,5 +1,5 @@
-# Twelve synthetic sets as if they were one: the mix of WAFT-Stereo's published models. Each set gives
-# as many samples as it has pairs. Leave out those that you lack; all else is as in default.yaml.
+# Twelve synthetic data sets, concatenated: the mix behind WAFT-Stereo's published models. Each is sampled
+# in proportion to its size. Remove the ones you do not have; everything else is as in default.yaml.
 # torchrun --nproc_per_node 8 stereo/train.py --config stereo/configs/mix.yaml --total_batch_size 128
 data:
   datasets:
@@ -18,8 +18,8 @@ data:
     - {name: spring, path: data/spring, format: spring, weight: pairs, exclude: ["0041"]}
     - {name: tartanground, path: data/tartanground, format: tartanground, weight: pairs}
 val:
-  # Not trained on either: scene 00008 of UnrealStereo4K, and all of Booster. Their images are large:
-  # score them by eval.py with --scale or --hiera.
+  # Also excluded from training: scene 00008 of UnrealStereo4K, and all of Booster. Their images are large:
+  # evaluate them with eval.py and --scale or --hiera.
   datasets:
     - {name: spring, path: data/spring/train/0041, format: spring}
 workspace: workspace/stereo_mix

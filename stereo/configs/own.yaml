@@ -1,15 +1,15 @@
 # Fine-tuning on your own rectified pairs: see docs/fine-tuning.md.
-# The commands, from the data to a folder to share, are under "Fine-tune" in stereo/README.md.
+# For the commands, from data preparation to export, see "Fine-tune" in stereo/README.md.
 # A data set class of your own: --data my_data.py:Train --val my_data.py:HeldOut
 # `--init small` and `--init base` need no GPU
 data:
   datasets:
-    - {name: own, path: data/own/train}  # codec: div:4 and the like, where `check` says so
+    - {name: own, path: data/own/train}  # add a codec, such as div:4, if `check` suggests one
   image_sizes: [[640, 320]]
   image_augmentation: [disparity_stretching, jittering, eraser, misalignment]
 val:
   datasets:
-    - {name: own, path: null}            # null: the folder `val` beside that of the training, if there is one
+    - {name: own, path: null}            # null: the `val` folder next to the training folder, if it exists
   pairs: 50
 steps: 2000
 patience: 6
@@ -18,7 +18,7 @@ optimizer:
   no_decay_1d: true
   params:
     - {params: {include: ["*"]}, lr: 2.0e-5, weight_decay: 0.0}
-lr_scheduler:                            # a warm-up over a twentieth of the steps, then a cosine to a hundredth of the peak
+lr_scheduler:                            # warm-up over 5 % of the steps, then cosine decay to 1 % of the peak
   type: LambdaLR
   params: {lr_lambda: "min(1, (epoch + 1) / (0.05 * steps)) * (0.505 + 0.495 * cos(pi * epoch / steps))"}
 batch_size: 2
@@ -28,7 +28,7 @@ log_every: 20
 save_every: 500
 validate_every: 100
 vis_every: 0
-small: &small                            # replaces the above with `--init small`, which needs no GPU
+small: &small                            # overrides for `--init small`, which needs no GPU
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
   val: {iters: 8}
   train_iters: 3
@@ -43,7 +43,7 @@ small: &small                            # replaces the above with `--init small
   workers: 1
   save_every: 100
   validate_every: 50
-base:                                    # with `--init base`: wide crops, so that most matches lie inside them
+base:                                    # overrides for `--init base`: wide crops, so that most matches lie inside them
   <<: *small
   data: {image_sizes: [[320, 64]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.2}
   batch_size: 1

@@ -1,2 +1,2 @@
-# The published recipe is default.yaml, which holds without any --config. This is its former name.
+# The published recipe is default.yaml, which applies without any --config. This file keeps its former name working.
 steps: 200000

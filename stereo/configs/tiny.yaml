@@ -21,7 +21,7 @@ model:
   cnn_depths: [2, 2, 2, 1]
 train_iters: 2
 loss:
-  stereo:  # a network that starts from nothing learns the volume first: its weight is not the paper's 1
+  stereo:  # from scratch, the cost volume must be learned first, so its loss weight differs from the paper's 1
     sequence: {function: foundation_stereo_loss, weight: 1.0, params: {gamma: 0.9, init_weight: 10}}
 steps: 1000
 optimizer:
