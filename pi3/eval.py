@@ -59,7 +59,7 @@ from common.zoo.pretrained import included
 from . import baselines, metrics
 from .dataset import REFERENCE, Mixture, held_out_loader, held_out_read, to_float32, unpack
 from .dataset import opened_sequences
-from .draw import both_depths, top_down
+from .draw import both_depths, held_out_row, top_down
 from .formats import agreement, protocol
 from .formats.folder import AXES, DIRECTIONS
 from .formats.public import CO3D
@@ -210,21 +210,18 @@ def validate(
         for position, batch in zip(bar, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]
-            sequence = batch["sequence"][0]
+            sequence, frames = batch["sequence"][0], batch["frames"][0]
             batch = ready(data.to_device(batch, device))
             out = predict(state.model, batch["images"], state.dtype)
             losses = total_loss(out, batch, cfg.loss, cfg.conf_target)
             if position >= count:
                 continue
             out, truth = as_arrays(out), truth_of(batch, published)
-            depth = out["local_points"][..., 2]
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
             rows[name, position] = row | sample_scores(out, truth, published)
             if position < drawn and samples is next(iter(sets.values())):
-                maps = both_depths(truth["depth"][:2], depth[:2])
-                columns = (truth["images"][:2], maps[:2], maps[2:])
-                pictures[position] = [contact_sheet(list(pair), columns=2) for pair in columns]
-                names[position] = sequence
+                pictures[position] = held_out_row(out, truth, frames)
+                names[position] = f"{sequence} ({min(frames)}-{max(frames)})"
     if bad:
         state.log.warn(f"{len(bad)} bad validation samples replaced, the first: {bad[0]}")
     rows = dict(sorted(item for part in dist.gather(rows) for item in part.items()))

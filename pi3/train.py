@@ -42,7 +42,7 @@ from common.zoo.origins import Parts, start_lora
 from .command_line import SHARED, idle_options
 from .dataset import describe_short_sequences, open_data, plan, prepare, training_data
 from .dataset import with_held_out
-from .draw import draw_batch, points_of
+from .draw import COLUMNS, ERROR_LIMIT, ROW_HEIGHT, draw_batch, points_of
 from .eval import changing_first, table_measures, validate
 from .formats import agreement
 from .inference import settings
@@ -377,7 +377,9 @@ def _build_validation(
         score=lambda scored, drawn: validate(state, ready, scored, cfg, drawn, sources, published),
         reference=sets.reference_source(),
         labels=sets.label_digest(),
-        columns=["views", "ground truth", "depth"],
+        columns=COLUMNS,
+        height=ROW_HEIGHT,
+        error_limit=ERROR_LIMIT,
         note=settings.table_note(state.inference, cfg),
         refinement=refinement_of(state, sets.held_out, cfg),
     )

@@ -263,7 +263,8 @@ def test_check_lists_faults_and_draws_the_others(root, tmp_path, capsys):
     assert lines[2] == f"{fault} ({readers.CONFIRM_CAMERA})"
     assert "4/image.jpg" in lines[3]
     assert lines[4] == "5 instances, 3 problems"
-    assert read_image(tmp_path / "sheet.png").shape[0] == 240
+    # A legend of two lines, a gap, and one row under its names and captions
+    assert read_image(tmp_path / "sheet.png").shape[0] == 2 * 22 + 12 + 2 * 22 + 240
 
 
 def read_ply(path):

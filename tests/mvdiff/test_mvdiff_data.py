@@ -536,7 +536,8 @@ def test_check_draws_and_names(root, tmp_path):
     bad = check(make(home, background="white"), tmp_path / "sheet.png")
     assert len(bad) == 1 and "rgb_000_left.png: unreadable image" in bad[0]
     sheet = np.asarray(Image.open(tmp_path / "sheet.png"))
-    assert sheet.shape == (4 * 2 * RES, 7 * RES, 3)  # normals, colours; the input and six views
+    # A legend of two lines; four objects: a name, normals and colours; the input and six views
+    assert sheet.shape == (2 * 22 + 4 * (12 + 22 + 2 * (22 + 192)), 7 * (192 + 4) - 4, 3)
     assert len(prepare(make(home), tmp_path / "prepared")) == 1
     assert list(list_objects(tmp_path / "prepared")) == ["bbb1", "ccc2", "ddd3", "eee4"]
 
