@@ -1,16 +1,16 @@
-"""A training step of the published recipes: time, memory and kernels.
+"""Benchmark a training step of the published recipes: time, memory and kernels.
 
 python bench/bench.py                            all of them
-python bench/bench.py lbm data.frames=8 stereo   some; what follows a name are options of train.py
+python bench/bench.py lbm data.frames=8 stereo   selected ones; train.py options follow a name
 python bench/bench.py pi3-lowres --ranks 8       as one of eight processes
-python bench/bench.py moge-v2 compile=true --lines   compiled, and which lines launch the most
-python bench/bench.py stereo --estimate --lines  a closer estimate, and which lines take longest
+python bench/bench.py moge-v2 compile=true --lines   compiled; lines with the most launches
+python bench/bench.py stereo --estimate --lines  a closer estimate, with the slowest lines
 
-On a GPU the step is timed, as train.py runs it. Without one it runs on an imagined H100 (see
-imagined_gpu.py): memory, kernels and waits for the device are counted, and the time is the least
-that the card could need. Several processes are always imagined. With compile=true, the count is of
-the code that Inductor generates for that card (see generated.py), which takes minutes.
---estimate also counts what the kernels' grids and layouts cost (see estimate.py).
+On a GPU the step is timed, as train.py runs it. Without one it runs on a simulated H100 (see
+imagined_gpu.py): memory, kernels and host syncs are counted, and the time is a lower bound.
+Multi-process runs are always simulated. With compile=true, the counts refer to the code that
+Inductor generates for that GPU (see generated.py), which takes minutes. --estimate also models the
+cost of kernel grids and layouts (see estimate.py).
 """
 
 import json
@@ -153,14 +153,14 @@ def _has_real_gpu() -> bool:
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("words", nargs="*", metavar="RECIPE [KEY=VALUE ...]")
-    words = "numbers of processes to measure, such as 1 8"
+    words = "process counts to measure, such as 1 8"
     parser.add_argument("--ranks", nargs="+", type=int, default=[1], help=words)
     parser.add_argument("--out", type=Path, help="JSON file for the results")
-    words = "in a count: list the lines of code that launch the most kernels"
+    words = "when simulating: list the lines of code that launch the most kernels"
     parser.add_argument("--lines", action="store_true", help=words)
-    words = "in a count with compile=true: compile every generated kernel for sm_90"
+    words = "when simulating with compile=true: compile every generated kernel for sm_90"
     parser.add_argument("--cubins", action="store_true", help=words)
-    words = "in an eager count: estimate an H100's time from the kernels' grids and layouts"
+    words = "when simulating without compile: estimate H100 time from kernel grids and layouts"
     parser.add_argument("--estimate", action="store_true", help=words)
     words = "on a GPU: time the step with cuDNN's attention, which train.py turns off"
     parser.add_argument("--cudnn_attention", action="store_true", help=words)

@@ -1,11 +1,11 @@
-"""How long a save holds the training loop, for each published network.
+"""Measure how long saving a checkpoint blocks training, for each published network.
 
 python bench/checkpoint.py
 python bench/checkpoint.py lbm stereo --gigabytes 2
 
-A save holds the loop for the checksum that compares the ranks' parameters, and for the copy of
-weights, optimizer and averages to main memory. Files are written in the background.
-Both are timed on tensors of the network's own shapes, as many as --gigabytes, and scaled to all.
+Saving blocks training while the ranks compare parameter checksums, and while weights, optimizer
+state and EMA are copied to host memory. Files are written in the background. Both phases are timed
+on --gigabytes of tensors with the network's shapes, then extrapolated to its full size.
 """
 
 import sys
@@ -37,7 +37,7 @@ def checksum(tensors: list[torch.Tensor]) -> None:
 
 def main() -> None:
     parser = config.parser(__doc__)
-    parser.add_argument("systems", nargs="*", help=f"of {', '.join(INTERVALS)}")
+    parser.add_argument("systems", nargs="*", help=f"any of {', '.join(INTERVALS)}")
     parser.add_argument("--gigabytes", type=float, default=1.0, help="size of the tensors to time")
     args = parser.parse_args()
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")

@@ -1,13 +1,13 @@
-"""What large data sets cost: the start of a training, memory, and the loader's work.
+"""Measure the cost of large data sets: start-up time, memory and data loading.
 
 python bench/data.py [lbm stereo moge pi3 mvdiff] [--samples 100000] [--folder workspace/bench_data]
 python bench/data.py --cores [lbm stereo ...]    CPU cores that keep one H100 busy, by recipe
 
-A few scenes are generated in the size of the published sets; every other sample is one of these
-under another name. Path calls are counted by strace; on a network disk each takes about 2 ms.
+A few scenes are generated at the resolution of the published data sets; all other samples are
+duplicates of these. File system calls are counted with strace; on a network disk each takes ~2 ms.
 
-With --cores: what the samples of a step take on one core here, over the shortest time that `python
-bench/plan.py RECIPE` counts for it. Samples are 32 of the data sets that the recipe mixes.
+--cores divides the time that one core needs to load a step's samples by the minimum step time from
+`python bench/plan.py RECIPE`. It uses 32 samples from the recipe's data mix.
 """
 
 import importlib
@@ -241,7 +241,7 @@ def main() -> None:
     parser.add_argument("systems", nargs="*", default=list(SCENES))
     parser.add_argument("--samples", type=int, default=100_000)
     parser.add_argument("--folder", type=Path, default=Path("workspace/bench_data"))
-    parser.add_argument("--cores", action="store_true", help="CPU cores that each recipe needs")
+    parser.add_argument("--cores", action="store_true", help="measure CPU cores needed per recipe")
     parser.add_argument("--open", help=SUPPRESS)
     args = parser.parse_args()
     if args.open:

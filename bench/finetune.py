@@ -4,8 +4,8 @@ python bench/finetune.py moge                     generated scenes of another ki
 python bench/finetune.py moge --own data/own      samples of your own, converted with --val
 python bench/finetune.py moge --recipes own.yaml "no replay" --seeds 3
 
-Each run trains the included small network with `configs/own.yaml`, of which a recipe changes some
-options, and takes some minutes of one CPU core. A second start goes on with the runs that are left.
+Each run trains the included small network with `configs/own.yaml` plus the recipe's overrides, and
+takes a few minutes on one CPU core. Rerun the command to continue with the remaining runs.
 """
 
 import json
@@ -77,10 +77,10 @@ def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("system", choices=OWN)
     parser.add_argument("--own", type=Path, help="folder of converted data; default: generated")
-    parser.add_argument("--recipes", nargs="+", help="only these; default: all")
-    parser.add_argument("--seeds", type=int, default=1, help="runs of each recipe")
-    parser.add_argument("--out", type=Path, default="workspace/finetune", help="folder of the runs")
-    parser.add_argument("--options", default="", help="of train.py, for all runs")
+    parser.add_argument("--recipes", nargs="+", help="recipes to run; default: all")
+    parser.add_argument("--seeds", type=int, default=1, help="runs per recipe")
+    parser.add_argument("--out", type=Path, default="workspace/finetune", help="output folder")
+    parser.add_argument("--options", default="", help="train.py options for all runs")
     args = parser.parse_args()
     out = args.out / args.system
     if args.own:

@@ -1,13 +1,13 @@
-"""The first half hour on a GPU: its tests, each published step compared with its plan, and whether
-all five networks learn.
+"""A half-hour check of a GPU: run the GPU tests, compare each published recipe's step with its
+estimate, and verify that all five networks learn.
 
 make gpu                                         or: python bench/gpu.py
 python bench/gpu.py --small --seconds 20         try it with small networks, also without a GPU
 python bench/gpu.py "step lbm" "train lbm"       some parts
 
 The most useful parts come first; each takes less than ten minutes. You can interrupt it at any
-time: the next start skips finished parts, which are in bench/results/DEVICE.json, and tries failed
-ones again. DEVICE.md has the table. This needs PyTorch 2.10, requirements.txt and pytest.
+time: a rerun skips the finished parts, recorded in bench/results/DEVICE.json, and retries failed
+ones. DEVICE.md has the table. This needs PyTorch 2.10, requirements.txt and pytest.
 """
 
 import contextlib
@@ -70,7 +70,7 @@ def main() -> None:
     parser = config.parser(__doc__)
     add = parser.add_argument
     add("parts", nargs="*", help="parts to run, named as in the table; default: all")
-    add("--seconds", type=float, default=300, help="length of each training")
+    add("--seconds", type=float, default=300, help="seconds per training run")
     add("--small", action="store_true", help="try the script with small networks")
     add("--out", type=Path, default=ROOT / "bench" / "results")
     args = parser.parse_args()

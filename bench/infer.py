@@ -1,11 +1,11 @@
-"""Items a second of the infer.py scripts on 1080p input, without the network's own time.
+"""Measure the throughput of the infer.py scripts on 1080p input, excluding the network itself.
 
 python bench/infer.py                          all commands
 python bench/infer.py lbm stereo --checkout ../earlier_version
 
 The network is replaced by stored results and a pause of 20 ms, about what a GPU takes. What remains
-is I/O and plotting, on all cores. The time is that of a whole command with the included
-`small` model, less that of the same command with a few items, which leaves out its start.
+is I/O and plotting, on all cores. Each command is timed with the included `small` model; start-up
+time is removed by subtracting a run on just a few inputs.
 
 Frames, images or pairs per second, measured on two cores of an AMD EPYC:
 
@@ -147,7 +147,7 @@ def main() -> None:
     add = parser.add_argument
     add("commands", nargs="*", help=f"default: all of {', '.join(_COMMANDS)}")
     add("--checkout", type=Path, default=ROOT, help="measure the scripts in this folder")
-    add("--items", type=int, help="of a command; default: 300 frames, or 24 images or pairs")
+    add("--items", type=int, help="inputs per command; default: 300 frames, or 24 images or pairs")
     add("--size", type=int, nargs=2, default=(1920, 1080), metavar=("W", "H"))
     args = parser.parse_args()
     for name in set(args.commands) - set(_COMMANDS):

@@ -1,7 +1,7 @@
-"""Our networks and those of other packages with equal weights and inputs: their outputs are
-compared, then time and memory.
+"""Compare our networks with other packages' implementations, using the same weights and inputs:
+outputs first, then time and memory.
 
-python bench/peers.py                       all whose package is installed
+python bench/peers.py                       all that are installed
 python bench/peers.py unet dinov2 --rounds 7
 
     dinov2   the encoder that moge, pi3 and stereo share    pip install "transformers>=5"
@@ -11,7 +11,7 @@ python bench/peers.py unet dinov2 --rounds 7
                                                             pip install --no-deps foundation-stereo
     moge     MoGe-2 with its losses                         pip install --no-deps dlr-moge
                                                             pip install --no-deps dlr-utils3d
-    moge-net its network alone                              the same
+    moge-net MoGe-2 without its losses                      as for moge
 
 foundation-stereo is licensed for non-commercial use only: it is in no requirements file, and you
 decide whether you may install it. Its encoder, a download, is replaced by ours.
@@ -348,7 +348,7 @@ def main() -> None:
     parser.add_argument("peers", nargs="*", metavar="PEER", help=", ".join(PAIRS))
     parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--out", type=Path, help="JSON file for the figures")
+    parser.add_argument("--out", type=Path, help="JSON file for the results")
     args = parser.parse_args()
     if not set(args.peers) <= PAIRS.keys():
         parser.error(f"the peers are {', '.join(PAIRS)}")

@@ -1,4 +1,4 @@
-"""Estimate whether a training fits a GPU, and how long it takes, without one.
+"""Estimate whether a training run fits in GPU memory and how long it takes. No GPU is needed.
 
 python bench/plan.py lbm --gpu 4090 --gpus 2
 python bench/plan.py moge-v2 --gpu a100-40 amp=fp16
@@ -55,10 +55,10 @@ def main() -> None:
     add = parser.add_argument
     names = list(FIRST | RECIPES)
     add("system", nargs="?", choices=names, metavar="SYSTEM", help=", ".join(names))
-    add("--gpu", choices=GPUS, default="h100", help="default h100")
-    add("--gpus", type=int, help="number of GPUs; default: that of the official run")
+    add("--gpu", choices=GPUS, default="h100", help="GPU model; default: h100")
+    add("--gpus", type=int, help="number of GPUs; default: as in the official run")
     add("--json", action="store_true", help="print JSON")
-    words = "write the figures in the docs, of these recipes; default: all"
+    words = "update the figures in the docs for these recipes; default: all"
     add("--table", nargs="*", metavar="RECIPE", help=words)
     args, words = parser.parse_known_args()
     if args.system is None and args.table is None:

@@ -2,8 +2,8 @@
 
     python -m common.source workspace/first workspace/second
 
-A run stands for the code of its last launch that had steps to train. For another state, name its
-archive: WORKSPACE/source/launches.jsonl lists the launches, each with its file DIGEST.zip.
+For a run, this uses the code of its last launch that trained any steps. For another launch, pass
+its archive: WORKSPACE/source/launches.jsonl lists the launches, each with its file DIGEST.zip.
 """
 
 import difflib
@@ -265,7 +265,7 @@ def _lines(code: Code, name: str) -> list[str]:
 def main() -> None:
     parser = config.parser(__doc__)
     parser.add_argument("first", type=Path, help="a run's workspace, or an archive in its source/")
-    parser.add_argument("second", type=Path, help="the same")
+    parser.add_argument("second", type=Path, help="the run or archive to compare it with")
     args = parser.parse_args()
     system.print_any_letter()
     try:

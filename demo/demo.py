@@ -1,9 +1,9 @@
-"""What `make demo` runs: five small networks on the images in demo/, and a fine-tuning.
+"""What `make demo` runs: five small networks on the images in demo/, and a fine-tuning run.
 
 python demo/demo.py [--workspace workspace/demo]
 
 WORKSPACE/index.html shows the first image after a few seconds; it works offline. Then `base` of
-moge is fine-tuned on ten images with depth, in demo/shelf, and scored on five others.
+moge is fine-tuned on ten images with depth, in demo/shelf, and evaluated on five others.
 """
 
 import argparse
@@ -178,7 +178,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     start = max(i for i, line in enumerate(lines) if line.split()[:1] == ["before"])  # the table
     scores = "\n".join(lines[start : start + 3])
     shown = max(workspace.glob("vis/*/val_before_best_last.png")).relative_to(out)
-    text = "Fine-tuned on ten images with depth, and scored on five others of the same shelf:"
+    text = "Fine-tuned on ten images with depth, and evaluated on five others of the same shelf:"
     text += " with the first weights, the best and the last ones."
     pictures = f'<pre>{html.escape(scores)}</pre><img src="{shown.as_posix()}">'
     return section("Fine-tuning", text, pictures, "\n".join(commands), seconds), scores
@@ -187,7 +187,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
 def main() -> None:
     system.print_any_letter()
     parser = config.parser(__doc__)
-    parser.add_argument("--steps", type=int, default=60, help="steps of the fine-tuning")
+    parser.add_argument("--steps", type=int, default=60, help="fine-tuning steps")
     parser.add_argument("--workspace", type=Path, default=ROOT / "workspace" / "demo")
     for former in ("--scenes", "--epochs"):  # of a tracker, which earlier versions trained
         parser.add_argument(former, type=int, help=argparse.SUPPRESS)

@@ -1,4 +1,4 @@
-"""Score an LBM checkpoint on a TAP-Vid set, or on your own clips.
+"""Evaluate an LBM checkpoint on a TAP-Vid set, or on your own clips.
 
 python lbm/eval.py --checkpoint lbm.pt --data tapvid_davis.pkl --out scores.json
 python lbm/eval.py --checkpoint workspace/lbm_own --data my_data.py:HeldOut
@@ -211,18 +211,18 @@ def main() -> None:
     words = "a TAP-Vid pickle, or a folder of them (kinetics, robotap); a folder of training"
     words += " sequences; or FILE.py:NAME, a data set class"
     add("--data", required=True, help=words)
-    words = "the TAP-Vid set; naming it also selects its published memory size; default: davis"
+    words = "TAP-Vid subset; passing it also selects its published memory size; default: davis"
     add("--dataset", choices=sorted(MEMORY_SIZE), help=words)
     add("--query_mode", default="first", choices=["first", "strided"])
-    words = "frames that a point remembers; default: as the weights were validated, or as published"
+    words = "memory length in frames; default: from the checkpoint, or as published"
     add("--memory_size", type=positive, help=words)
     add_model_options(parser, amp="off")
-    words = "score even if the tracks look wrong"
+    words = "evaluate even if the tracks look wrong"
     add("--no_check", "--unchecked", dest="unchecked", action="store_true", help=words)
-    add("--limit", type=positive, help="score only the first LIMIT videos")
+    add("--limit", type=positive, help="evaluate only the first LIMIT videos")
     add("--chunk", type=positive, help="track at most CHUNK points at a time, to limit memory")
-    add("--baselines", action="store_true", help="also score Lucas-Kanade, and points that stay")
-    add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each video")
+    add("--baselines", action="store_true", help="also evaluate Lucas-Kanade and static points")
+    add("--out", type=Path, help="results file: .json, or .csv with one row per video")
     args = parse_with_benchmark(parser, BENCHMARKS)
     args.memory_size = args.memory_size or MEMORY_SIZE.get(args.dataset)
     args.dataset = args.dataset or "davis"

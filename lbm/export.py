@@ -1,4 +1,4 @@
-"""Write a trained LBM as an ONNX file that tracks points from one frame to the next.
+"""Export a trained LBM as an ONNX file that tracks points from one frame to the next.
 
 python lbm/export.py --checkpoint lbm.pt --out lbm.onnx
 
@@ -167,9 +167,9 @@ def main() -> None:
     add("--checkpoint", required=True, help=NAMES)
     add("--out", required=True, type=Path, help="output file, *.onnx")
     positive = config.number(int, 1)
-    words = f"frames that a point remembers; default: as the weights were validated, or {MEMORY}"
+    words = f"memory length in frames; default: from the checkpoint, or {MEMORY}"
     add("--memory_size", type=positive, help=words)
-    add("--vis_threshold", type=config.number(float, 0, 1), help="visible above this probability")
+    add("--vis_threshold", type=config.number(float, 0, 1), help="visibility probability threshold")
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))
     model = load_model(args.checkpoint, msda="torch")

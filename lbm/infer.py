@@ -5,8 +5,8 @@ python lbm/infer.py clip.mp4 --grid 10 --out tracks/
 python lbm/infer.py --checkpoint lbm.pt frames/ --points points.csv --out tracks/
 python lbm/infer.py clip.mp4 --points points.csv --backward --csv --out tracks/
 
-Frames count from 0. The centre of the first pixel is at (0.5, 0.5). After Ctrl-C, tracks.npz has
-the frames that were tracked until then; beside a finished result, tracks_unfinished.npz has them.
+Frames count from 0. The centre of the first pixel is at (0.5, 0.5). After Ctrl-C, the frames
+tracked so far are saved to tracks.npz, or to tracks_unfinished.npz if a complete result exists.
 """
 
 import sys
@@ -102,17 +102,17 @@ def _parse_arguments() -> Namespace:
     network.add_argument("--checkpoint", default="base", help=INFER_NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py; it sets the memory size")
     add("--out", required=True, type=Path, help="output folder")
-    words = "also write the results there as training data, without the uncertain ones"
+    words = "also save the confident tracks to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
-    words = "track GRID x GRID points of the first frame; default: 10"
+    words = "track a GRID x GRID grid of points from the first frame; default: 10"
     add("--grid", type=positive, default=10, help=words)
     words = "a table with the columns frame, x, y in pixels, or an (N, 3) .npy file"
     add("--points", type=Path, help=f"track these points instead: {words}")
-    words = "also track each point through the frames before its query"
+    words = "also track each point backward from its query frame"
     add("--backward", action="store_true", help=words)
     add("--csv", action="store_true", help="also write tracks.csv: frame, point, x, y, visible")
-    add("--no_video", action="store_true", help="do not write tracks.mp4, which takes the longest")
-    words = f"frames that a point remembers; default: as the weights were validated, or {MEMORY}"
+    add("--no_video", action="store_true", help="skip tracks.mp4, the slowest output")
+    words = f"memory length in frames; default: from the checkpoint, or {MEMORY}"
     add("--memory_size", type=positive, help=words)
     add("--max_frames", type=positive, help="use only the first MAX_FRAMES frames")
     add_overwrite(parser)

@@ -17,8 +17,8 @@ reproduce the paper. The differences that change the trained model:
 - clips are sampled with replacement, for 100,000 steps instead of 150 epochs (103,000 steps)
 - fine-tuning stretches frames to the crop's aspect ratio, as inference does
 
-The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: packed and remote data, checks of the data, replacing
+Rerun the same command to resume with the run's original settings. This file needs only model.py,
+loss.py and nets/. Only train.py has: packed and remote data, data checks, replacing
 unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
@@ -552,11 +552,11 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--resnet18", help="ImageNet weights of the backbone: file or owner/model")
     words = "start from random weights, and download nothing"
     parser.add_argument("--allow_random_backbone", action="store_true", default=None, help=words)
-    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="clips per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
-    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    parser.add_argument("--seed", type=int, help="random seed")
     args = parser.parse_args()
     if args.resnet18 and (args.init or args.tiny or args.allow_random_backbone):
         parser.error("--resnet18 has no effect with --init, --tiny or --allow_random_backbone")

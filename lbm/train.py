@@ -1,10 +1,10 @@
-"""Train LBM, an online tracker of any pixel in a video.
+"""Train LBM, an online point tracker for videos.
 
 one process    python lbm/train.py --config lbm/configs/tiny.yaml
 fine-tune      python lbm/train.py --config lbm/configs/own.yaml --init official --data data/own
 four GPUs      torchrun --nproc_per_node 4 lbm/train.py --data DATA --total_batch_size 16
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 4 ...
-resume         the same command again
+resume         rerun the same command
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Score a MoGe checkpoint on data sets in the MoGe format: depth, points and field of view.
+"""Evaluate a MoGe checkpoint on data sets in the MoGe format: depth, points and field of view.
 
 python moge/eval.py --checkpoint model.pt --data data/my_set --split .val.txt --out results.json
 python moge/eval.py --checkpoint model.pt --data my_data.py:Images      a class, docs/changing.md
@@ -564,25 +564,25 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     positive = config.number(int, 1)
     add("--checkpoint", "--pretrained", help=NAMES)
-    add("--data", help="data set: a folder, or FILE.py:NAME, a class of yours")
+    add("--data", help="data set folder, or your own class as FILE.py:NAME")
     add("--config", help="JSON file with several data sets, such as moge/configs/eval.json")
     add("--split", default=KEYS["split"], help="index file in --data")
     add("--width", type=positive, help="resize the images to this size")
     add("--height", type=positive)
-    add("--depth_unit", type=float, help="metres per unit of depth; also scores metric depth")
-    add("--segmentation", action="store_true", help="also score each segment")
-    add("--sharp", action="store_true", help="also score occlusion edges")
-    add("--no_check", action="store_true", help="score even if the depth looks wrong")
-    add("--limit", type=positive, help="score only the first LIMIT images of each data set")
+    add("--depth_unit", type=float, help="metres per depth unit; enables metric depth evaluation")
+    add("--segmentation", action="store_true", help="also evaluate each segment")
+    add("--sharp", action="store_true", help="also evaluate boundary sharpness")
+    add("--no_check", action="store_true", help="evaluate even if the depth looks wrong")
+    add("--limit", type=positive, help="evaluate only the first LIMIT images per data set")
     add("--oracle", action="store_true", help="give the model the true field of view")
-    add("--fov_augmentation", type=int, metavar="SEED", help="score random crops, by this seed")
-    add("--baselines", action="store_true", help="also score a constant plane")
-    add("--baseline", metavar="FILE.py", help="also score the class Baseline in this file")
-    words = "files for the scores: .json, or .csv with a row for each image"
+    add("--fov_augmentation", type=int, metavar="SEED", help="evaluate random crops with this seed")
+    add("--baselines", action="store_true", help="also evaluate a constant plane")
+    add("--baseline", metavar="FILE.py", help="also evaluate the Baseline class in this file")
+    words = "results files: .json, or .csv with one row per image"
     add("--out", "--output", "--json", type=Path, action="append", default=[], help=words)
-    add("--dump_pred", action="store_true", help="write predictions beside --out")
-    add("--dump_gt", action="store_true", help="write the true maps beside --out")
-    add("--pictures", type=Path, help="folder for images of the predictions")
+    add("--dump_pred", action="store_true", help="save predictions next to --out")
+    add("--dump_gt", action="store_true", help="save ground truth next to --out")
+    add("--pictures", type=Path, help="folder for visualizations of the predictions")
     add_overwrite(parser)
     add_model_options(parser, amp="off")
     args = parse_with_benchmark(parser, BENCHMARKS)

@@ -1,4 +1,4 @@
-"""Write a trained MoGe as an ONNX file, for images of any size or of one size.
+"""Export a trained MoGe as an ONNX file, for images of any size or of one size.
 
 python moge/export.py --checkpoint model.pt --out model.onnx
 python moge/export.py --checkpoint model.pt --out model.onnx --size 480 640 --num_tokens 1800
@@ -133,7 +133,7 @@ def main() -> None:
     add("--out", required=True, type=Path, help="output file, *.onnx")
     words = "export for images of this size only"
     add("--size", type=config.number(int, PATCH), nargs=2, metavar=("H", "W"), help=words)
-    words = "patches of an image: fixed with --size, else the file's default; default: the most"
+    words = "patches per image: fixed with --size, otherwise the file's default; default: maximum"
     add("--num_tokens", type=config.number(int, 4), help=words)
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))

@@ -1,4 +1,4 @@
-"""Depth, points, normals, mask and camera of images, and the depth of videos, with a trained MoGe.
+"""Predict depth, points, normals, mask and intrinsics for images, or depth for videos, with MoGe.
 
 python moge/infer.py photo.jpg --out geometry
 python moge/infer.py photo.jpg --out geometry --glb        also a textured mesh
@@ -7,11 +7,11 @@ python moge/infer.py --checkpoint model.pt photos/ --out geometry --fov_x 60
 python moge/infer.py --checkpoint model.pt panorama.jpg --out geometry --panorama
 
 Each image becomes a folder OUT/NAME: image.jpg, depth.png and meta.json, an instance of the data
-format (readers.py); depth.npy, points.npy and normal.npy, float32, infinite and 0 where masked;
+format (readers.py); depth.npy, points.npy and normal.npy, float32, inf or 0 where masked;
 mask.png, 255 where valid; fov.json in degrees, depth_vis.png, normal_vis.png, overview.jpg and
-pointcloud.ply. Images above two megapixels are resized first, as the network sees half of one.
+pointcloud.ply. Images above two megapixels are resized first, since the network sees only 0.5 MP.
 A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, times.npy, depth_vis.mp4, fov.json.
-The same command continues an interrupted folder or video.
+Rerun the same command to resume an interrupted folder or video.
 """
 
 import argparse
@@ -136,20 +136,20 @@ def _parse_arguments() -> argparse.Namespace:
     parser.usage = "%(prog)s IMAGE [IMAGE ...] --out OUT [options]"
     add = parser.add_argument
     images = {"action": "extend", "type": Path, "metavar": "IMAGE"}
-    add("images", nargs="*", help="images, their folders, or videos", **images)
+    add("images", nargs="*", help="images, image folders or videos", **images)
     add("-i", "--input", dest="images", nargs="+", help="same as the positional argument", **images)
     network = parser.add_mutually_exclusive_group()
     network.add_argument("--checkpoint", "--pretrained", help=INFER_NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("-o", "--out", "--output", required=True, type=Path, help="output folder")
-    words = "also write the results there as training data, without the uncertain ones"
+    words = "also save the confident tracks to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
-    add("--panorama", action="store_true", help="the images are equirectangular panoramas, 2 : 1")
+    add("--panorama", action="store_true", help="treat the images as 2:1 equirectangular panoramas")
     fov = config.number(float, 1, 179)
     add("--fov_x", type=fov, help="horizontal field of view in degrees, if known")
-    words = "largest length of the longer side; 0: any; default: at most 1920 x 1080 pixels"
+    words = "maximum length of the longer side; 0: no limit; default: at most 1920 x 1080 pixels"
     add("--resize", type=config.number(int, 0), help=words)
-    words = "point cloud and mesh: largest relative step in depth; default: 0.04"
+    words = "point cloud and mesh: drop edges with a larger relative depth jump; default: 0.04"
     add("--threshold", type=float, default=0.04, help=words)
     add("--glb", action="store_true", help="also write mesh.glb, a textured mesh; needs trimesh")
     add("--no_maps", dest="maps", action="store_false", help="do not write the .npy files")

@@ -17,12 +17,12 @@ reproduce the paper. The differences that change the trained model:
 - with sfm and lidar, pixels without depth do not train the mask; officially they count as valid,
   which needs the sky marked as infinite
 - fine-tuning preserves the mask, normals and scale of --init where the data has no labels
-- a GPU computes in 16 bits, not in float32; the average of the weights has a warm-up
+- a GPU computes in 16 bits, not in float32; the EMA has a warm-up
 - fine-tuning takes a batch's aspect ratio from its images
 
-The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, checks of the
-data, replacing unreadable samples, validation, numbered checkpoints and LoRA.
+Rerun the same command to resume with the run's original settings. This file needs only model.py,
+loss.py and nets/. Only train.py has: MoGe-2 from scratch, packed and remote data, data checks,
+replacing unreadable samples, validation, numbered checkpoints and LoRA.
 """
 
 import argparse
@@ -662,13 +662,13 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
     parser.add_argument("--init", help="a DINOv2, or a MoGe to fine-tune: file, OUT or owner/model")
-    parser.add_argument("--label_type", choices=PATCH_LEVELS, help="how exact the depth is")
+    parser.add_argument("--label_type", choices=PATCH_LEVELS, help="depth source; sets the losses")
     parser.add_argument("--depth_unit", type=float, help="metres per unit of depth, for MoGe-2")
-    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="images per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
-    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    parser.add_argument("--seed", type=int, help="random seed")
     args = parser.parse_args()
     minimums = {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0, "depth_unit": 0}
     for name, least in minimums.items():

@@ -1,5 +1,5 @@
-"""Train MoGe, the geometry of a single image: version 1, points and mask, or 2, also normals and
-metres.
+"""Train MoGe, monocular geometry estimation: version 1 predicts points and a mask, version 2 also
+normals and metric scale.
 
 one process    python moge/train.py --config moge/configs/tiny.yaml
 fine-tune      python moge/train.py --config moge/configs/own.yaml --init official --data data/own
@@ -7,7 +7,7 @@ MoGe-1         torchrun --nproc_per_node 8 moge/train.py --config moge/configs/v
                    --total_batch_size 256 --steps 160000
 MoGe-2         ... --config moge/configs/v2.json --total_batch_size 128 --steps 120000
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
-resume         the same command again
+resume         rerun the same command
 """
 
 import math

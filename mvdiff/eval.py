@@ -1,4 +1,4 @@
-"""Sample the views of rendered objects from one of them, and compare them with the renderings.
+"""Generate all views of each rendered object from one view, and compare them with the renderings.
 
 python mvdiff/eval.py --checkpoint workspace/mvdiff_joint --data data/mvdiff --out scores.json
 torchrun --nproc_per_node 4 mvdiff/eval.py --checkpoint official --data data/mvdiff
@@ -331,23 +331,23 @@ def parse_arguments() -> argparse.Namespace:
     parser.set_defaults(eta=None)
     add("--data", required=True, help="folder of rendered objects, or FILE.py:NAME of a data set")
     add("--object_list", help="JSON list of the objects to use")
-    add("--invalid_list", help="JSON list of objects to leave out")
+    add("--invalid_list", help="JSON list of objects to skip")
     add("--crop", choices=["center", "random"], help="crop views that are not square")
-    words = "score only the last N objects, which training left out"
+    words = "evaluate only the last N objects, which were held out from training"
     add("--num_validation_samples", type=count, help=words)
-    add("--limit", type=count, help="score only the first LIMIT objects")
-    add("--no_check", action="store_true", help="score even if the views do not fit together")
-    words = "view that is the input image; default: that of the weights, or front"
+    add("--limit", type=count, help="evaluate only the first LIMIT objects")
+    add("--no_check", action="store_true", help="evaluate even if the views are inconsistent")
+    words = "view to use as the input image; default: from the checkpoint, or front"
     add("--condition_view", help=words)
-    words = "what to sample and score; default: what the weights were trained on, or joint"
+    words = "what to generate and evaluate; default: what the weights were trained on, or joint"
     add("--domain", choices=PRED_TYPES, help=words)
-    add("--guidance", type=float, nargs="+", help="default: 1, and that of the weights or 3")
-    add("--baselines", action="store_true", help="also score the input image and the autoencoder")
-    words = "also score LPIPS; needs the package lpips, and downloads VGG-16 (528 MB)"
+    add("--guidance", type=float, nargs="+", help="scales; default: 1 and the checkpoint's (or 3)")
+    add("--baselines", action="store_true", help="also evaluate input-copy and VAE baselines")
+    words = "also compute LPIPS; requires the lpips package and downloads VGG-16 (528 MB)"
     add("--lpips", action=argparse.BooleanOptionalAction, default=False, help=words)
-    add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each object")
-    add("--json", type=Path, help="a JSON file in addition")
-    add("--tb", help="folder in which TensorBoard finds the table")
+    add("--out", type=Path, help="results file: .json, or .csv with one row per object")
+    add("--json", type=Path, help="also write the results to this JSON file")
+    add("--tb", help="TensorBoard log folder for the results")
     add("--pictures", type=int, default=0, help="plot the first PICTURES objects")
     add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the plots")
     add_overwrite(parser)

@@ -1,13 +1,13 @@
-"""Colours and normals of the object in an image, from six views: a PNG for each, and a grid.
+"""Generate colours and normals for six views of the object in an image: one PNG each, and a grid.
 
 python mvdiff/infer.py owl.png --out views
 python mvdiff/infer.py --checkpoint official images/ --out views --guidance 3 --steps 50
 python mvdiff/infer.py owl.png --out views --mesh
 
-An image needs an alpha channel that cuts the object out. For each image, this writes
+An image needs an alpha channel that masks the object. For each image, this writes
 OUT/<name>/rgb_000_<view>.png and normals_000_<view>.png, in the axes of the image's camera, with
 alpha where the sampled normals differ from their background, and OUT/<name>/grid.png. Weights that
-were trained on colours or on normals alone give only those.
+were trained on only colours or only normals output only those.
 --mesh adds mesh.ply and turntable.png; tools/mesh.py writes other formats.
 """
 
@@ -118,7 +118,7 @@ def parse_arguments() -> argparse.Namespace:
     add_network_options(add, INFER_NAMES)
     parser.set_defaults(eta=None)
     add("--out", required=True, type=Path, help="output folder")
-    words = "pixels to scale the object to; -1: leave it; 0 or unset: as large as in training"
+    words = "object size in pixels after rescaling; -1: do not rescale; 0 or unset: as in training"
     add("--crop_size", type=int, help=words)
     words = "background colour: white, gray, black, or a grey level from 0 to 1; default: white"
     add("--bg_color", default="white", help=words)
@@ -130,9 +130,9 @@ def parse_arguments() -> argparse.Namespace:
     add("--crop_inclusive", action="store_true", help=words)
     words = "what to generate; default: what the weights were trained on, or joint"
     add("--domain", choices=PRED_TYPES, help=words)
-    words = "the view that the images are taken for; default: that of the weights, or front"
+    words = "which view the input images show; default: from the checkpoint, or front"
     add("--condition_view", choices=VIEWS, help=words)
-    words = "scale of the classifier-free guidance; default: that of the weights, or 3"
+    words = "classifier-free guidance scale; default: from the checkpoint, or 3"
     add("--guidance", type=float, help=words)
     words = "also reconstruct a mesh from the views; needs requirements-meshes.txt"
     add("--mesh", action="store_true", help=words)

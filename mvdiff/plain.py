@@ -11,13 +11,13 @@ python mvdiff/infer.py IMAGE --checkpoint OUT
 
 These are the published network, loss and optimizer with simpler data loading: use train.py to
 reproduce the paper. The differences that change the trained model:
-- objects are sampled with replacement from all in DATA: there are no lists of objects to use, to
-  leave out or to hold out
+- objects are sampled with replacement from all in DATA: there are no lists of objects to use,
+  skip or hold out
 - CLIP's input is resized without antialiasing, as officially; train.py resizes it as in sampling
 
-The same command resumes, with the recipe that the run began with. This file needs only model.py,
+Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/, and tiny/ for --tiny. Only train.py has: cached latents, other views and kinds of
-noise, colours without normals, packed and remote data, checks of the data, replacing unreadable
+noise, colours without normals, packed and remote data, data checks, replacing unreadable
 samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
@@ -574,12 +574,12 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
     weights = "Stable Diffusion, or a Wonder3D to fine-tune: folder, OUT or owner/model"
     parser.add_argument("--init", help=weights)
-    parser.add_argument("--stage", type=int, choices=(1, 2), default=1, help="of the recipe")
-    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--stage", type=int, choices=(1, 2), default=1, help="training stage")
+    parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="objects per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
-    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    parser.add_argument("--seed", type=int, help="random seed")
     args = parser.parse_args()
     minimums = {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}
     for name, least in minimums.items():

@@ -6,7 +6,7 @@ fine-tune      python mvdiff/train.py --config mvdiff/configs/own.yaml --init of
 eight GPUs     torchrun --nproc_per_node 8 mvdiff/train.py --config mvdiff/configs/image.yaml
                    --init variations --total_batch_size 512
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
-resume         the same command again
+resume         rerun the same command
 """
 
 import math

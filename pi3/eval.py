@@ -1,17 +1,17 @@
-"""Score Pi3 on sequences with known poses and depth.
+"""Evaluate Pi3 on sequences with known poses and depth.
 
 python pi3/eval.py --checkpoint model.safetensors --kind folder --data my_sequences
 python pi3/eval.py --checkpoint RUN --data my_data.py:HeldOut
 torchrun --nproc_per_node 4 pi3/eval.py --checkpoint RUN --benchmark sintel --data data/sintel
 
-pose        10 random views of a sequence: per cent of their pairs whose relative rotation (RRA) or
-            direction of translation (RTA) is right within 5, 15 and 30 degrees; area under that
-            curve for the larger error (AUC). Pairs without a baseline count by rotation alone
-trajectory  every --stride-th frame in one pass: ATE and RPE after the best similarity
-points      of the same: accuracy, completeness, normal consistency after similarity and ICP
-depth       of the same: errors after one alignment
-metres      of the same, with Pi3X: errors of depth and trajectory without any scale
-table       with a run's weights and its held-out sequences: the scores of its validation
+pose        10 random views per sequence: percentage of pairs whose relative rotation (RRA) or
+            translation direction (RTA) is within 5, 15 and 30 degrees, and the AUC of the larger
+            of the two errors. Pairs without a baseline are judged on rotation only
+trajectory  every --stride-th frame in one pass: ATE and RPE after Sim(3) alignment
+points      same frames: accuracy, completeness and normal consistency after Sim(3) and ICP
+depth       same frames: depth errors after one alignment per sequence
+metres      same frames, Pi3X only: depth and trajectory errors without scale alignment
+table       for a run's weights and held-out sequences: the metrics of its validation
 """
 
 import math
@@ -707,14 +707,14 @@ def report(
 
 def add_folder_options(parser: ArgumentParser) -> None:
     """How one's own folders hold depth and cameras: the keys of `data.folder`."""
-    add = parser.add_argument_group("own folders, as in data.folder of the config").add_argument
+    add = parser.add_argument_group("your own folders (see data.folder in the config)").add_argument
     positive = config.number(float, 1e-9)
     add("--depth_scale", type=positive, help="units per metre in 16-bit files; default: 1000")
-    add("--pose_scale", type=positive, help="units of the poses per metre; default: 1")
-    add("--poses", choices=DIRECTIONS, help=f"default: {DIRECTIONS[0]}")
+    add("--pose_scale", type=positive, help="pose translation units per metre; default: 1")
+    add("--poses", choices=DIRECTIONS, help=f"pose convention; default: {DIRECTIONS[0]}")
     add("--axes", choices=list(AXES), help="convention of the camera axes; default: opencv")
     add("--half_pixel", action="store_true", help="the intrinsics have pixel centres at +0.5")
-    add("--camera", metavar="NAME", help="which camera of the camera file, if that has several")
+    add("--camera", metavar="NAME", help="camera name, if the calibration file has several")
 
 
 def folder_options(args: Namespace) -> dict:
@@ -731,43 +731,41 @@ def parse_arguments() -> Namespace:
     add("--checkpoint", "--ckpt", help=NAMES)
     add("--data", required=True, help="data set folder, or your own class as FILE.py:NAME")
     add("--kind", default="folder", choices=KINDS, help="format of the data set")
-    add("--split", default="test", choices=["train", "test"], help="of data sets that have one")
+    add("--split", default="test", choices=["train", "test"], help="split, if the data set has any")
     add("--metrics", nargs="+", default=METRICS, choices=METRICS)
-    add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each sequence")
-    add("--pictures", type=Path, help="folder for images of depth, and of cameras from above")
+    add("--out", type=Path, help="results file: .json, or .csv with one row per sequence")
+    add("--pictures", type=Path, help="folder for depth maps and top-down camera plots")
     add_overwrite(parser)
-    add("--no_check", action="store_true", help="score even if poses and depth do not fit")
-    add("--permutation", action="store_true", help="also measure what the order of views changes")
-    add("--baselines", action="store_true", help="also score the poses that SIFT and OpenCV find")
-    words = f"bundle adjustment; default: for up to {MOST_VIEWS} views, if the weights say so"
+    add("--no_check", action="store_true", help="evaluate even if poses and depth disagree")
+    add("--permutation", action="store_true", help="also measure sensitivity to the view order")
+    add("--baselines", action="store_true", help="also evaluate poses from SIFT and OpenCV")
+    words = f"bundle adjustment; default: from the checkpoint, for up to {MOST_VIEWS} views"
     add("--refine", action=BooleanOptionalAction, help=words)
     add("--focal_per_view", action="store_true", help="refine a focal length for each view")
-    words = "also score samples as the run's validation did; default: on its held-out sequences"
+    words = "also evaluate as in the run's validation; default: on for its held-out sequences"
     add("--table", action=BooleanOptionalAction, help=words)
     known = ["depths", "rays", "poses"]
-    add("--conditions", nargs="+", choices=known, help="true values that Pi3X gets with the images")
+    add("--conditions", nargs="+", choices=known, help="ground truth to give Pi3X as extra input")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
     add("--device", help=DEVICES)
-    words = "of the images; default: 0, as in infer.py; officially 518 for points, otherwise 512"
+    words = "image width; default: 0, as in infer.py; officially 518 for points, otherwise 512"
     add("--width", type=config.number(int, 0), default=0, help=words)
-    add("--limit", type=count, help="score only the first LIMIT sequences")
+    add("--limit", type=count, help="evaluate only the first LIMIT sequences")
     add("--min_frames", type=at_least_two, default=2, help="skip shorter sequences; CO3D: 50")
     add("--views", type=at_least_two, default=10, help="poses: views sampled from each sequence")
     add("--stride", type=count, default=1, help="points and depth: use every STRIDE-th frame")
-    add("--max_frames", type=count, default=200, help="points and depth: use at most MAX_FRAMES")
-    words = (
-        "points: of ICP matches, in the data's unit; default: a tenth of the true points' spread"
-    )
+    add("--max_frames", type=count, default=200, help="points and depth: frame limit per sequence")
+    words = "points: max ICP match distance, in data units; default: a tenth of the true spread"
     add("--max_distance", type=float, help=words)
-    add("--max_points", type=config.number(int, 3), help="points: use at most so many")
-    add("--align", default="l1_scale_shift", choices=ALIGNMENTS, help="depth: fit to ground truth")
+    add("--max_points", type=config.number(int, 3), help="points: maximum number to use")
+    add("--align", default="l1_scale_shift", choices=ALIGNMENTS, help="depth: alignment method")
     words = (
-        "depth: fit by Adam with this step, as officially (1e-4; NYU-v2: 1e-3); default: exactly"
+        "depth: align with Adam at this rate (officially 1e-4; NYU-v2: 1e-3); default: exact solver"
     )
     add("--align_lr", type=float, help=words)
-    words = "depth: fit scale and shift on at most so many pixels; 0: on all"
+    words = "depth: maximum number of pixels for fitting scale and shift; 0: all"
     add("--align_pixels", type=config.number(int, 0), default=metrics.FITTED, help=words)
-    add("--scale_only", action="store_true", help="depth: also score it after l1_scale")
+    add("--scale_only", action="store_true", help="depth: also evaluate with l1_scale alignment")
     add("--max_depth", type=float, help="depth: ignore ground truth beyond this")
     add("--clip", type=float, help="depth: upper bound of the aligned prediction; Sintel: 70")
     add_folder_options(parser)

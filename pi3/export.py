@@ -1,4 +1,4 @@
-"""Write a trained Pi3 as an ONNX file, for any number of views of any size, or of one size.
+"""Export a trained Pi3 as an ONNX file, for any number of views of any size, or of one size.
 
 python pi3/export.py --checkpoint model.safetensors --out pi3.onnx
 python pi3/export.py --checkpoint model.safetensors --out pi3.onnx --size 392 518

@@ -1,4 +1,4 @@
-"""Cameras and points of images or a video: poses and depth (.npz), a point cloud (.ply), previews.
+"""Reconstruct a scene from images or video: poses and depth (.npz), point cloud (.ply), previews.
 
 python pi3/infer.py photos/ --out scene/
 python pi3/infer.py photos/ --colmap --out scene/          also a project for COLMAP and splatting
@@ -107,24 +107,24 @@ def parse_arguments() -> Namespace:
     words = "for Pi3X: a sequence with the known depth and cameras of the images"
     add("--conditions", type=Path, metavar="FOLDER", help=words)
     add("--camera", metavar="NAME", help="the camera to use, if --conditions has several")
-    words = "return lengths in the unit of --conditions, not in the network's metres; default: on"
+    words = "return lengths in the units of --conditions instead of predicted metres; default: on"
     add("--given_unit", action=BooleanOptionalAction, default=True, help=words)
     add("--interval", type=count, help="use every INTERVAL-th image; default: 1, for a video 10")
     add("--conf", type=float, default=0.1, help="keep points with at least this confidence, 0 to 1")
     words = "also write OUT/colmap: the full-size images, cameras and points as a COLMAP project"
     add("--colmap", action="store_true", help=words)
-    words = f"bundle adjustment by SIFT matches; {REFINE_DEFAULT}; off above {MOST_VIEWS} images"
+    words = f"bundle adjustment with SIFT matches; {REFINE_DEFAULT}; off above {MOST_VIEWS} images"
     add("--refine", action=BooleanOptionalAction, help=words)
-    words = "a focal length for each image, as for a zoom, in the refinement and in --colmap"
+    words = "use a separate focal length per image (for zoom lenses) in --refine and --colmap"
     add("--focal_per_view", action="store_true", help=words)
-    words = "remove points at edges of this kind; default: as the weights say, or depth_normal"
+    words = "remove points on this kind of edge; default: from the checkpoint, or depth_normal"
     add("--edge", choices=["depth", "depth_normal", "none"], help=words)
     words = "resize images to at most this many pixels; default: as in training, up to 255,000"
     add("--pixel_limit", type=config.number(int, 196), help=words)
-    words = f"images that are processed together; default: {_CHUNK}, or as many as fit into memory"
+    words = f"images per forward pass; default: {_CHUNK}, or as many as fit in memory"
     add("--chunk", type=count, default=_CHUNK, help=words)
     add("--overlap", type=count, default=6, help="images shared by two consecutive chunks")
-    add("--max_points", type=count, default=5_000_000, help="largest number of points in the cloud")
+    add("--max_points", type=count, default=5_000_000, help="maximum number of points in the cloud")
     add("--device", help=DEVICES)
     words = "mixed precision on a GPU; default: on"
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help=words)

@@ -18,9 +18,9 @@ train.py for the official recipe. The differences that change the trained model:
 - sequences are sampled from one folder, not from a weighted mixture of data sets
 - fine-tuning resizes whole frames, as inference does
 
-The same command resumes, with the recipe that the run began with. This file needs only model.py,
+Rerun the same command to resume with the run's original settings. This file needs only model.py,
 loss.py and nets/. Only train.py has: stages 2 and 3 (large images, the confidence head), Pi3X, more
-data layouts, sequences without depth, checks of the data, replacing unreadable samples, validation,
+data layouts, sequences without depth, data checks, replacing unreadable samples, validation,
 numbered checkpoints, LoRA, FSDP and torch.compile.
 """
 
@@ -656,11 +656,11 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
     parser.add_argument("--init", help="VGGT, or a Pi3 to fine-tune: file, OUT or owner/model")
-    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="images per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
-    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    parser.add_argument("--seed", type=int, help="random seed")
     args = parser.parse_args()
     minimums = {"steps": 0, "batch_size": 2, "accumulation": 1, "lr": 0, "seed": 0}
     for name, least in minimums.items():

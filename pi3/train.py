@@ -1,4 +1,4 @@
-"""Train Pi3: points and cameras of an unordered set of images, in three stages.
+"""Train Pi3, which predicts points and cameras for an unordered set of images, in three stages.
 
 one process    python pi3/train.py --config pi3/configs/tiny.yaml
 fine-tune      python pi3/train.py --config pi3/configs/own.yaml --init official --data data/own
@@ -7,7 +7,7 @@ stage 2        ... --config pi3/configs/train_pi3_highres.yaml init=outputs/pi3_
 stage 3        ... --config pi3/configs/train_pi3_conf.yaml init=outputs/pi3_highres
 two machines   torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
 own class      python pi3/train.py --config pi3/configs/own.yaml --data FILE.py:NAME
-resume         the same command again
+resume         rerun the same command
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Score a FoundationStereo checkpoint on a folder of stereo pairs with true disparities.
+"""Evaluate a FoundationStereo checkpoint on stereo pairs with ground-truth disparity.
 
 python stereo/eval.py --checkpoint model.pth --data my_pairs --out out.json
 torchrun --nproc_per_node 4 stereo/eval.py --checkpoint model.pth --data kitti --benchmark kitti15
@@ -237,18 +237,18 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--checkpoint", default="base", help=NAMES)
     add("--data", required=True, help="folder of pairs, or a data set class as FILE.py:NAME")
-    add("--dataset", default="auto", choices=PROTOCOLS, help="its format and usual mask")
-    add("--codec", default="", help="how disparities are coded, if not as usual (see codes.py)")
-    add("--no_check", action="store_true", help="score even if disparities do not fit the images")
-    words = "noc: score only pixels that both cameras see; default: as the data set does"
+    add("--dataset", default="auto", choices=PROTOCOLS, help="sets the format and default mask")
+    add("--codec", default="", help="disparity encoding, if not the default (see codes.py)")
+    add("--no_check", action="store_true", help="evaluate even if the disparities look wrong")
+    words = "noc: evaluate only non-occluded pixels; default: depends on the data set"
     add("--mask", choices=["all", "noc"], help=words)
-    words = "ignore true disparities from this value on; default: 192 for sceneflow"
+    words = "ignore ground-truth disparities at or above this value; default: 192 for sceneflow"
     add("--max_disparity", type=config.number(float, 1), help=words)
     add_network_options(add)
-    add("--baselines", action="store_true", help="also score the best constant and OpenCV's SGBM")
-    add("--limit", type=config.number(int, 1), help="score only the first LIMIT pairs")
-    add("--out", type=Path, help="file for the scores: .json, or .csv with a row for each pair")
-    add("--exclude", type=Path, help="file for the names of bad pairs, for `exclude` in training")
+    add("--baselines", action="store_true", help="also evaluate the best constant and SGBM")
+    add("--limit", type=config.number(int, 1), help="evaluate only the first LIMIT pairs")
+    add("--out", type=Path, help="results file: .json, or .csv with one row per pair")
+    add("--exclude", type=Path, help="file to list bad pairs in, for `exclude` in training")
     add("--exclude_above", type=float, default=60.0, help="bp2 above which a pair counts as bad")
     add_overwrite(parser)
     parser.set_defaults(iters=None)  # see `choose_settings`

@@ -1,4 +1,4 @@
-"""Write a trained FoundationStereo as an ONNX file, for pairs of one size.
+"""Export a trained FoundationStereo as an ONNX file, for pairs of one size.
 
 python stereo/export.py --checkpoint model.pth --out stereo.onnx --size 480 640 --iters 16
 
@@ -91,9 +91,9 @@ def main() -> None:
     positive = config.number(int, 1)
     words = "image size, padded to multiples of 32; default: 480 640"
     add("--size", type=positive, nargs=2, default=(480, 640), metavar=("H", "W"), help=words)
-    words = "iterations of the network; default: as the weights were validated, at most 16"
+    words = "number of iterations; default: from the checkpoint, at most 16"
     add("--iters", type=positive, help=words)
-    add("--max_disp", type=positive, help="largest disparity; default: that of the weights")
+    add("--max_disp", type=positive, help="maximum disparity; default: from the checkpoint")
     args = parser.parse_args()
     check_out(args.out, file_of(args.checkpoint))
     model = load_with_range(args.checkpoint, "cpu", args.max_disp)

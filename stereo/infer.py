@@ -1,13 +1,13 @@
-"""Disparities of rectified pairs with a trained FoundationStereo: maps, previews and point clouds.
+"""Predict disparity for rectified pairs with FoundationStereo: maps, previews and point clouds.
 
 python stereo/infer.py left.png right.png --intrinsics K.txt --out out/
-python stereo/infer.py left/ right/ --checkpoint model.pth --out out/     # folders with equal names
+python stereo/infer.py left/ right/ --checkpoint model.pth --out out/     # paired by file name
 
-Writes for each pair NAME.pfm (or a 16-bit .png with 256 steps a pixel, or .npz) and
-NAME_disparity.jpg; with a calibration also NAME_depth.npy, metres, 0: unknown, and NAME.ply. A
+For each pair, writes NAME.pfm (or a 16-bit .png of disparity x 256, or .npz) and
+NAME_disparity.jpg; with a calibration also NAME_depth.npy (metres; 0: unknown) and NAME.ply. A
 calibration is a text file with the nine numbers of K and then the baseline in metres, a calib.txt
 of Middlebury or KITTI, or a JSON file. Pairs that do not fit into memory, or whose disparities
-exceed the range that the network searches, run at a smaller size. The same command continues
+exceed the range that the network searches, run at a smaller size. Rerun the same command to resume
 an interrupted folder.
 """
 
@@ -130,27 +130,27 @@ def parse_arguments() -> argparse.Namespace:
     add("--right", "--right_file", type=Path, help="same as the positional argument")
     network = parser.add_mutually_exclusive_group()
     network.add_argument("--checkpoint", "--ckpt_dir", default="base", help=INFER_NAMES)
-    words = "run an ONNX file from export.py instead, which has its own --iters and --max_disp"
+    words = "run an ONNX file from export.py instead; it fixes --iters and --max_disp"
     network.add_argument("--onnx", help=words)
     add("--out", "--out_dir", required=True, type=Path, help="output folder")
-    words = "also write the results there as training data, without the uncertain ones"
+    words = "also save the confident tracks to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
     words = "file format of the disparity; default: pfm"
     add("--format", default="pfm", choices=["pfm", "png", "npz"], help=words)
     add_network_options(add)
     words = "calibration file; also writes depth and a point cloud"
     add("--intrinsics", "--intrinsic_file", type=Path, help=words)
-    words = "image size of the calibration, if the file does not have it"
+    words = "image size that the calibration refers to, if the file does not specify it"
     size = {"type": config.number(int, 1), "nargs": 2, "metavar": ("WIDTH", "HEIGHT")}
     add("--intrinsics_size", **size, help=words)
-    add("--camera", metavar="NAME", help="the left camera, if the file has several that fit")
-    add("--baseline", type=float, help="metres between the cameras, instead of the file's value")
+    add("--camera", metavar="NAME", help="name of the left camera, if several in the file match")
+    add("--baseline", type=float, help="baseline in metres; overrides the calibration")
     add_switch(add, "--get_pc", 1, "write a point cloud, if there is a calibration")
-    words = "largest depth in the point cloud, in metres; default: 10; inf keeps all points"
+    words = "maximum depth in the point cloud, in metres; default: 10; inf keeps all points"
     add("--z_far", type=float, default=10.0, help=words)
-    add_switch(add, "--remove_invisible", 1, "give no depth to pixels outside the right view")
+    add_switch(add, "--remove_invisible", 1, "drop depth for pixels outside the right view")
     add_switch(add, "--denoise_cloud", 0, "remove points with few neighbours")
-    words = "neighbours that --denoise_cloud requires of a point; default: 30"
+    words = "minimum number of neighbours per point for --denoise_cloud; default: 30"
     add("--denoise_nb_points", type=int, default=30, help=words)
     words = "radius in which --denoise_cloud counts neighbours, in metres; default: 0.03"
     add("--denoise_radius", type=float, default=0.03, help=words)

@@ -14,11 +14,11 @@ reproduce the paper. The differences that change the trained model:
   pairs whose views differ in colour (20 % in train.py)
 - no stretching, eraser or vertical misalignment; a crop without ground truth is not resampled
 - pairs are sampled with replacement from one folder, not from a weighted mixture of data sets
-- the average of the weights has a warm-up, which matters in short runs
+- the EMA has a warm-up, which matters in short runs
 
-The same command resumes, with the recipe that the run began with. This file needs only model.py,
-loss.py and nets/. Only train.py has: twenty data layouts, packed and remote data, checks of the
-data, replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
+Rerun the same command to resume with the run's original settings. This file needs only model.py,
+loss.py and nets/. Only train.py has: twenty data layouts, packed and remote data, data checks,
+replacing unreadable samples, validation, numbered checkpoints, LoRA and torch.compile.
 """
 
 import argparse
@@ -520,11 +520,11 @@ def parse_args() -> argparse.Namespace:
     weights = "Depth Anything V2, or a FoundationStereo to fine-tune: file, OUT or owner/model/file"
     parser.add_argument("--init", help=weights)
     parser.add_argument("--cnn_checkpoint", help="ImageNet weights of the EdgeNeXt")
-    parser.add_argument("--steps", type=int, help="optimizer steps: the length of the schedule")
+    parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="pairs per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")
     parser.add_argument("--lr", type=float, help="peak learning rate")
-    parser.add_argument("--seed", type=int, help="of the initial weights and all random choices")
+    parser.add_argument("--seed", type=int, help="random seed")
     args = parser.parse_args()
     minimums = {"steps": 0, "batch_size": 1, "accumulation": 1, "lr": 0, "seed": 0}
     for name, least in minimums.items():

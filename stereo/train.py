@@ -5,7 +5,7 @@ fine-tune    python stereo/train.py --config stereo/configs/own.yaml --init mode
                  --data data/own
 eight GPUs   torchrun --nproc_per_node 8 stereo/train.py --data data/fsd --total_batch_size 128
 two machines torchrun --nnodes 2 --node_rank RANK --master_addr HOST --nproc_per_node 8 ...
-resume       the same command again
+resume       rerun the same command
 """
 
 import math

@@ -4,11 +4,11 @@ OUT/movi_f/0000/frames/000.png ...   RGB, 8 bit
 OUT/movi_f/0000/depths/000.png ...   16 bit: depth = low + value * (high - low) / 65535,
                                      (low, high) = depth_range; the sky is at high
 OUT/movi_f/0000/0000.npy             dict: coords (P, T, 2) float32 pixels (x, y) in [0,W] x [0,H];
-                                     visibility (P, T) bool, TRUE WHERE OCCLUDED (Kubric's habit);
+                                     visibility (P, T) bool, TRUE WHERE OCCLUDED (as in Kubric);
                                      depth_range (2,) float32 metres
 OUT/tapvid_davis.pkl                 dict name -> {video (T, H, W, 3) uint8, points (N, T, 2)
-                                     float32 (x, y) in [0, 1], occluded (N, T) bool}; scenes that
-                                     training never sees (another random stream)
+                                     float32 (x, y) in [0, 1], occluded (N, T) bool}; held-out
+                                     scenes, generated with different seeds
 Training reads OUT/movi_f, where every folder is a sequence.
 """
 
@@ -101,11 +101,11 @@ def _validation(make, args, index: int) -> dict:
 
 def arguments(parser) -> None:
     parser.add_argument("--scenes", type=int, default=60, help="training sequences")
-    parser.add_argument("--frames", type=int, default=8, help="frames in each (published: 24)")
-    parser.add_argument("--points", type=int, default=256, help="tracks in a sequence")
+    parser.add_argument("--frames", type=int, default=8, help="frames per clip (published: 24)")
+    parser.add_argument("--points", type=int, default=256, help="tracks per sequence")
     parser.add_argument("--val_scenes", type=int, default=6, help="clips in the validation file")
-    parser.add_argument("--val_frames", type=int, default=16, help="frames in a validation clip")
-    parser.add_argument("--val_points", type=int, default=64, help="tracks in a validation clip")
+    parser.add_argument("--val_frames", type=int, default=16, help="frames per validation clip")
+    parser.add_argument("--val_points", type=int, default=64, help="tracks per validation clip")
     parser.add_argument("--dark", action="store_true", help="dark and noisy, like a video at night")
 
 

@@ -1,7 +1,7 @@
 """Monocular geometry: single images with metric depth, intrinsics, normals and segmentation.
 
-OUT/.index.txt and .train.txt     training instances, one folder name a line
-OUT/.val.txt                      those of another random stream
+OUT/.index.txt and .train.txt     training instances, one folder name per line
+OUT/.val.txt                      validation instances, generated with different seeds
 OUT/train/0000/image.jpg          RGB
 OUT/train/0000/depth.png          16-bit logarithmic z-depth, text chunks `near` and `far`:
                                   0 unknown, 65535 infinite (sky), else near^(1-t) * far^t metres
@@ -10,7 +10,7 @@ OUT/train/0000/meta.json          intrinsics normalised by the image's width and
                                   (image = [0, 1] x [0, 1])
 OUT/train/0000/normal.png         16-bit RGB: n * (0.5, -0.5, -0.5) + 0.5 of the normal in OpenCV
                                   camera axes; 0, 0, 0 for sky
-OUT/train/0000/segmentation.png   16-bit body numbers (0 = sky) with the text chunk `labels`:
+OUT/train/0000/segmentation.png   16-bit object IDs (0 = sky) with the text chunk `labels`:
                                   {"name": number}
 """
 
@@ -76,7 +76,7 @@ def _instance(out: Path, make, args, split: str, stream: int, index: int) -> str
 def arguments(parser) -> None:
     parser.add_argument("--scenes", type=int, default=72, help="training images, one per scene")
     parser.add_argument("--val_scenes", type=int, default=12, help="validation images")
-    parser.add_argument("--unknown", type=float, default=0.01, help="share of unknown depth")
+    parser.add_argument("--unknown", type=float, default=0.01, help="fraction of missing depth")
 
 
 def write(out: Path, args, make=view, **source) -> None:

@@ -1,11 +1,11 @@
 """Stereo: rectified pairs with disparity of both views.
 
-OUT/train, OUT/val (scenes of another random stream), each with
+OUT/train, OUT/val (generated with different seeds), each with
   left/rgb/0000.jpg         right/rgb/0000.jpg
   left/disparity/0000.png   right/disparity/0000.png   three 8-bit digits in base 255: disparity =
                                                        (R*65025 + G*255 + B) / 1000 px; 0 = sky
-  left/occlusion/0000.png   right/occlusion/0000.png   255 where the other view does not see the
-                                                       place, else 0
+  left/occlusion/0000.png   right/occlusion/0000.png   255 where occluded in the other view,
+                                                       otherwise 0
   calib.json                per pair fx (px) and baseline (m): depth = fx * baseline / disparity
 The point at (x, y) on the left is at (x - d_left, y) on the right; the point at (x, y) on the right
 is at (x + d_right, y) on the left.
@@ -88,7 +88,7 @@ def _pair(out: Path, make, args, stream: int, index: int) -> dict:
 def arguments(parser) -> None:
     parser.add_argument("--scenes", type=int, default=40, help="training pairs, one per scene")
     parser.add_argument("--val_scenes", type=int, default=8, help="validation pairs")
-    words = "disparity of the nearest surfaces as a share of the image's width, sampled per pair"
+    words = "disparity of the nearest surfaces as a fraction of the image width, sampled per pair"
     near = {"nargs": 2, "default": (0.06, 0.2), "metavar": ("LOW", "HIGH")}
     parser.add_argument("--near", type=float, **near, help=words)
 

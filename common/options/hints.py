@@ -5,21 +5,21 @@ from fnmatch import fnmatchcase
 
 SHARED_HELP = """\
 Options of all five trainers:
-  --config FILE         a recipe, such as configs/own.yaml; later files override earlier ones
-  --init WEIGHTS        weights to start from: small or base (included), official (not in stereo),
-                        owner/name on Hugging Face, a file, or a run's folder
+  --config FILE         config file, such as configs/own.yaml; later files override earlier ones
+  --init WEIGHTS        initial weights: small or base (included), official (not in stereo),
+                        owner/name on Hugging Face, a file, or a run folder
   --data PATH           training data: the output of `tools/data.py convert`, or FILE.py:NAME
   --val PATH            validation data; default: the held-out part of --data
-  --steps N             length of the whole schedule; --max_steps stops earlier
+  --steps N             total optimizer steps; --max_steps stops early without changing the schedule
   --batch_size N        samples per GPU (pi3: images)
-  --total_batch_size N  samples per step on all GPUs together; sets the gradient accumulation
+  --total_batch_size N  samples per step across all GPUs; sets gradient accumulation to match
   --lr RATE             peak learning rate
   --encoder_lr RATE     peak learning rate of the encoder (not in mvdiff)
   --freeze_encoder      do not train the encoder (not in mvdiff)
   --weight_decay X      weight decay
   --lora RANK           fine-tune with LoRA
   --overfit             repeat the first step's batches, to check that the loss falls
-  --workspace OUT       the run's folder; the same command resumes it"""
+  --workspace OUT       run folder; rerun the same command to resume"""
 
 # What other trainers call their options, by topic. The first match counts.
 _TOPICS = {

@@ -41,7 +41,7 @@ def read_protocols(file: Path) -> dict[str, config.Config]:
 def parse_with_benchmark(parser: ArgumentParser, file: Path) -> Namespace:
     """Add --benchmark and parse the command line, with that protocol's options as defaults."""
     protocols = read_protocols(file)
-    words = "follow a paper's protocol and show the published result too; see docs/benchmarks.md"
+    words = "follow a paper's protocol and compare with its results; see docs/benchmarks.md"
     parser.add_argument("--benchmark", type=str.lower, choices=list(protocols), help=words)
     args = parser.parse_args()
     if args.benchmark:

@@ -6,40 +6,40 @@ CAMERAS = """\
 Ambiguous calibration files, also in training and inference (*: the choice is printed):
   several cameras (KITTI,     depth sensors are ruled out first, then cameras that do not match the
   Kalibr, ZED, RealSense)     image size. Of the rest, the one named colour or left is used *. If
-                              two remain, the file is refused until --camera NAME (pi3's training:
-                              data.folder.camera) names one
-  K and P (ROS, OpenCV,       the one for the images' size, otherwise K with its distortion *;
+                              two remain, select one with --camera NAME (in pi3 training:
+                              data.folder.camera)
+  K and P (ROS, OpenCV,       whichever matches the image size, otherwise K with its distortion *;
   KITTI)                      --camera rectified for P
   row-major or column-major   whichever gives valid intrinsics or a valid pose (* if column-major)
-  a principal point of 0, 0   refused, or replaced by the image centre *
+  a principal point of 0, 0   rejected, or replaced by the image centre *
 """
 
 RGBD_FILES = """\
 Ambiguous images and depth maps, also in training and inference (*: the choice is printed):
-  00.jpg beside 00.png or     the most colourful kind is the image *
+  00.jpg and 00.png, or       the most colourful files are taken as the images *
   00_mask.jpg
-  rgb/ and images/            refused, unless there is a color/ too
-  scene1.9 and scene1.10      in the order 9, 10 if the digits after the dot count up; as fractions
-                              in time stamps
-  colour and depth with       paired by name, by the numbers in it, or by time stamps up to 0.02 s
+  rgb/ and images/            rejected, unless there is also a color/
+  scene1.9 and scene1.10      sorted as 9, 10 if the digits after the dot are a counter, but as
+                              decimals in time stamps
+  colour and depth with       paired by name, by numbers in the name, or by time stamps up to 0.02 s
   different names             apart *, whichever gives the most pairs
   depth as PNG and in         PNG, unless it is only a visualisation *
   another format
   an EXR file with layers     the layer called depth
   millimetres or metres       millimetres for integer files, unless camera.json or --depth_scale
-                              says otherwise; implausible depth is refused
-  an EXIF rotation            the stored pixels, or the rotated ones if only those fit the camera or
+                              says otherwise; implausible depth is rejected
+  an EXIF rotation            ignored, unless only the rotated image matches the camera or
                               the depth map
-  several camera files        a frame's own before one for all; camera.json before intrinsics.txt *
+  several camera files        per-frame before shared files; camera.json before intrinsics.txt *
 """
 
 RGBD_CHECK = """\
-It compares SIFT matches with depth and poses, depth edges with image edges, and tests whether
+Compares SIFT matches with depth and poses, and depth edges with image edges, and tests whether
 planes are flat.
 
 Finds:
   depth       ray distance, disparity or normalised values instead of depth; maps that are
-              mirrored, shifted, interpolated or of another frame
+              mirrored, shifted, interpolated or from another frame
   intrinsics  for another size, in the wrong order or with a wrong focal length; lens distortion
 {finds}
 

@@ -145,10 +145,10 @@ def fetch(network: Network, option: str) -> str:
 
 def table(networks: Sequence[Network]) -> str:
     """The published networks, for --help."""
-    lines = ["published networks, fetched from Hugging Face when --checkpoint names them:"]
+    lines = ["published models, downloaded from Hugging Face when passed to --checkpoint:"]
     by_hand = networks[0].source.startswith("https:")
     if by_hand:
-        lines = ["published networks, for --checkpoint with the file's name:"]
+        lines = ["published models; download one and pass the file to --checkpoint:"]
     width = max(len(network.source) for network in networks)
     for name, source, size, terms in networks:
         short = "" if by_hand else f"{name:12}"

@@ -11,12 +11,12 @@ from .find import find_checkpoint, find_weights, scores_of
 
 # For --help
 _NAMES = (
-    "weights: small or base (included), a published network ({}), a file, a run's folder,"
+    "weights: small or base (included), a published network ({}), a file, a run folder,"
     " FOLDER:STEP, or owner/name on Hugging Face"
 )
 NAMES = _NAMES.format("listed by infer.py --help")
 INFER_NAMES = _NAMES.format("listed below") + "; default: base"
-REFINE_DEFAULT = "default: stored with the weights (on for base; after a fine-tuning, if it helped)"
+REFINE_DEFAULT = "default: from the checkpoint (on for base, and after fine-tuning if it helped)"
 
 
 def config_of_run(name: str | Path) -> dict:

@@ -22,13 +22,13 @@ from ..weights import DEFAULTS, file_of, load_model, round_weights, stored_setti
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     """The options of a network, the same in eval.py and infer.py. amp: the default precision."""
     add = parser.add_argument
-    add("--config", help="config file of the training, for weights that do not include it")
-    words = "a point counts as visible above this probability; default: the model's own"
+    add("--config", help="training config, for weights that do not include one")
+    words = "visibility probability threshold; default: from the checkpoint"
     add("--vis_threshold", type=config.number(float, 0, 1), help=words)
-    words = "prefer near matches: weigh them by exp(-distance in cells / SPATIAL_PENALTY); default:"
-    words += " the model's own, 100 for base; inf: no preference"
+    words = "favour near matches: weight by exp(-distance in cells / SPATIAL_PENALTY); default:"
+    words += " from the checkpoint, 100 for base; inf: off"
     add("--spatial_penalty", type=config.number(float, 1e-3), help=words)
-    words = f"refine the tracks by Lucas-Kanade (OpenCV); {REFINE_DEFAULT}"
+    words = f"refine the tracks with Lucas-Kanade (OpenCV); {REFINE_DEFAULT}"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
     words = f"mixed precision on a GPU; default: {amp}"

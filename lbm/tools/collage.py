@@ -1,5 +1,5 @@
-"""Clips cut out of images, with exact tracks: pieces that move, turn, grow and bend before a
-background, which moves as with a hand-held camera.
+"""Generate clips with exact tracks from photos: cut-outs move, rotate, scale and bend in front of a
+background that shakes like hand-held footage.
 
 python lbm/tools/collage.py OUT --photos FOLDER FOLDER --clips 500
 """
@@ -165,8 +165,8 @@ def main() -> None:
     parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
     parser.add_argument("--clips", type=config.number(int, 1), default=500)
     parser.add_argument("--frames", type=config.number(int, 2), default=10)
-    parser.add_argument("--height", type=config.number(int, 32), default=192, help="of a frame")
-    parser.add_argument("--width", type=config.number(int, 32), default=256, help="of a frame")
+    parser.add_argument("--height", type=config.number(int, 32), default=192, help="frame height")
+    parser.add_argument("--width", type=config.number(int, 32), default=256, help="frame height")
     parser.add_argument("--seed", type=int, default=0)
     add_overwrite(parser)
     args = parser.parse_args()

@@ -18,11 +18,11 @@ from ..weights import file_of, load_model, round_weights
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
     """The options of a model, the same in eval.py and infer.py. amp: the default precision."""
     add = parser.add_argument
-    add("--version", choices=["v1", "v2"], help="fail if the weights are of another version")
+    add("--version", choices=["v1", "v2"], help="fail unless the weights are this MoGe version")
     level = config.number(float, 0, 9)
     words = "the network's resolution, from 0 (fastest) to 9 (finest); default: 9"
     add("--resolution_level", type=level, default=9, help=words)
-    words = "image patches, instead of --resolution_level; default: the most that was trained"
+    words = "number of patches, instead of --resolution_level; default: the training maximum"
     add("--num_tokens", type=config.number(int, 4), help=words)
     add("--device", help=DEVICES)
     words = f"precision of the network on a GPU; default: {amp}"

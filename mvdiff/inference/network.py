@@ -21,14 +21,14 @@ def add_network_options(add: Callable, names: str = NAMES) -> None:
     count = config.number(int, 1)
     words = f"{names}. A folder with unet/ vae/ image_encoder/ scheduler/ works too"
     add("--checkpoint", "--weights", default="base", help=words)
-    add("--unet", help="take the UNet from another folder or checkpoint")
-    add("--variant", help="has no effect: files named .fp16 are found without it")
-    add("--resolution", type=count, help="side of the images; default: as trained")
-    add("--steps", type=count, help="sampling steps; default: that of the weights, or 50")
-    words = "noise of the sampler, 0 for none; default: that of the weights, or 1"
+    add("--unet", help="load the UNet from another folder or checkpoint")
+    add("--variant", help="ignored; .fp16 files are found automatically")
+    add("--resolution", type=count, help="image size in pixels; default: as in training")
+    add("--steps", type=count, help="sampling steps; default: from the checkpoint, or 50")
+    words = "sampler noise, 0 for deterministic; default: from the checkpoint, or 1"
     add("--eta", type=float, default=1.0, help=words)
     add("--seed", type=int, default=42, help="random seed; default: 42")
-    add("--batch", type=count, default=4, help="objects that are sampled together")
+    add("--batch", type=count, default=4, help="objects per batch")
     add("--device", help=DEVICES)
     words = "mixed precision; default: on, if there is a GPU"
     add("--amp", choices=["off", "on", "bf16", "fp16"], help=words)

@@ -38,14 +38,14 @@ def add_network_options(add: Callable) -> None:
     """The options of eval.py and infer.py that say how the network is run."""
     words = "also find negative disparities, down to -X_OFFSET pixels; default: 0"
     add("--x_offset", type=config.number(int, 0), default=0, help=words)
-    words = "iterations of the network; default: as the weights were validated, else 32"
+    words = "number of iterations; default: from the checkpoint, or 32"
     add("--iters", "--valid_iters", type=config.number(int, 1), default=32, help=words)
     words = "resize the images by this factor first; default: 1, or less if memory is short or"
     words += " disparities exceed the range of the network"
     add("--scale", type=config.number(float, 0.01), help=words)
     add_switch(add, "--hiera", 0, "run from coarse to fine, for images over 1000 pixels")
-    add("--max_disp", type=int, help="largest disparity to search; default: that of the weights")
-    words = f"take the disparities of OpenCV's SGBM where it is certain; {REFINE_DEFAULT}"
+    add("--max_disp", type=int, help="maximum disparity to search; default: from the checkpoint")
+    words = f"use the disparities from OpenCV's SGBM where it is confident; {REFINE_DEFAULT}"
     add("--refine", action=argparse.BooleanOptionalAction, help=words)
     add("--device", help=DEVICES)
     words = "mixed precision on a GPU; default: on"

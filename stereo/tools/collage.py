@@ -1,4 +1,4 @@
-"""Stereo pairs cut out of images: pieces with bent surfaces in front of a background.
+"""Generate stereo pairs from photos: curved cut-outs in front of a background.
 Disparities are exact, and a network that trains on them sees real textures.
 
 python stereo/tools/collage.py OUT --photos FOLDER FOLDER --pairs 1000
@@ -181,8 +181,8 @@ def main() -> None:
     parser.add_argument("out", type=Path)
     parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
     parser.add_argument("--pairs", type=config.number(int, 1), default=1000)
-    parser.add_argument("--height", type=config.number(int, 32), default=128, help="of a view")
-    parser.add_argument("--width", type=config.number(int, 32), default=224, help="of a view")
+    parser.add_argument("--height", type=config.number(int, 32), default=128, help="image height")
+    parser.add_argument("--width", type=config.number(int, 32), default=224, help="image height")
     parser.add_argument("--seed", type=int, default=0)
     add_overwrite(parser)
     args = parser.parse_args()
