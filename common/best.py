@@ -71,7 +71,7 @@ def match_best(checkpoints: Checkpoints, progress: Progress, step: int) -> None:
     if path.exists():
         earlier = backups.next_folder(checkpoints.folder.parent)
         backups.move([path], earlier)
-        checkpoints.say(f"best.pt no longer holds the best weights, and was moved to {earlier}")
+        checkpoints.say(f"best.pt is outdated and was moved to {earlier}")
     if progress.best is not None:
         source = load_file(files.paths[progress.best], verify=True)
         content = {"model": source["model"], "config": source.get("config", {})}

@@ -127,7 +127,9 @@ class Checkpoints:
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
             return
-        self.say(f"writing the checkpoint of step {step}, as the run cannot go on: {reasons[0]}")
+        self.say(
+            f"writing the checkpoint of step {step} because the run cannot continue: {reasons[0]}"
+        )
         with suppress(dist.Failure):
             self.finish()
         unsaved = dist.gather(self.error)[0]  # all wait: once a rank fails, torchrun ends the rest
@@ -245,7 +247,7 @@ class Checkpoints:
                 continue
             del self._unwritten[kind]
             if write.error:
-                self.say(f"{write.what} is saved now")
+                self.say(f"{write.what} has now been saved")
 
     def _note_failure(self, write: _Write, error: Exception) -> None:
         with suppress(OSError):
@@ -306,7 +308,7 @@ class Checkpoints:
             record = load_file(self.folder / "latest.pt", verify=True)
         except ValueError as damage:
             if steps:
-                self.say(f"WARNING: {damage}; going by the checkpoints present")
+                self.say(f"WARNING: {damage}; using the checkpoints present")
         last = record.get("step", max(steps, default=-1))
         steps |= record.get("steps", {})
         return {"step": last, "steps": steps, "interim": record.get("interim", False)}
@@ -315,7 +317,7 @@ class Checkpoints:
         """That of the latest checkpoint; -1 if there is none. All ranks call it."""
         steps = dist.gather(self.record()["step"])
         if len(set(steps)) > 1:
-            fault = f"the processes do not find the same checkpoints in {self.folder}"
+            fault = f"the processes do not all see the same checkpoints in {self.folder}"
             raise ValueError(f"{fault}: put the workspace on a disk that all machines share")
         return steps[0]
 
@@ -342,18 +344,18 @@ class Checkpoints:
             if int(which) not in steps:
                 kept = ", ".join(map(str, sorted(steps))) or "none"
                 fault = f"{self.folder / file_name(int(which), '')} is missing"
-                raise ValueError(f"{fault}: name one of the steps that are kept ({kept})")
+                raise ValueError(f"{fault}: choose one of the saved steps ({kept})")
             return self.load_step(int(which), steps[int(which)])
         past = sorted((step for step in steps if step <= record["step"]), reverse=True)
         for step in past:
             try:
                 return self.load_step(step, steps[step])
             except ValueError as error:
-                self.say(f"WARNING: {error}; trying the checkpoint before it")
+                self.say(f"WARNING: {error}; trying the previous checkpoint")
         if past:
             damaged = f"every checkpoint in {self.folder} is damaged or incomplete"
             init = shell.command(f"init={self.folder.parent}")
-            remedy = f"set {init} and another workspace to train on from its"
+            remedy = f"set {init} and another workspace to continue training from its"
             raise ValueError(f"{damaged}: {remedy} weights, or checkpoint=none to start over")
         return None
 
@@ -402,7 +404,7 @@ def snapshot(value, name: str = "checkpoint"):
     if value is None or type(value) in (str, int, float, bool, bytes):
         return value
     kind = type(value).__name__
-    raise TypeError(f"{name} holds a {kind}: checkpoints hold tensors and plain types only")
+    raise TypeError(f"{name} contains a {kind}: checkpoints can only store tensors and plain types")
 
 
 # ------------------------------------------------------------------------------ files

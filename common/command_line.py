@@ -72,7 +72,7 @@ def beside(path: str, name: str) -> str:
 def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
     """ValueError if the config has several data sets. keys: those to use instead of the option."""
     if count > 1:
-        fault = f"'{option.name}' names one data set, but the config mixes {count}"
+        fault = f"'{option.name}' sets a single dataset, but the config mixes {count}"
         more = " and so on" if len(keys) > 3 else ""
         raise ValueError(f"{fault}: set {', '.join(keys[:3])}{more}")
 
@@ -164,8 +164,8 @@ def warn_if_frozen(cfg: Config, encoder: nn.Module, warn: Callable[[str], None])
             needs.append("lora=null")
         if cfg.get("conf_freeze") and cfg.model.train_conf:
             needs.append("conf_freeze=false")
-        fault = "encoder_lr has no effect, as the encoder is frozen"
-        warn(f"WARNING: {fault}: it trains with {' '.join(needs)}")
+        fault = "encoder_lr has no effect because the encoder is frozen"
+        warn(f"WARNING: {fault}: to train it, pass {' '.join(needs)}")
 
 
 def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None]) -> None:
@@ -177,7 +177,7 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
     for patterns, reason in [*_idle_in_all(cfg), *idle]:
         if keys := [key for key in changed if matches(key, patterns.split())]:
             verb = "has" if len(keys) == 1 else "have"
-            warn(f"WARNING: {', '.join(keys)} {verb} no effect, as {reason}")
+            warn(f"WARNING: {', '.join(keys)} {verb} no effect because {reason}")
 
 
 def _idle_in_all(cfg: Config) -> Iterator[Idle]:
@@ -193,12 +193,14 @@ def section_lines(cfg: Config) -> Iterator[str]:
     """Which section of the config files applies, if they have any."""
     section = cfg.get("init_section", "auto")
     if section == "none":
-        yield "recipe: the config's values for published weights, without section small or base"
+        yield "config preset: none (using the defaults for published weights)"
     elif section != "auto":
-        yield f"recipe: section `{section}` of the config, for the weights of {cfg.init}"
+        yield f"config preset: {section} (for init={cfg.init})"
     if kept := [key for key in cfg.kept if not is_typed(cfg, key)]:
-        reason = "own.yaml has changed since the run began, and only the command line overrides"
-        yield f"recipe: the run keeps its {', '.join(kept)}: {reason} these"
+        reason = (
+            "own.yaml has changed since the run started, and only the command line can override"
+        )
+        yield f"config: the run keeps its {', '.join(kept)}: {reason} these"
 
 
 def warnings_of(cfg: Config) -> Iterator[str]:
@@ -206,12 +208,12 @@ def warnings_of(cfg: Config) -> Iterator[str]:
     epochs = cfg.last_given("epochs")
     if epochs and cfg.get("steps") and (epochs.typed or _is_after_steps(cfg, epochs)):
         remedy = "set steps=null to count in epochs"
-        yield f"WARNING: epochs has no effect, as steps is {cfg.steps}: {remedy}"
+        yield f"WARNING: epochs has no effect because steps is {cfg.steps}: {remedy}"
     workspace = cfg.last_given("workspace")
     if workspace and workspace.file and workspace.file.name == "config.yaml":
         folder = workspace.file.parent
         if (folder / "checkpoint").is_dir() and folder.resolve() != Path(cfg.workspace).resolve():
-            fault = f"{workspace.file} names another workspace, {cfg.workspace}"
+            fault = f"{workspace.file} specifies a different workspace, {cfg.workspace}"
             remedy = f"add {shell.command('--workspace', folder)}"
             yield f"WARNING: {fault}: to resume the run in {folder}, {remedy}"
 

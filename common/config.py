@@ -126,14 +126,14 @@ def read(path, option_of: names.OptionOf | None = None) -> Config:
         is_json = Path(path).suffix.lower() == ".json"
         tree = read_json(text) if is_json else read_yaml(text, option_of)
         if not isinstance(tree, dict | None):
-            raise ValueError(f"it contains a {type(tree).__name__}, not keys")
+            raise ValueError(f"expected a mapping of keys, found a {type(tree).__name__}")
         return Config(tree or {})
     except (OSError, ValueError, TypeError, yaml.YAMLError, RecursionError) as error:
         reason = " ".join(str(error).split())
         tab = re.search(r"^ *\t\s*\S", text, re.MULTILINE)
         if isinstance(error, yaml.YAMLError) and tab:
             line = text.count("\n", 0, tab.start()) + 1
-            reason = f"line {line} begins with a tab: indent it by spaces, as YAML wants it"
+            reason = f"line {line} begins with a tab: YAML requires spaces for indentation"
         raise ValueError(f"config file {path}: {reason}") from None
 
 
@@ -306,7 +306,7 @@ def parse(
             path = in_project
         files[path] = read(path, partial(_option_of, aliases) if shared else None)
         if not files[path] and os.environ.get("RANK", "0") == "0":
-            print(f"WARNING: config file {path} is empty: it changes none of the defaults")
+            print(f"WARNING: config file {path} is empty: using the defaults")
     section, resumed = _choose_section(defaults, files, typed, aliases, shared)
     config = Config(defaults)
     object.__setattr__(config, "defaults", defaults)
@@ -343,11 +343,11 @@ def parse(
     if shared and config.get("overfit") and "patience" not in config.typed:
         config.patience = 0  # held-out scores are expected to get worse
     if ignored and os.environ.get("RANK", "0") == "0":
-        print(f"without effect here: {', '.join(ignored)}")
+        print(f"ignored options: {', '.join(ignored)}")
     values = flatten(config, free)
     for key, default in flatten(defaults, free).items():
         if type(default) in (int, float) and values.get(key) is None and not _allows(nullable, key):
-            raise ValueError(f"'{key}' is empty: give it a number, or leave it out")
+            raise ValueError(f"'{key}' is empty: set a number, or remove the key")
     for key in ("batch_size", "accumulation", *counts):
         value = find(config, key)
         if value is not MISSING and (value or 0) < 1:
@@ -566,7 +566,7 @@ def assign(config: Config, key: str, value, free: tuple, typed: bool = False) ->
         place = find(config, section)
     if isinstance(place, list):
         if not last.isdigit() or int(last) >= len(place):
-            raise ValueError(f"'{key}': the list has {len(place)} entries, and no '{last}'")
+            raise ValueError(f"'{key}': index '{last}' is not in the list (length {len(place)})")
         last = int(last)
     elif typed:
         object.__setattr__(place, "typed", place.typed | {last})
@@ -589,7 +589,7 @@ def fit(value, default, key: str):
     kind = type(default)
     if value is None:
         if kind in (int, float) and key.endswith("]"):  # in a list
-            raise ValueError(f"'{key}' is empty: give it a number, or leave it out")
+            raise ValueError(f"'{key}' is empty: set a number, or remove the key")
         return [] if default == [] else None
     if kind in (int, float) and isinstance(value, str) and QUOTED.fullmatch(value):
         return fit(int(value) if value.lstrip("+-").isdigit() else float(value), default, key)

@@ -74,7 +74,7 @@ def fit_accumulation(cfg) -> None:
     if total is None:
         return
     if type(total) is not int or total < 1:
-        raise ValueError(f"total_batch_size must be a whole number above 0, or null, not {total}")
+        raise ValueError(f"total_batch_size must be a positive integer or null, not {total}")
     if total % ranks:
         remedy = f"use a number of GPUs that divides it, or set it to {total + -total % ranks}"
         raise ValueError(f"total_batch_size {total} cannot be split among {ranks} GPUs: {remedy}")
@@ -86,7 +86,7 @@ def fit_accumulation(cfg) -> None:
     accumulation = share // cfg.batch_size
     if "accumulation" in cfg.typed and cfg.accumulation != accumulation:
         fault = f"needs accumulation {accumulation}, not {cfg.accumulation}"
-        raise ValueError(f"total_batch_size {total} {fault}: leave one of the two out")
+        raise ValueError(f"total_batch_size {total} {fault}: set only one of the two")
     cfg.accumulation = accumulation
 
 
@@ -208,7 +208,7 @@ class Batches:
         self._overfits = overfits(cfg)
         if self._overfits:
             self._plan = islice(self._plan, cfg.accumulation)
-            log.text("overfit: every step repeats the batches of the first one")
+            log.text("overfit: every step repeats the first step's batches")
         self._guard = guard
         self._ready: deque[list[dict]] = deque()  # steps that have been read
         self._end: Exception | None = None  # why no step follows them
@@ -303,7 +303,7 @@ class Batches:
         limit = self.cfg.max_bad_fraction
         if _exceeds(self.bad, self.seen, limit):
             counts = f"{self.bad} of {self.bad + self.seen} samples were unreadable"
-            last = f"the last: {self.last_reason}"
+            last = f"last error: {self.last_reason}"
             raise dist.Failure(f"{counts}, max_bad_fraction is {limit:g}; {last}")
 
     def bad_samples(self) -> float:
@@ -320,8 +320,8 @@ def received(batch: dict) -> dict:
         if isinstance(value, np.ndarray):
             batch[name] = torch.from_numpy(value)
             tell_once(
-                "WARNING: /dev/shm is full, so batches take a slower way from the workers: enlarge"
-                " it (docker run --shm-size 16g), or lower `workers`"
+                "WARNING: /dev/shm is full, so data loading is slower: enlarge it (docker run "
+                "--shm-size 16g), or lower `workers`"
             )
     return batch
 
@@ -372,7 +372,7 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
         if not workers or "in DataLoader worker process" in str(error):  # raised by the data set
             raise
         fault = f"cannot reach the data workers ({error})"
-        remedy = "if TMPDIR was cleaned, set it to a folder that lasts"
+        remedy = "if TMPDIR was cleaned, set it to a persistent folder"
         if isinstance(error, FileNotFoundError):
             raise _Disconnected(f"{fault}: {remedy}") from error
         # With a GPU, the thread that pins memory fetches the tensors, and prints its own error
@@ -380,8 +380,8 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
             others = "if memory or open files ran out, lower `workers` or raise `ulimit -n`"
             raise _Disconnected(f"{fault}, see the error above: {others}; {remedy}") from error
         raise dist.Failure(
-            f"a data worker was killed ({error}); the memory or /dev/shm may be full: lower"
-            f" `workers` (now {workers}). The same command resumes"
+            f"a data worker was killed ({error}); RAM or /dev/shm may be full: lower `workers` "
+            f"(now {workers}). Run the same command to resume"
         ) from error
     finally:
         if hasattr(iterator, "_shutdown_workers"):  # an error's traceback would keep them alive

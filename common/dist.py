@@ -68,9 +68,9 @@ def check_launcher() -> None:
         tasks = int(os.environ.get(name, 1))
         if tasks > 1 and "SLURM_PTY_PORT" not in os.environ:  # not in an interactive shell
             raise ValueError(
-                f"{launcher} has started {tasks} tasks, which would each train alone: start one"
-                " torchrun on each node (docs/training.md, SLURM and containers). For separate"
-                " trainings, set WORLD_SIZE=1"
+                f"{launcher} has started {tasks} tasks, which would each train alone: start one "
+                "torchrun on each node (docs/training.md, SLURM and containers). For independent "
+                "runs, set WORLD_SIZE=1"
             )
     if world:
         fault = f"WORLD_SIZE is {world}, but RANK is not set, so this process trains alone"
@@ -305,7 +305,9 @@ def check_drift(model: nn.Module, step: int) -> None:
     high = reduce(total.clone(), torch.distributed.ReduceOp.MAX)
     low = reduce(total.clone(), torch.distributed.ReduceOp.MIN)
     if high != low:
-        raise Failure(f"the ranks' parameters differ at step {step}: the last checkpoint is good")
+        raise Failure(
+            f"the ranks' parameters differ at step {step}: the last checkpoint is not affected"
+        )
 
 
 def seed_step(seed: int, step: int, rank: int = 0) -> None:

@@ -253,7 +253,7 @@ def write_points(folder: str | Path, scenes: dict[str, tuple]) -> None:
     content = b"".join(Path(folder, name).read_bytes() for name in outputs.files_of(former))
     if any(os.fsencode(f"{tag}_VERTEX") in content for tag in scenes):
         outputs.remove(former)
-    print(f"the points in 3-D: {shell.command('tensorboard', '--logdir', Path(folder))}")
+    print(f"view the 3-D points with: {shell.command('tensorboard', '--logdir', Path(folder))}")
 
 
 def _unrecorded_points(folder: Path) -> Iterator[str]:

@@ -47,7 +47,7 @@ def export(
     values for the file.
     """
     if torch.__version__ < "2.10":
-        raise ValueError(f"ONNX export needs PyTorch 2.10 or newer, this is {torch.__version__}")
+        raise ValueError(f"ONNX export requires PyTorch 2.10 or newer, found {torch.__version__}")
     for name in ("onnx", "onnxscript", "onnxruntime"):
         package(name)
     path = Path(path)
@@ -126,8 +126,10 @@ def compare(path: Path, checks: list[tuple[dict, dict]], limits: dict) -> None:
             fault = f"{name} differs from PyTorch by up to {(value - wanted).abs().max():.1e}"
             print(f"    {fault}")
             if not torch.allclose(value, wanted, relative, absolute):
-                allowed = f"{absolute:g} and {relative:g} of the value"
-                raise SystemExit(f"error: {fault}; allowed {allowed}: {path.name} is not written")
+                allowed = f"atol={absolute:g}, rtol={relative:g}"
+                raise SystemExit(
+                    f"error: {fault} (tolerance: {allowed}); {path.name} was not written"
+                )
 
 
 def _providers(available: Sequence[str], device: str | torch.device | None) -> list:
@@ -180,20 +182,20 @@ class OnnxFile:
         """ValueError unless the file is like those of a system's export.py: with inputs of these
         numbers of axes, and at least these outputs and keys of metadata.
         """
-        foreign = f"{self.path} is not a file of {system}/export.py"
+        foreign = f"{self.path} was not exported by {system}/export.py"
         remedy = "export the checkpoint with that script"
         taken, given = self.session.get_inputs(), self.session.get_outputs()
         missing = [f"output '{name}'" for name in outputs if name not in [it.name for it in given]]
         missing += [f"metadata '{key}'" for key in about if key not in self.about]
         if missing:
-            raise ValueError(f"{foreign}, as it has no {missing[0]}: {remedy}")
+            raise ValueError(f"{foreign} ({missing[0]} is missing): {remedy}")
         if [len(slot.shape) for slot in taken] != list(ranks):
             inputs = ", ".join(f"{slot.name} {slot.shape}" for slot in taken)
-            raise ValueError(f"{foreign}, as it takes {inputs}: {remedy}")
+            raise ValueError(f"{foreign} (its inputs are {inputs}): {remedy}")
         for slot in taken:
             if slot.type not in ("tensor(float)", "tensor(bool)"):
                 remedy = "keep the inputs in float32 when converting it (keep_io_types=True)"
-                raise ValueError(f"{self.path} takes {slot.name} as {slot.type}: {remedy}")
+                raise ValueError(f"{self.path} expects {slot.name} as {slot.type}: {remedy}")
 
     def __call__(self, *inputs: Tensor) -> dict[str, Tensor]:
         arrays = {}

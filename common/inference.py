@@ -97,7 +97,7 @@ def remaining(outputs: dict[T, list[tuple[Outputs, Item]]], unit: str) -> list[T
     left = [key for key, pairs in outputs.items() if not is_done(pairs)]
     if left and len(left) < len(outputs) and dist.is_main():
         done = f"{len(outputs) - len(left)} of {len(outputs)} {unit}s are done"
-        print(f"continuing an earlier job: {done}", flush=True)
+        print(f"resuming an earlier job: {done}", flush=True)
     dist.gather(None)  # no rank writes before all have looked
     mine = (left or list(outputs))[dist.rank() :: dist.world_size()]
     if not left:

@@ -143,7 +143,7 @@ class Logger:
     def skip_plot(self, reason: str) -> None:
         """Warn of the first plot that fails."""
         if not self._has_skipped_plot:
-            self.text(f"WARNING: a plot is left out, and so is any other that fails: {reason}")
+            self.text(f"WARNING: skipped a plot (further plot failures are not reported): {reason}")
         self._has_skipped_plot = True
 
     def take_folder(self) -> None:
@@ -629,7 +629,7 @@ def due(step: int, every: int | None) -> bool:
 def warn_if_short(log: Logger, rate_at: Callable[[int], float], last_step: int) -> None:
     """Warn where the learning rate still rises when the run ends."""
     if rate_at(last_step - 1) < rate_at(last_step):
-        ends = f"the run ends after {last_step} steps in its warm-up"
+        ends = f"the run ends during warm-up, at step {last_step}"
         log.text(f"WARNING: {ends}, before the learning rate reaches its peak")
 
 
@@ -650,7 +650,7 @@ def lock(folder: Path):
     file.seek(0)
     if file.read(5) not in ("", "host "):
         file.close()
-        fault = f"{folder / 'lock'} was not written by a run"
+        fault = f"{folder / 'lock'} is not a run's lock file"
         raise ValueError(f"{fault}: rename it, or choose another workspace")
     file.seek(0)
     file.truncate()

@@ -7,8 +7,9 @@ import torch
 from torch import Tensor, nn
 
 from .dist import split_like
+from .runtime.words import plural
 
-REMEDY = "choose another workspace, or `init` from its weights"
+REMEDY = "choose another workspace, or load its weights with `init`"
 
 
 def parameter_groups(model: nn.Module, groups: list[dict], no_decay_1d: bool = False) -> list[dict]:
@@ -25,7 +26,7 @@ def parameter_groups(model: nn.Module, groups: list[dict], no_decay_1d: bool = F
         patterns = options.pop("params", None) or {}
         names = [name for name in left if chosen(name, patterns)]
         if not names:
-            lost = f"no trainable parameter is left that matches {dict(patterns)}"
+            lost = f"no remaining trainable parameter matches {dict(patterns)}"
             raise ValueError(f"optimizer.params.{entry}: {lost}")
         rate = options.get("lr")
         if not isinstance(rate, int | float) or not rate >= 0:
@@ -39,8 +40,8 @@ def parameter_groups(model: nn.Module, groups: list[dict], no_decay_1d: bool = F
         result += [{"params": decayed, **options}, {"params": flat, **options, "weight_decay": 0.0}]
     lost = [name for name, parameter in left.items() if parameter.requires_grad]
     if lost:
-        count = f"{len(lost)} parameters are in no group"
-        raise ValueError(f"optimizer: {count}, the first is {lost[0]}")
+        count = f"no group contains {plural(len(lost), 'parameter')}"
+        raise ValueError(f"optimizer: {count} (first: {lost[0]})")
     return [group for group in result if group["params"]]
 
 
@@ -61,11 +62,13 @@ def build_optimizer(model: nn.Module, section: dict) -> torch.optim.Optimizer:
     known = kind([torch.zeros(1)], lr=1.0).defaults
     for key in [*options, *(key for group in section["params"] for key in group)]:
         if key not in known and key != "params":
-            raise ValueError(f"optimizer {name} has no option '{key}', but {', '.join(known)}")
+            raise ValueError(
+                f"optimizer {name} has no option '{key}'; available: {', '.join(known)}"
+            )
     for key in options:
         if all(key in group for group in section["params"]):
-            own = "as every group has its own: set optimizer.params.0"
-            raise ValueError(f"optimizer.{key} has no effect, {own}.{key}")
+            own = "because each group sets its own: set optimizer.params.0"
+            raise ValueError(f"optimizer.{key} has no effect {own}.{key}")
     if "fused" in known and name != "SGD":  # whose momentum a skipped first step would leave unset
         options.setdefault("fused", True)
     return kind(groups, **options)
@@ -129,7 +132,10 @@ def load_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer, saved: di
     parameters = numbered(model, optimizer)
     lost = sorted(set(then) - set(parameters))
     if lost:
-        fault = f"trained {len(lost)} parameters that are not trained now, such as {lost[0]}"
+        fault = (
+            f"has state for {plural(len(lost), 'parameter')} that this run does not train, such "
+            f"as {lost[0]}"
+        )
         raise ValueError(f"the checkpoint's optimizer {fault}: {REMEDY}")
     numbers = {name: number for number, name in enumerate(parameters)}
     state = {}

@@ -176,14 +176,14 @@ class Run:
         reached = data.samples_a_step(cfg)
         if reached != total:
             self._notes.append(
-                f"WARNING: no accumulation keeps the run's total batch size of {total} with"
-                f" batch_size {cfg.batch_size} on {dist.world_size()} processes: it continues with"
-                f" {reached}, on the same schedule"
+                f"WARNING: cannot keep the total batch size of {total} with batch_size "
+                f"{cfg.batch_size} on {plural(dist.world_size(), 'process', 'processes')}: "
+                f"continuing with {reached}, on the same schedule"
             )
         elif cfg.accumulation != given:
             self._notes.append(
-                f"accumulation is {cfg.accumulation}, which keeps the run's total batch size of"
-                f" {total}; total_batch_size sets another"
+                f"accumulation set to {cfg.accumulation} to keep the total batch size of {total}; "
+                "set total_batch_size to change it"
             )
         return total
 
@@ -207,7 +207,9 @@ class Run:
         """
         steps = self._requested.steps_per_epoch = self._stored.steps_per_epoch or today
         if steps != today:
-            self._notes.append(f"an epoch stays {steps} steps; a pass over the data takes {today}")
+            self._notes.append(
+                f"keeping {steps} steps per epoch; one pass over the data now takes {today}"
+            )
         return steps
 
     def class_mode(self) -> str:
@@ -260,7 +262,9 @@ class Run:
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
         if cfg.get("steps") not in (None, 0, length):  # as in a copy of 0.10's lbm/train.py
-            fault = f"steps has no effect, as this script makes a schedule of {length} steps"
+            fault = (
+                f"steps has no effect because this script sets its own schedule of {length} steps"
+            )
             self.log.text(f"WARNING: {fault}: set epochs, or let the script read cfg.steps")
         if not decision.is_finished:
             for key, before, after in decision.differences:
@@ -409,7 +413,7 @@ class Run:
 
         path = workspace / "config.yaml"
         if self._keeps_config and path.exists():
-            self.log.text(f"the run is finished: {path} stays as it is")
+            self.log.text(f"the run has already finished: {path} is unchanged")
             return
         if self.decision.changes_options:
             backups.keep_config(path, self._step)
@@ -449,4 +453,5 @@ def _began_with_file(record: Record) -> bool:
 # ------------------------------------------------------------------------------ released names
 
 from .resume import backups as aside  # noqa: F401
+from .runtime.words import plural
 from .training import launch_log as launch, rank_check as ranks  # noqa: F401

@@ -22,6 +22,8 @@ from functools import cache
 
 from torch.optim import lr_scheduler
 
+from .runtime.words import plural
+
 parse = cache(ast.parse)  # the same expressions in every step
 signature = cache(inspect.signature)
 OPERATORS = {
@@ -149,14 +151,14 @@ def check_schedule(
     if kind == "SequentialLR":
         parts, milestones = given.get("schedulers") or [], given.get("milestones") or []
         if len(parts) != len(milestones) + 1:
-            counts = f"{len(parts)} schedulers and {len(milestones)} milestones"
-            raise ValueError(f"{where}: {counts}: there must be one milestone between two parts")
+            counts = f"{plural(len(parts), 'scheduler')} and {plural(len(milestones), 'milestone')}"
+            raise ValueError(f"{where}: {counts}: expected one milestone fewer than schedulers")
         for i, part in enumerate(parts):
             check_schedule(part, groups, steps, f"{where}.params.schedulers.{i}")
         return
     expression = given.get("lr_lambda")
     if isinstance(expression, list) and len(expression) != groups:
-        counts = f"{len(expression)} expressions for {groups} groups of parameters"
+        counts = f"{plural(len(expression), 'expression')} for {plural(groups, 'parameter group')}"
         raise ValueError(f"{where}: {counts}")
     try:
         for step in range(0, steps, -(-steps // 1000)):

@@ -125,7 +125,7 @@ def _is_ignored(file: Path) -> bool:
         command = ["git", "check-ignore", "--quiet", "--", file.name]
         code = subprocess.run(command, cwd=file.parent, capture_output=True, timeout=30).returncode
     if code not in (0, 1):
-        tell_once(f"{file} is not kept in source/: cannot ask git whether it is ignored")
+        tell_once(f"{file} is not saved in source/: cannot check whether git ignores it")
     return code != 1
 
 
@@ -252,7 +252,7 @@ def _changed(before: Code, after: Code) -> list[str]:
 def _code_at(path: Path) -> Code:
     archive = path if path.is_file() else _trained_with(path)
     if archive is None:
-        remedy = "name the workspace of a run that was trained after version 0.9, or its archive"
+        remedy = "pass the workspace of a run trained after version 0.9, or its archive"
         raise ValueError(f"{path} has no record of its code: {remedy}")
     return _unpack(archive)
 

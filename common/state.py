@@ -16,7 +16,7 @@ from .runtime import system
 from .runtime.gpu import name_of, set_tf32
 from .zoo.origins import origins_of
 
-HELD_OUT = "docs/fine-tuning.md explains how to hold some samples out"
+HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
 
 
 class StepGuard:
@@ -129,7 +129,7 @@ class StepGuard:
         skipped = f"update skipped on all ranks ({self.skipped} so far)"
         # With a scale of 1 or less, the gradient itself is at fault
         if not bad_loss and self.scaler is not None and self.scaler.get_scale() > 1:
-            scale = f"the loss scale is lowered to {self.scaler.get_scale():g}, as is normal"
+            scale = f"loss scale lowered to {self.scaler.get_scale():g} (this is normal)"
             self.say(f"fp16 gradients overflow at {where.partition(',')[0]}: {scale}; {skipped}")
             return
         self.in_row += 1
@@ -138,9 +138,9 @@ class StepGuard:
         self.say(f"non-finite loss or gradient at {where}: {skipped}")
         if self.max_bad_steps is not None and self.in_row >= self.max_bad_steps:
             raise dist.Failure(
-                f"{self.in_row} steps in a row had a non-finite loss or gradient (last: {where})."
-                " Lower the learning rate, set amp to bf16 or off, or look at these samples; the"
-                " last checkpoint is untouched."
+                f"{self.in_row} steps in a row had a non-finite loss or gradient (last: {where}). "
+                "Lower the learning rate, set amp to bf16 or off, or inspect these samples; the "
+                "last checkpoint is untouched."
             )
 
 
@@ -149,7 +149,7 @@ def _on_ranks(steps: list[str | None]) -> str:
     if len(steps) == 1:
         return str(steps[0])
     named = [f"{text} (rank {rank})" for rank, text in enumerate(steps) if text]
-    more = f"; and on {len(named) - 8} more ranks" if len(named) > 8 else ""
+    more = f"; and on {plural(len(named) - 8, 'more rank')}" if len(named) > 8 else ""
     return "; ".join(named[:8]) + more
 
 
@@ -201,9 +201,9 @@ def new_state(
     set_tf32(cfg.allow_tf32)
     precision = "float32"
     if dtype:
-        precision = f"{str(dtype).removeprefix('torch.')} by autocast, else float32"
+        precision = f"{str(dtype).removeprefix('torch.')} autocast, otherwise float32"
     if cfg.allow_tf32 and device.type == "cuda":
-        precision += " with products in TF32"
+        precision += " with TF32 matmuls"
     log.text(f"device: {name_of(device)}; precision: {precision}; {dist.communication()}")
     scaler = torch.amp.GradScaler(device.type, enabled=dtype == torch.float16)
     guard = StepGuard(model, cfg.max_bad_steps, log.text, scaler)
@@ -235,8 +235,7 @@ class NoValidation:
             self.log.best(step, {})
         if step == 0 and begins_trained(self.cfg):
             self.log.text(
-                "WARNING: there is no validation set, so nothing will show whether the training"
-                f" helps. {HELD_OUT}"
+                f"WARNING: no validation set, so you cannot tell whether training helps. {HELD_OUT}"
             )
 
     def run(self, step: float) -> None:
@@ -249,3 +248,4 @@ class NoValidation:
 # ------------------------------------------------------------------------------ released names
 
 from .resume import backups as aside  # noqa: F401
+from .runtime.words import plural

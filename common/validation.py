@@ -43,9 +43,9 @@ from .zoo.lora import A
 
 BLENDS = 4  # to try: mostly the first or the second one is enough
 _NO_SCORE = (
-    "the validation has no score: no held-out sample has labels that the run can use, or the"
-    " network's output is not finite. See the warnings above, and check those samples with"
-    " tools/data.py check; val=null trains without validation"
+    "validation produced no metric: no validation sample has usable labels, or the network's "
+    "output is not finite. See the warnings above, and check those samples with tools/data.py "
+    "check; val=null trains without validation"
 )
 
 
@@ -254,8 +254,8 @@ class Validation:
             if dist.is_main():
                 backups.copy([self.path, self.checkpoints.folder / "best.pt"], earlier)
             self.log.text(
-                "the stored scores do not match today's validation samples: the first and the best"
-                f" weights are scored again, and the earlier scores are kept in {earlier}"
+                "the validation samples have changed: re-evaluating the initial and best weights; "
+                f"the old results are kept in {earlier}"
             )
             progress.clear()
         for old in (0, files.in_best):
@@ -359,8 +359,8 @@ class Validation:
         self.checkpoints.wait()
         starts = dist.gather((self.checkpoints.folder / "start.pt").exists())
         if progress.forgets(last) and progress.allowed > 0 and starts[0]:
-            self.log.text("trying weights between the first and the last ones")
-            with self._optional(self._warn_without("trying more of those weights")):
+            self.log.text("interpolating initial and final weights to reduce forgetting")
+            with self._optional(self._warn_without("further weight interpolation")):
                 self.blend(last)
         self._log_best(last)
         self.checkpoints.wait()
@@ -446,7 +446,7 @@ class Validation:
         initial, validated, final = self._settings_in_words()
         report = Report(progress, self.noun, initial, validated, final, refines)
         if undefined := [row.measure.title for row in report.own if math.isnan(row.after)]:
-            self.log.detail(f"not available for this data or network: {', '.join(undefined)}")
+            self.log.detail(f"metrics not available for this data or model: {', '.join(undefined)}")
         if self.note:
             self.log.detail(self.note)
         if self.ended:
@@ -513,7 +513,7 @@ def check_outcome(state: TrainState, validation: Validation | NoValidation) -> N
         return
     if dist.gather(state.log.has_only_zero_loss())[0]:
         fault = "the loss was 0 in every step, so nothing was learned"
-        causes = "no training sample has labels that the run can use, or all loss weights are 0"
+        causes = "no training sample has usable labels, or all loss weights are 0"
         raise dist.Failure(f"{fault}: {causes}. Check the data with tools/data.py check")
     if isinstance(validation, Validation):
         rows = [row["own"] for row in validation.progress.scores.values()]
@@ -556,6 +556,6 @@ def warn_if_shared(log: Logger, training: Iterable[str], held_out: Iterable[str]
     both = held_out.intersection(training)
     if both:
         log.text(
-            f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as"
-            f" {min(both)}: their scores say nothing about others. {HELD_OUT}"
+            f"WARNING: {len(both)} of {len(held_out)} validation samples are trained on, such as "
+            f"{min(both)}, so the metrics will be optimistic. {HELD_OUT}"
         )

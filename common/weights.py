@@ -49,8 +49,8 @@ def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
         weights = {prefix + name: value for name, value in encoder.items()} | weights
     if any(".lora_" in key for key in weights):
         if "norms" in about.get("config", {}) or all(map(lora.is_factor, weights)):
-            remedy = "merge them by tools/convert.py --lora"
-            raise ValueError(f"{path} holds LoRA factors alone: {remedy}")
+            remedy = "merge it with tools/convert.py --lora"
+            raise ValueError(f"{path} contains only a LoRA adapter: {remedy}")
         weights = lora.merge(weights)
     return weights, about
 
@@ -100,7 +100,7 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
     weights = {str(name): item for name, item in content.items() if isinstance(item, Tensor)}
     if not weights:
         places = "directly or under 'model', 'state_dict' or 'model_state_dict'"
-        raise ValueError(f"{path} contains no weights: expected names and tensors, {places}")
+        raise ValueError(f"{path} contains no weights: expected a state dict, {places}")
     return without_prefixes(weights), about
 
 
@@ -156,8 +156,8 @@ def fit_weights(
         if option:
             parts = parts_of(wrong, fitting=own.keys() - differences.keys())
             example = f", as in {option}={','.join(parts)}" if len(parts) <= 5 else ""
-            named += f"; {option} names the parts that may be new or left over{example}"
-        fault = f"the weights of {origin} do not fit the model{misfit(own, weights)}"
+            named += f"; to skip mismatched layers, list them in {option}{example}"
+        fault = f"the weights in {origin} do not match the model{misfit(own, weights)}"
         raise ValueError(f"{fault}, {len(wrong)} differences: {named}")
     fitting = [name for name in own if name not in differences]
     values = {name: split_like(weights[name], own[name]) for name in fitting}
@@ -213,8 +213,10 @@ def unused_weights(cfg, keys: Sequence[str], reason: str) -> list[str]:
     given = [key for key in keys if cfg[key]]
     for key in given:
         if key in cfg.typed:
-            raise ValueError(f"{key}={cfg[key]} would be ignored, as {reason}: change one of them")
-    return [f"{key} is not used, as {reason}" for key in given]
+            raise ValueError(
+                f"{key}={cfg[key]} would be ignored because {reason}: change one of them"
+            )
+    return [f"{key} is ignored because {reason}" for key in given]
 
 
 def write_small(

@@ -561,7 +561,7 @@ def compile_step(
     1,130 kernels in the published setting. See also training/cuda_graphs.py.
     """
     if torch.__version__ < "2.6":
-        return f"compile: not used, it needs PyTorch 2.6 or newer, this is {torch.__version__}"
+        return f"compile: disabled, requires PyTorch 2.6 or newer, found {torch.__version__}"
     device = next(model.parameters()).device
     video = torch.zeros(clips, 2, model.in_channels, *model.input_size, device=device)
     queries = torch.zeros(clips, points, 3, device=device)

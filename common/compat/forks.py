@@ -83,7 +83,7 @@ def start_log(self: Any, cfg: dict, model: Any, samples: int, step: int, last_st
     """Take the folder for a training with this total batch size; note the config's changes."""
     steps = cfg.get("steps") if "epochs" in cfg else None
     if steps and last_step != min(steps, cfg.get("max_steps") or steps):
-        self.text("WARNING: steps has no effect, as this script counts in epochs: set epochs")
+        self.text("WARNING: steps has no effect because this script counts in epochs: set epochs")
     keeps_config = self.main and _take_workspace(self, cfg, step, last_step)
     self.begin(cfg, model, samples, step, last_step, keeps_config)
 
@@ -100,7 +100,7 @@ def _take_workspace(log: Any, cfg: dict, step: int, last_step: int) -> bool:
     backups.move_foreign(log.folder, False, log.text)
     path = log.folder / "config.yaml"
     if keeps_config and path.exists():
-        log.text(f"the run is finished: {path} stays as it is")
+        log.text(f"the run has already finished: {path} is unchanged")
         return True
     for line in config.diff(config.read(path), cfg) if path.exists() else []:
         log.text(f"config changed: {line}")

@@ -48,18 +48,18 @@ _TOPICS = {
 # The answers that hold in all five. Each folder's command_line.py has the others.
 _ANSWERS = {
     "output": "--workspace sets the run's folder",
-    "resume": "run the same command again to resume; --checkpoint names another step or run",
+    "resume": "run the same command again to resume; --checkpoint selects another step or run",
     "device": "a GPU is used if there is one; choose it with CUDA_VISIBLE_DEVICES (empty for the"
     " CPU), and use torchrun for several",
     "length": "--steps sets the length of the schedule",
     "stop": "--max_steps stops at a given step",
     "saving": "--save_every sets the steps between checkpoints",
     "precision": "--amp sets the precision: bf16, fp16 or off",
-    "mismatch": "--init_allow names the parts that may differ from the initial weights",
+    "mismatch": "--init_allow lists the layers that may differ from the initial weights",
     "rate": "--lr sets the learning rate",
     "encoder": "--encoder_lr sets the encoder's learning rate, and --freeze_encoder freezes it",
-    "validation": "--val (val.root) names the validation data",
-    "data": "--data (data.root) names the training data",
+    "validation": "--val (val.root) sets the validation data",
+    "data": "--data (data.root) sets the training data",
 }
 
 

@@ -24,4 +24,4 @@ def yield_to(cfg: Config, switch: str, *keys: str, shipped: Sequence[object] = (
         is_edited = given.value not in (find(cfg.defaults, given.key), *shipped)
         if is_edited and given.file == option.file and option.value and dist.is_main():
             fault = f"{given.file}: {switch} overrides {given.key} where the data differs from it"
-            tell_once(f"WARNING: {fault}; set {switch}=false to use it as it is")
+            tell_once(f"WARNING: {fault}; set {switch}=false to use your value unchanged")

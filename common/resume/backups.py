@@ -71,7 +71,9 @@ def move_scores(checkpoints: Path, say: Callable[[str], None]) -> None:
     if best:
         earlier = next_folder(checkpoints.parent)
         move([*best, checkpoints.with_name("progress.json")], earlier)
-        say(f"the best weights so far are kept in {earlier}; from now on the last ones are used")
+        say(
+            f"moved the previous best weights to {earlier}; the latest weights are used from now on"
+        )
 
 
 def keep_config(path: Path, step: int) -> None:
@@ -102,7 +104,7 @@ def move_foreign(workspace: Path, is_first: bool, say: Callable[[str], None]) ->
         move(paths, earlier)
         names = ", ".join(path.relative_to(workspace).as_posix() for path in paths[:4])
         names += " and more" if len(paths) > 4 else ""
-        say(f"not written by a run, and moved to {earlier}: {names}")
+        say(f"moved files that no run created to {earlier}: {names}")
 
 
 def _events_until(path: Path, step: int) -> Iterator[bytes]:

@@ -84,13 +84,13 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
     workspace = start.workspace
     # That a command names a start where the run named none needs no explanation
     reasons = [it for it in start.reasons if (it.key, it.then) != ("checkpoint", "latest")]
-    why = f", as the run in {workspace} began with {_contrasted(reasons)}" if reasons else ""
+    why = f" because the run in {workspace} started with {_contrasted(reasons)}" if reasons else ""
     if start.source == "none":
         if command.checkpoint != "latest":
             return Decision("new", f"checkpoint={command.checkpoint} starts at step 0{why}")
         if reasons:
-            return Decision("new", f"no step has been saved, so this command starts over{why}")
-        return Decision("new", f"{workspace} has no checkpoint to resume from")
+            return Decision("new", f"no checkpoint was saved yet, so the run starts over{why}")
+        return Decision("new", f"starting a new run in {workspace}")
 
     found = _compare(then, now, command)
     changes = found.options
@@ -102,7 +102,7 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
     position = f"step {start.step} of {now.length or start.last_step}"
 
     if found.other and start.source != "elsewhere":
-        fault = f"{workspace} holds a run that {_not_loaded(found.other[0])}"
+        fault = f"{workspace} contains a run that {_not_loaded(found.other[0])}"
         remedy = "choose another workspace, or set checkpoint=none to start over"
         return Decision("refuse", f"{fault}: {remedy}")
 
@@ -111,7 +111,9 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
             reason = f"checkpoint={command.checkpoint} continues from {position}{_listed(changes)}"
             return Decision("new", reason + why, warnings, bool(changes), differences=differences)
         fault = f"checkpoint={command.checkpoint} is at step {start.step}"
-        remedy = "give it more steps, or name those weights in `init` to start at step 0"
+        remedy = (
+            "increase the number of steps, or load these weights with `init` to start at step 0"
+        )
         return Decision("refuse", f"{fault}, and this run ends at {start.last_step}: {remedy}")
 
     if has_steps and changes:
@@ -123,11 +125,11 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
 
     changes += found.unused
     if changes:
-        more = "raise `patience`" if start.out_of_patience else "give it more steps"
-        fault = f"{workspace} holds a finished run with {_contrasted(changes)}"
+        more = "raise `patience`" if start.out_of_patience else "increase the number of steps"
+        fault = f"{workspace} contains a finished run with {_contrasted(changes)}"
         return Decision("refuse", f"{fault}: choose another workspace, or {more} to continue it")
-    limit = " by `patience`" if start.out_of_patience else ""
-    reason = f"the run is finished{limit} at {position}, so this command only reports"
+    limit = " (early stopping)" if start.out_of_patience else ""
+    reason = f"the run already finished{limit} at {position}; showing its results"
     return Decision("resume", reason, warnings, is_finished=True, differences=differences)
 
 
@@ -222,7 +224,7 @@ def _changed_weights(
         if before == after or _is_same_path(before, after):
             were_read = all(text and not text.startswith(BY_NAME) for text in digests)
             if were_read and old_digest != digest:
-                doubtful.append(Change(key, before, "the weights that are there now"))
+                doubtful.append(Change(key, before, "the weights now at that path"))
                 unused.append(doubtful[-1])
         elif after is None:
             is_in_use = then.options.get(key) is not None

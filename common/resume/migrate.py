@@ -29,14 +29,14 @@ def check_moments(optimizer: torch.optim.Optimizer, saved: dict) -> None:
     """ValueError unless saved moments have the groups and shapes of the optimizer's parameters."""
     groups = [group["params"] for group in optimizer.param_groups]
     if [len(group["params"]) for group in saved["param_groups"]] != list(map(len, groups)):
-        raise ValueError(f"the checkpoint's optimizer has other parameter groups: {REMEDY}")
+        raise ValueError(f"the checkpoint's optimizer has different parameter groups: {REMEDY}")
     parameters = [parameter for group in groups for parameter in group]
     for number, moments in saved["state"].items():
         shape = parameters[number].shape
         for value in moments.values():
             if isinstance(value, Tensor) and value.ndim and value.shape != shape:
-                fault = f"parameter {number} is not of its shape {tuple(shape)}"
-                raise ValueError(f"the checkpoint's optimizer state of {fault}")
+                fault = f"parameter {number} does not have shape {tuple(shape)}"
+                raise ValueError(f"the checkpoint's optimizer state does not match: {fault}")
 
 
 def from_8b84466(saved: dict) -> dict:
@@ -77,7 +77,7 @@ def order_in_8b84466(saved: dict, model: nn.Module, optimizer: torch.optim.Optim
         group = lambda name: group_in_8b84466(name, parameters[name], parameters)
         trained.sort(key=lambda name: (entry[name], group(name)))
     if len(trained) != sum(len(group["params"]) for group in groups):
-        raise ValueError(f"the checkpoint's optimizer trained other parameters: {REMEDY}")
+        raise ValueError(f"the checkpoint's optimizer trained different parameters: {REMEDY}")
     return trained
 
 

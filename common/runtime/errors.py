@@ -48,8 +48,8 @@ def message_for(error: Exception) -> str | None:
     if isinstance(error, Failure):
         return str(error)
     if isinstance(error, RuntimeError) and LOST.search(str(error)):
-        remedy = "its last lines show why; the same command resumes"
-        return f"{watch.where()}: another process has ended: {remedy}"
+        remedy = "see its output; run the same command to resume"
+        return f"{watch.where()}: another process has exited: {remedy}"
     calls = traceback.extract_tb(error.__traceback__)
     own = [call for call in calls if is_own(call.filename)]
     raised = own[-1] is calls[-1] and (own[-1].line or "").startswith("raise")
@@ -92,13 +92,13 @@ def misfit(own: Mapping[str, Any], weights: Mapping[str, Any]) -> str:
     shared = own.keys() & weights.keys()
     resized = [name for name in shared if own[name].shape != weights[name].shape]
     if 2 * len(resized) > len(shared) > 0:
-        return ": they are of a network of another size"
+        return ": they are from a model of a different size"
     if 2 * len(shared) > min(len(own), len(weights)):
         return ""
     for name in weights:
         for part in own:
             if name.endswith(f".{part}"):
-                return f": their names begin with '{name.removesuffix(part)}'"
+                return f": their keys have the prefix '{name.removesuffix(part)}'"
             if part.endswith(f".{name}"):
-                return f": they are of its part '{part.removesuffix(f'.{name}')}' alone"
-    return ": they belong to another network"
+                return f": they contain only the submodule '{part.removesuffix(f'.{name}')}'"
+    return ": they are from a different model"

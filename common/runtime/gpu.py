@@ -38,10 +38,10 @@ def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> N
             return
         newest = max(newest, least)
     gpu = f"{name} (compute capability {capability[0]}.{capability[1]})"
-    remedy = f"install a build that has, such as `{OLDER_TORCH}`"
+    remedy = f"install a build that does, such as `{OLDER_TORCH}`"
     if capability > min(newest, (9, 0)):  # the build for CUDA 12.6 ends at sm_90
         remedy = f"install a newer build, for CUDA 12.8 or later: `{_REINSTALL}`"
-    raise ValueError(f"torch {torch.__version__} has no code for {gpu}: {remedy}")
+    raise ValueError(f"torch {torch.__version__} does not support {gpu}: {remedy}")
 
 
 def tell_of_unused_gpu(driver: str = DRIVER) -> None:
@@ -49,11 +49,13 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
     if not os.path.exists(driver) or os.environ.get("CUDA_VISIBLE_DEVICES") == "":
         return
     version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text(encoding="utf-8"))
-    build = f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else "is built for CPUs"
+    build = (
+        f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else ("is a CPU-only build")
+    )
     print(
-        f"WARNING: running on the CPU, as torch {torch.__version__} finds no GPU. It {build}, and"
-        f" the NVIDIA driver is version {version[0] if version else 'unknown'}: update the driver,"
-        f" or install another build, such as `{OLDER_TORCH}`",
+        f"WARNING: running on the CPU because torch {torch.__version__} finds no GPU. It {build}, "
+        f"and the NVIDIA driver is version {version[0] if version else 'unknown'}: update the "
+        f"driver, or install another build, such as `{OLDER_TORCH}`",
         flush=True,
     )
 
@@ -67,9 +69,9 @@ def named_device(name: str) -> torch.device:
     if kind not in counts or not (number or "0").isdecimal():
         with suppress(RuntimeError):  # others that PyTorch knows, such as xpu
             return torch.device(name)
-        raise ValueError(f"--device {name}: no such device: name cpu, cuda, cuda:1 or mps")
+        raise ValueError(f"--device {name}: no such device: use cpu, cuda, cuda:1 or mps")
     if int(number or 0) >= counts[kind]:
-        raise ValueError(f"--device {name}: PyTorch finds no such device here: use --device cpu")
+        raise ValueError(f"--device {name}: device not available: use --device cpu")
     return torch.device(name)
 
 

@@ -21,11 +21,11 @@ def warn_of_hidden_files(root: Path) -> None:
             if (folder / path.stem / "__init__.py").exists():
                 hidden.append(path)
     if stale:
-        fault = "this version does not use that path, as the module of that name has moved"
+        fault = "no longer used, because the module with that name has moved"
         remedy = "carry any edits over (compat/ has the new path), then delete or rename it"
         print(f"WARNING: {_listed(stale, root)}: {fault}; {remedy}", file=sys.stderr)
     if hidden:
-        fault = "cannot be imported, as this version has a subfolder of that name"
+        fault = "cannot be imported, because this version has a subfolder with the same name"
         print(f"WARNING: {_listed(hidden, root)}: {fault}; rename the file", file=sys.stderr)
 
 

@@ -62,5 +62,5 @@ def first(work: Callable[[], object], on_each_machine: bool = False) -> None:
             time.sleep(0.05)
     fault = store.get(key).decode()
     if fault:
-        lost = f"rank {rank()} cannot go on without rank 0"
+        lost = f"rank {rank()} cannot continue without rank 0"
         raise Failure(f"{lost}, which failed: {fault}")

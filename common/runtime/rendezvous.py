@@ -58,9 +58,9 @@ def join(timeout: float) -> None:
     backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"
     if gpu and not own_gpus and number == 0:
         print(
-            f"WARNING: not each of the {world} processes has a GPU of its own, so they use gloo,"
-            " which is much slower than NCCL: set --nproc_per_node to the number of GPUs"
-            f" ({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
+            f"WARNING: the {world} processes do not each have their own GPU, so they use gloo, "
+            "which is much slower than NCCL: set --nproc_per_node to the number of GPUs "
+            f"({torch.cuda.device_count()} here), and with another launcher set LOCAL_RANK",
             flush=True,
         )
     wait += timedelta(days=1)  # watch.py ends a wait, as it knows whether other ranks still work
@@ -94,7 +94,7 @@ def _connect(wait: timedelta) -> tuple[torch.distributed.Store, int, int]:
     except torch.distributed.DistError as error:
         address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
         reason = str(error).partition("\n")[0]
-        raise Failure(f"the ranks have not met at {address} ({reason}): {_REMEDY}") from error
+        raise Failure(f"rendezvous at {address} failed ({reason}): {_REMEDY}") from error
 
 
 def own_store(
@@ -119,4 +119,4 @@ def own_store(
         time.sleep(0.02)
     absent = [str(i) for i, key in enumerate(keys) if not store.check([key])]
     which = f" (missing: {', '.join(absent[:8])}{' ...' if absent[8:] else ''})" if absent else ""
-    raise TimeoutError(f"rank {number}: not all of {world} ranks have started{which}: {_REMEDY}")
+    raise TimeoutError(f"rank {number}: not all {world} ranks have started{which}: {_REMEDY}")

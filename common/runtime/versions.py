@@ -21,7 +21,7 @@ def too_old() -> str:
     for module, (name, needed) in FLOOR.items():
         library = sys.modules.get(module)
         if library and is_older(library.__version__, needed):
-            faults.append(f"{name} {needed} or newer is needed, this is {library.__version__}")
+            faults.append(f"{name} {needed} or newer is required, found {library.__version__}")
     return f"{'; '.join(faults)}: pip install -r requirements.txt" if faults else ""
 
 

@@ -126,7 +126,7 @@ def watch(timeout: float) -> None:
         if "TORCHELASTIC_RUN_ID" in os.environ and os.getppid() != launcher:
             launcher = os.getppid()
             ranks.update(store=None)  # it was in the launcher
-            _say("torchrun is gone: this run saves a checkpoint and ends", sys.stdout)
+            _say("torchrun has exited: saving a checkpoint and stopping", sys.stdout)
             os.kill(os.getpid(), signal.SIGTERM)
         if min(_idle(), time.monotonic() - _progress["time"]) > timeout:
             end(_idle())
@@ -167,7 +167,7 @@ def _exchange(timeout: float) -> None:
                 if now - reported > _REPORT_EVERY and os.environ.get("LOCAL_RANK", "0") == "0":
                     reported = now
                     other = store.get("working").decode()
-                    _say(f"rank {ranks['number']} waits for {other}", sys.stdout)
+                    _say(f"rank {ranks['number']} is waiting for {other}", sys.stdout)
 
 
 def end(idle: float) -> None:
@@ -179,7 +179,7 @@ def end(idle: float) -> None:
     if store is not None:
         for number in range(ranks["world"]):
             key = f"place/{number}"
-            line = f"rank {number} has not reported"
+            line = f"rank {number} has not responded"
             if store.check([key]):
                 seen, text = store.get(key).decode().split(" ", 1)
                 line = f"seen {time.time() - float(seen):.0f} s ago: {text}"

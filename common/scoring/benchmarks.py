@@ -65,7 +65,9 @@ class Benchmark:
         for option, wanted in self.protocol.options.items():
             typed = getattr(args, option)
             if typed != wanted:
-                self.warn(f"--{option} is {in_words(typed)}, in the protocol {in_words(wanted)}")
+                self.warn(
+                    f"--{option} is {in_words(typed)}; in the protocol it is {in_words(wanted)}"
+                )
 
     def warn(self, deviation: str) -> None:
         """Print a deviation from the protocol now, and again with the result."""
@@ -78,17 +80,17 @@ class Benchmark:
         expected = expected or self.protocol.count
         unit = unit or self.protocol.unit
         if 0 < abs(found - expected) <= self.protocol.get("count_within", 0):
-            self.notes.append(f"This download has {found} {unit}; the usual one has {expected}.")
+            self.notes.append(f"This download has {found} {unit}; the standard one has {expected}.")
         elif found < expected:
             self.warn(f"incomplete download: {found} of {expected} {unit}")
         elif found > expected:
-            self.warn(f"{self.args.data} has {found} {unit}, the benchmark only {expected}")
+            self.warn(f"{self.args.data} has {found} {unit}, but the benchmark has only {expected}")
 
     def check_scored(self, scored: int, tried: int, unit: str = "") -> None:
         """Warn if some samples were left out during the run."""
         if scored < tried:
             unit = unit or self.protocol.unit
-            self.warn(f"{tried - scored} of {tried} {unit} could not be scored")
+            self.warn(f"{tried - scored} of {tried} {unit} could not be evaluated")
 
     def result(self, scores: Scores, count: int) -> dict[str, Any]:
         """What a result file says of the benchmark. count: how many of its units were scored."""

@@ -133,7 +133,7 @@ class Report:
         if self.count >= FEW:
             return ""
         samples = counted(self.count, f"validation {self.noun}")
-        return f"WARNING: the table rests on only {samples}; use at least {FEW}"
+        return f"WARNING: the results are based on only {samples}; use at least {FEW}"
 
     def verdict(self) -> str:
         """What the table says; nothing without a score after the start."""

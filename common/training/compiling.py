@@ -13,7 +13,7 @@ _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many grap
 def can_compile(tell: Callable[[str], None]) -> bool:
     """Whether these versions of PyTorch and Python can. If not, `tell` gets the reason."""
     if torch.__version__ < "2.6":
-        tell(f"compile: not used, it needs PyTorch 2.6 or newer, this is {torch.__version__}")
+        tell(f"compile: not used, it requires PyTorch 2.6 or newer, found {torch.__version__}")
         return False
     try:
         torch.compile(backend="eager")

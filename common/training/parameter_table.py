@@ -43,8 +43,8 @@ def describe_parts(model: nn.Module, optimizer: Optimizer, parts: Parts, steps: 
     table = aligned([row[:-1] for row in rows])
     lines = [f"{line}  {row[-1]}" for line, row in zip(table, rows, strict=True)]
     if idle:
-        fault = f"new weights are frozen in: {', '.join(dict.fromkeys(idle))}"
-        lines.append(f"WARNING: {fault}. Unfreeze them, or start from weights that have them")
+        fault = f"newly initialised weights are frozen in: {', '.join(dict.fromkeys(idle))}"
+        lines.append(f"WARNING: {fault}. Unfreeze them, or start from weights that include them")
     return lines
 
 

@@ -116,7 +116,7 @@ def _exchange(notes: dict[str, Any]) -> tuple[list[str], list[tuple[_Rank, _Rank
     for number, answer in enumerate(answers):
         if not isinstance(answer, tuple):  # versions up to 0.9 begin with the last step
             fault = f"rank {number} runs an earlier version than {socket.gethostname()}"
-            raise ValueError(f"{fault} (rank {dist.rank()}): give all nodes the same code")
+            raise ValueError(f"{fault} (rank {dist.rank()}): use the same code on all nodes")
     hosts = [host for host, _ in answers]
     digests = [digest for _, digest in answers]
     if len(set(digests)) == 1:
@@ -144,7 +144,7 @@ def _compare_code(first: _Rank, other: _Rank) -> None:
         versions = [rank.notes["version"] for rank in (first, other)]
         release = f" (version {versions[0]} and {versions[1]})" if len(set(versions)) > 1 else ""
         fault = f"the code differs between {first} and {other}{release}, in {source.listed(names)}"
-        raise ValueError(f"{fault}: give all nodes the same code")
+        raise ValueError(f"{fault}: use the same code on all nodes")
 
 
 def _compare_data_code(first: _Rank, other: _Rank) -> None:
@@ -154,8 +154,8 @@ def _compare_data_code(first: _Rank, other: _Rank) -> None:
     only_theirs = [name for name in theirs if theirs[name] not in mine.values()]
     if only_mine and only_theirs:
         names = [name.removeprefix("data/") for name in dict.fromkeys(only_mine + only_theirs)]
-        fault = f"the code of the data differs between {first} and {other}"
-        raise ValueError(f"{fault}, in {source.listed(names)}: give all nodes the same files")
+        fault = f"the dataset code differs between {first} and {other}"
+        raise ValueError(f"{fault}, in {source.listed(names)}: use the same files on all nodes")
 
 
 # ------------------------------------------------------------------------------ options
@@ -202,7 +202,7 @@ def _compare_options(first: _Rank, other: _Rank) -> None:
             values.append(f"{mine} on {first}, but {theirs} on {other}")
     if keys:
         more = f"; also different: {source.listed(keys[1:])}" if keys[1:] else ""
-        remedy = "give all nodes the same command and config files"
+        remedy = "use the same command and config files on all nodes"
         raise ValueError(f"the option {keys[0]} is {values[0]}{more}: {remedy}")
 
 
@@ -238,7 +238,7 @@ def _compare_sets(first: _Rank, other: _Rank, sets: Mapping[str, Names]) -> None
         mine, theirs = (name.decode(errors="replace") for name in names)
         fault = f"the data set {key} has {counts[0]} samples on {first} and {counts[1]} on {other}"
         place = f"the first names that differ are {mine} and {theirs}"
-        raise ValueError(f"{fault}; {place}: give all nodes the same data")
+        raise ValueError(f"{fault}; {place}: use the same data on all nodes")
 
 
 # ------------------------------------------------------------------------------ weights
@@ -249,7 +249,7 @@ def _is_whole(value: object) -> bool:
 
 
 def _weights_fault(first: _Rank, other: _Rank, name: str) -> str:
-    remedy = "give all nodes the same files of weights, and seed all ranks alike"
+    remedy = "use the same weight files on all nodes, and the same seed on all ranks"
     return f"the initial weights differ between {first} and {other}, first in {name}: {remedy}"
 
 

@@ -38,7 +38,7 @@ def with_replay(
     """
     share = cfg.data.replay
     if not 0 <= share <= 1:
-        raise ValueError(f"data.replay is {share}: it is a share of the samples, such as 0.5")
+        raise ValueError(f"data.replay is {share}: expected a fraction of the samples, such as 0.5")
     source = cfg.data.replay_from
     folder = _find(source, log.folder / "replay", log, "to mix in", system, options)
     if folder is None:
@@ -102,7 +102,10 @@ def _find(
     if name and name != folder.name:
         used = folder.with_name(name)
         if all(dist.gather((used / "done").exists())):
-            log.text("synth/ has changed; this workspace keeps its scenes, a new one gets new ones")
+            log.text(
+                "synth/ has changed; this run keeps using its existing scenes, a new run "
+                "generates new ones"
+            )
             folder = used
         else:
             log.text(f"WARNING: {used} no longer exists; synth/ has changed, so scenes may differ")
@@ -140,7 +143,7 @@ def folder_of(
     if source != "generated":
         return Path(source)
     if util.find_spec(SYNTH) is None:
-        log.text(f"no scenes {purpose}: there is no `synth` here to generate them with")
+        log.text(f"no scenes {purpose}: cannot generate them because `synth` is missing")
         return None
     log.detail(f"generated scenes {purpose}: {folder}")
 
@@ -180,7 +183,7 @@ def _locked(folder: Path, say: Callable[[str], None]) -> Iterator[None]:
                 break
             except (BlockingIOError, PermissionError):
                 if attempt == 0:
-                    say("waiting for another run that is generating them")
+                    say("waiting for another run to finish generating the scenes")
                 time.sleep(0.2)
             except OSError as error:  # no locks on this file system; each scene is atomic
                 say(f"WARNING: {folder} is not locked: {error}")

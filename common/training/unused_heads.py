@@ -12,8 +12,8 @@ from .. import dist
 STEPS = 5  # a single batch may lack the ground truth for a head
 _COUNTED = 20  # first steps, of which most must have a gradient
 _NO_LOSS = (
-    "the losses are 0 or constant: give them a weight above 0 in `loss`, and see with"
-    " `tools/data.py check` that the data has valid ground truth"
+    "the losses are 0 or constant: set a weight above 0 in `loss`, and verify with `tools/data.py "
+    "check` that the data has valid ground truth"
 )
 
 
@@ -70,8 +70,8 @@ class UnusedHeads:
         if self.parts and (finished or detached or self.steps == STEPS):
             if not self._empty.judge():  # which would be the reason
                 self.say(
-                    f"WARNING: no loss has trained {', '.join(self.parts)} so far: add a term to"
-                    " `loss`, give it a weight above 0, or use data with ground truth for it"
+                    f"WARNING: {', '.join(self.parts)} received no gradient so far: add a term to "
+                    "`loss`, give it a weight above 0, or use data with ground truth for it"
                 )
             self.parts = {}
 
@@ -108,10 +108,10 @@ class _EmptySteps:
         share = float(dropped.mean())
         steps = f"the first {self.count} steps"
         if share > 0.5:
-            fault = f"{share:.0%} of the batches in {steps} gave no gradient"
-            self._say(f"WARNING: {fault}, as {self._why_dropped}")
+            fault = f"{share:.0%} of the batches in {steps} produced no gradient"
+            self._say(f"WARNING: {fault} because {self._why_dropped}")
         elif 2 * empty > self.count:
-            self._say(f"WARNING: {empty} of {steps} had no gradient, as {_NO_LOSS}")
+            self._say(f"WARNING: {empty} of {steps} had no gradient because {_NO_LOSS}")
         else:
             return False
         self.close()

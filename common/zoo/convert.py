@@ -208,12 +208,13 @@ def write_factors(
     save_safetensors(new | factors, path, metadata)
     count = len(factors) // 2
     content = f"{count} layer{'s' * (count != 1)}"
-    content += f" and {len(whole)} new tensor{'s' * (len(whole) != 1)}" if new else ""
+    content += f" and {plural(len(whole), 'new tensor')}" if new else ""
     print(f"{path}: LoRA adapter for {content}, {path.stat().st_size / 1000:.0f} kB")
 
 
 # ------------------------------------------------------------------------------ released names
 
 from ..runtime.patches import import_on_demand
+from ..runtime.words import plural
 
 import_on_demand(globals(), command_line="common.command_line")

@@ -58,11 +58,11 @@ def dinov2_sizes(
     weights = published_names(read_weights(name)[0])
     gated = "blocks.0.mlp.w12.weight" in weights
     if not {"pos_embed", "patch_embed.proj.weight", "blocks.0.ls1.gamma"} <= weights.keys():
-        remedy = "for another vision transformer, name timm's version of it: timm/NAME"
-        raise ValueError(f"{name} holds no weights of a DINOv2: {remedy}")
+        remedy = "for other vision transformers, use the timm version: timm/NAME"
+        raise ValueError(f"{name} does not contain DINOv2 weights: {remedy}")
     width, _, patch, _ = weights["patch_embed.proj.weight"].shape
     if patch != 14:
-        raise ValueError(f"{name} has patches of {patch}, not 14: name timm's version, timm/NAME")
+        raise ValueError(f"{name} has patch size {patch}, not 14: use the timm version, timm/NAME")
     about = read_description(name)
     if about.get("hidden_size") != width:  # of something else in the folder
         about = {}
@@ -71,8 +71,8 @@ def dinov2_sizes(
     is_guess = width not in WIDTHS and width not in heads_of
     if not about and (is_guess or (width in WIDTHS and heads != usual)):
         say(
-            f"WARNING: {name} runs with {heads} heads, which no config.json beside it confirms;"
-            f" the published DINOv2 have one for each {HEAD_WIDTH} channels"
+            f"WARNING: {name}: assuming {heads} attention heads, because no config.json next to "
+            f"it confirms the number; published DINOv2 models have one per {HEAD_WIDTH} channels"
         )
     ratio = about.get("mlp_ratio", 4) if gated else len(weights["blocks.0.mlp.fc1.bias"]) / width
     registers = weights.get("register_tokens")

@@ -40,17 +40,17 @@ def find_weights(name: str | Path) -> Path:
         except PermissionError:
             raise
         except Exception as error:  # a damaged archive raises anything
-            raise ValueError(f"{folder}/latest.pt is damaged, name a step: {error}") from None
+            raise ValueError(f"{folder}/latest.pt is damaged, specify a step: {error}") from None
     for path in (folder / f"{int(step):08d}_ema.pt", folder / f"{int(step):08d}.pt"):
         if path.is_file():
             return path
-    raise FileNotFoundError(f"{folder} has no checkpoint of step {step}")
+    raise FileNotFoundError(f"{folder} has no checkpoint for step {step}")
 
 
 def _warn_of_run(folder: Path, loaded: str) -> None:
     """Warn if an exported file hides the weights of a training in the same folder."""
     if find_checkpoint(folder) or (folder / "model.pt").is_file():
-        remedy = f"for those, name their file, or move {loaded}"
+        remedy = f"to load those, pass their file or move {loaded}"
         tell_once(f"WARNING: {folder}: loading {loaded}, not the weights trained there: {remedy}")
 
 

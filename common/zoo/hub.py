@@ -44,7 +44,9 @@ def source_of(name: str | Path, small: Path, networks: Sequence[Network]) -> str
     for network in networks:
         if name == network.name and not Path(name).exists():
             if network.source.startswith("https:"):
-                raise FileNotFoundError(f"{name}: name a file that you have from {network.source}")
+                raise FileNotFoundError(
+                    f"{name}: download the file from {network.source} and pass its path"
+                )
             return network.source
     return name
 
@@ -65,7 +67,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
 
     found = NAME.fullmatch(str(name))
     if found is None:
-        raise ValueError(f"{name} is no name on Hugging Face: write owner/name")
+        raise ValueError(f"{name} is not a valid Hugging Face name: use owner/name")
     by_hand = f"download {found['file'] or 'the weights'} from"
     repo = found["repo"]
     page = f"https://huggingface.co/{repo}"
@@ -79,10 +81,10 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
     names = [found["file"]] if found["file"] else sorted(files, key=lambda file: not cached(file))
     is_refused = lambda file: not pickled.may_download(repo, file, found["revision"])
     is_reached = True
-    obstacle = "or HF_HUB_OFFLINE forbids it"
+    obstacle = "or HF_HUB_OFFLINE is set"
     for file in sorted(names, key=is_refused):
         if is_refused(file) and (is_reached or cached(file)):
-            remedy = f"upgrade PyTorch; or if you trust it, {by_hand} {page}, and name the file"
+            remedy = f"upgrade PyTorch; or if you trust it, {by_hand} {page}, and pass its path"
             raise OSError(f"{name} is not a .safetensors file, and {pickled.RISK}: {remedy}")
         try:
             options = {"revision": found["revision"], "local_files_only": not is_reached}
@@ -94,25 +96,28 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
         except errors.EntryNotFoundError:
             continue
         except errors.GatedRepoError:
-            remedy = f"ask for access at {page}, then set HF_TOKEN to a token of yours"
+            remedy = f"request access at {page}, then set HF_TOKEN to your token"
             raise FileNotFoundError(f"{name}: {remedy}") from None
         except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
             raise FileNotFoundError(f"{missing} no such model or revision at {page}") from None
         except Exception as error:  # a full disk, or whatever the HTTP library raises
             reason = " ".join(f"{type(error).__name__}: {error}".split())
             if path := cached(file):
-                tell_once(f"{repo}: using the cached files, as Hugging Face fails ({reason})")
+                tell_once(
+                    f"{repo}: using the cached files because the Hugging Face request failed "
+                    f"({reason})"
+                )
                 return path
             if type(error).__name__ == "ProxyError":  # of requests or of httpx
                 is_reached = False
-                obstacle = f"as the proxy refuses ({reason})"
+                obstacle = f"because the proxy refused the connection ({reason})"
                 continue
-            remedy = f"the same command tries again, or {by_hand} {page}, and name the file"
-            raise OSError(f"{name}: the download broke off: {remedy} ({reason})") from None
+            remedy = f"run the same command to retry, or {by_hand} {page}, and pass its path"
+            raise OSError(f"{name}: the download was interrupted: {remedy} ({reason})") from None
     if not is_reached:
         missing += f" Hugging Face cannot be reached, {obstacle}"
-        raise FileNotFoundError(f"{missing}: {by_hand} {page}, and name the file")
-    raise FileNotFoundError(f"{name}: name one of the files at {page}, as {repo}/FILE")
+        raise FileNotFoundError(f"{missing}: {by_hand} {page}, and pass its path")
+    raise FileNotFoundError(f"{name}: specify one of the files at {page}, as {repo}/FILE")
 
 
 def find_cached(name: str, files: Sequence[str] = ALL_FILES) -> Path | None:

@@ -13,6 +13,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from ..runtime.words import plural
+
 A, B = ".lora_A.weight", ".lora_B.weight"  # (rank, inputs) and (outputs, rank)
 
 
@@ -67,10 +69,16 @@ def add_lora(
             norm.eval()
             norm.train = partial(_stay_in_eval_mode, norm)  # type: ignore[method-assign]
     count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
-    line = f"LoRA of rank {rank} on {len(trained)} linear layers: {count:,} trained parameters"
+    line = (
+        f"LoRA of rank {rank} on {plural(len(trained), 'linear layer')}: {count:,} trainable "
+        "parameters"
+    )
     if norms and batch_statistics:
-        fault = "batch norms train on each batch's statistics, but infer with the old running ones"
-        line += f"\nWARNING: {fault}; `bn: frozen` uses those in both"
+        fault = (
+            "BatchNorm uses batch statistics in training, but the old running statistics at "
+            "inference"
+        )
+        line += f"\nWARNING: {fault}; `bn: frozen` uses the running statistics in both"
     return line
 
 

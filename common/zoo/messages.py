@@ -46,9 +46,9 @@ def advise(
         print(f"The included model {quality[str(name)]}. For real images: {command}")
     weights = f"weights: {describe(name)}"
     if refined:
-        weights += ", refined by OpenCV; --no-refine: the network alone"
+        weights += ", refined with OpenCV (disable: --no-refine)"
     elif refined is not None:
-        weights += ", the network alone"
+        weights += ", unrefined"
     print(weights)
 
 
@@ -69,15 +69,18 @@ def describe(name: str | Path) -> str:
         scores = scores_of(path).get(str(step), {})
         share = about.get("share") or scores.get("share")
         if share:
-            return f"{run}, {share:.0%} of the way from its first to its last, the best so far"
+            return (
+                f"{run}, interpolated {share:.0%} of the way from initial to final weights (best "
+                "so far)"
+            )
         if step == 0:
-            return f"{run}, step 0, those that it started from: nothing better so far"
+            return f"{run}, initial weights (no improvement yet)"
         if step:
-            return f"{run}, step {step}, the best so far"
+            return f"{run}, step {step} (best so far)"
     found = find_checkpoint(name)
     if found is None:
         return str(path)
-    ending = ", its last checkpoint" if found[1] == "latest" else ""
+    ending = ", latest checkpoint" if found[1] == "latest" else ""
     return f"{run}, step {int(path.stem.removesuffix('_ema'))}{ending}"
 
 

@@ -97,7 +97,10 @@ def included(folder: Path) -> str:
             hub.download(ENCODER)
         except OSError as error:
             reason = str(error).splitlines()[0]
-            print(f"the included small network, as {ENCODER} cannot be had: {reason}", flush=True)
+            print(
+                f"the included small network, because {ENCODER} is unavailable: {reason}",
+                flush=True,
+            )
             return "small"
     return "base"
 
@@ -131,5 +134,5 @@ def start_lines(
         if len(count) > 1:
             sources = [f"{origin} ({n} of {count.total()} tensors)" for origin, n in count.items()]
         if sources:
-            lines.append(f"start weights of the {title}: {', '.join(sources)}")
+            lines.append(f"initial weights of the {title}: {', '.join(sources)}")
     return lines

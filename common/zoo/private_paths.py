@@ -18,6 +18,8 @@ def without_paths(settings: Any, key: str = "") -> Any:
     if isinstance(settings, list | tuple):
         return type(settings)(without_paths(item, key) for item in settings)
     if isinstance(settings, str) and _ABSOLUTE.match(settings):
-        tell_once(f"WARNING: `{key}` is a local path: the shared settings have {_REMOVED} instead")
+        tell_once(
+            f"WARNING: `{key}` is a local path: replaced with {_REMOVED} in the exported settings"
+        )
         return _REMOVED
     return settings

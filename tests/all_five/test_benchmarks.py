@@ -130,7 +130,10 @@ def test_typed_options_count_and_are_reported(tmp_path, evaluate):
     """With the real network."""
     write_tapvid(tmp_path / "tapvid_davis.pkl", [1] * 30)
     content, screen = evaluate(lbm, "DAVIS", tmp_path, "--limit", 1, "--refine", "--amp", "off")
-    deviations = ["--refine is on, in the protocol off", "--limit is 1, in the protocol not set"]
+    deviations = [
+        "--refine is on; in the protocol it is off",
+        "--limit is 1; in the protocol it is not set",
+    ]
     assert content["benchmark"]["deviations"] == deviations
     assert "TAP-Vid DAVIS: 1 of 30 videos" in screen and content["small"]["refined"] is True
 
@@ -255,7 +258,7 @@ def test_stereo_with_all_pairs_other_sizes_or_no_masks(tmp_path, evaluate, monke
     write_middlebury(tmp_path / "trainingH/mine", 11)
     (tmp_path / "trainingH/mine/mask0nocc.png").unlink()
     _, screen = evaluate(stereo, "middlebury", tmp_path / "trainingH")
-    assert "has 16 pairs, the benchmark only 15" in screen and "15 of 16 masks" in screen
+    assert "has 16 pairs, but the benchmark has only 15" in screen and "15 of 16 masks" in screen
     write_middlebury(tmp_path / "trainingQ/s0", 11)
     with pytest.raises(ValueError, match="no 'middlebury' pair outside trainingQ and trainingF"):
         evaluate(stereo, "middlebury", tmp_path / "trainingQ")
@@ -391,7 +394,7 @@ def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
         "incomplete download: 2 of 8 data sets (no NYUv2, KITTI, ETH3D, Sintel, DDAD, DIODE)",
         "incomplete download: 2 of 100 images of iBims-1",
         "incomplete download: 2 of 3 images of GSO",
-        "1 of 4 images could not be scored",
+        "1 of 4 images could not be evaluated",
     ]
     _, screen = evaluate(moge, "ibims-1", tmp_path / "iBims-1", *SMALL)
     assert "iBims-1: 2 of 100 images" in screen and "--checkpoint vitl-plain" in screen

@@ -124,7 +124,7 @@ def test_every_option_acts_or_is_reported(name, lora, tmp_path, tmp_path_factory
             shutil.rmtree(tmp_path / "run", ignore_errors=True)
             continue
         shown = "--lr" if key == "optimizer.params.0.lr" else re.escape(key)
-        is_reported = bool(re.search(rf"WARNING: .*{shown}.* no effect, as", output))
+        is_reported = bool(re.search(rf"WARNING: .*{shown}.* no effect because", output))
         before = train(*WITH[key])[0] if key in WITH else usual
         if is_reported == (weights == before):
             found["are reported" if is_reported else "act"].append(key)

@@ -542,7 +542,7 @@ def test_a_file_that_differs_does_not_replace_an_earlier_one(tmp_path):
     earlier = {"x.onnx": b"with weights in x.onnx.data", "x.onnx.data": b"weights"}
     for name, content in earlier.items():
         (tmp_path / name).write_bytes(content)
-    with pytest.raises(SystemExit, match=r"x\.onnx is not written"):
+    with pytest.raises(SystemExit, match=r"x\.onnx was not written"):
         write(Traced(), tmp_path / "x.onnx")
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == earlier
 
@@ -594,7 +594,7 @@ def test_a_foreign_file_is_refused_in_one_line(kind, has_outputs, tmp_path):
     export = module(f"{system}.export")
     outputs = {name: [0] for name in (export.LIMITS if has_outputs else ["disp"])}
     write_constants(tmp_path / "x.onnx", {"image": (1, 3, 8, 8)}, outputs, {})
-    with pytest.raises(ValueError, match=rf"x\.onnx is not a file of {system}/export\.py, .*$"):
+    with pytest.raises(ValueError, match=rf"x\.onnx was not exported by {system}/export\.py, .*$"):
         getattr(export, kind)(tmp_path / "x.onnx")
 
 

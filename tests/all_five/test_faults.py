@@ -194,7 +194,7 @@ def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
     for pid in others if whom == "all" else [launcher]:
         os.kill(pid, signal.SIGUSR1 if whom == "gone" else signal.SIGTERM)
     time.sleep(0.5)
-    while whom == "gone" and run.output().count("torchrun is gone") < 2:
+    while whom == "gone" and run.output().count("torchrun has exited") < 2:
         assert any(map(is_alive, others)), run.output()
         time.sleep(0.05)
     go.touch()
@@ -242,7 +242,7 @@ def test_bad_steps_are_skipped_on_all_ranks_together(name, lab, straight):
     faults = {"scaler": {"_": 0}, "gradient": {"rank": 1, "factors": {"2": math.inf}}, "loss": nan}
     many = {"max_steps": 12, "max_bad_steps": 3, "log_every": 1}
     output = lab.run("run", many, faults=faults, code=None)
-    assert "fp16 gradients overflow at step 2: the loss scale is lowered to 512," in output
+    assert "fp16 gradients overflow at step 2: loss scale lowered to 512 " in output
     assert "non-finite loss or gradient at step 2" not in output  # the samples are not at fault
     for step in (3, 5, 6, 7):
         assert re.search(
@@ -375,7 +375,9 @@ def test_changed_config_is_told_honoured_or_refused(name, lab, straight):
     ratio = logged(lab.folder / "run")[3]["train/lr"] / logged(straight)[3]["train/lr"]
     assert ratio == pytest.approx(rate / old, rel=1e-6)
     output = lab.run("run", lab.system.validate, lab.system.wider, code=None, ranks=1)
-    assert re.search(r"error: .*(do not fit|are not trained now)", output), output[-3000:]
+    assert re.search(r"error: .*(do not match|that this run does not train)", output), output[
+        -3000:
+    ]
 
 
 @each("pi3", names=tuple(name for name in NAMES if SYSTEMS[name].init))

@@ -36,7 +36,7 @@ def test_a_sweep_cannot_relabel_a_finished_run(tmp_path, tmp_path_factory):
     before = (tmp_path / "config.yaml").read_text()
 
     output = script(*words, "lr=5e-3", code=2)
-    assert f"holds a finished run with {RATE} 0.0001, not 0.005: choose another" in output
+    assert f"contains a finished run with {RATE} 0.0001, not 0.005: choose another" in output
     output = script(*words, "data.datasets.0.roll=5", code=2)  # a key that the run did not have
     assert "with data.datasets.0.roll unset, not 5" in output
     assert (tmp_path / "config.yaml").read_text() == before and len(hparams(tmp_path)) == 1

@@ -101,7 +101,7 @@ def test_lora_trains_a_new_head_and_its_file_holds_it(train, tmp_path):
     script("pi3/tools/convert.py", "-i", tmp_path / "run", "--lora", factors, "-o", merged)
     states = (load_model(name).state_dict() for name in (merged, tmp_path / "next"))
     torch.testing.assert_close(*states, rtol=1e-4, atol=1e-5)
-    with pytest.raises(ValueError, match="LoRA factors alone"):
+    with pytest.raises(ValueError, match="contains only a LoRA adapter"):
         read_weights(factors)
 
 

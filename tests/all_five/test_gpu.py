@@ -121,7 +121,7 @@ def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path)
     runs.same_end(tmp_path / "again", folder, last, but=runs.STARTED_FROM)
     if name == "moge":  # the same command once more scores best.pt on the device
         output = train(name, card, SYSTEMS[name].validate, options)
-        assert "the run is finished" in output and "scored again" not in output
+        assert "the run already finished" in output and "re-evaluating" not in output
 
 
 @pytest.mark.parametrize(

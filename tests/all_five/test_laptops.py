@@ -151,7 +151,7 @@ def test_a_device_that_is_not_there_is_refused(name, script, monkeypatch):
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
     inputs = ["a", "b"][: 1 + (name == "stereo")] if script == "infer" else ["--data", "a"]
     output = runs.script(f"{name}/{script}.py", *inputs, "--out", "c", "--device", "mps", code=2)
-    assert output == "error: --device mps: PyTorch finds no such device here: use --device cpu\n"
+    assert output == "error: --device mps: device not available: use --device cpu\n"
 
 
 # Runs a script on the pretended GPU, and prints where float64 is on it, which Apple's GPUs lack

@@ -97,7 +97,7 @@ def test_files_that_hide_each_other_are_named(tmp_path):
     for name in ("common/aside.py", "lbm/visibility.py", "lbm/inference.py", "lbm/mine.py"):
         (tmp_path / name).touch()
     stale, hidden = python("import common", tmp_path).stderr.splitlines()
-    assert stale.startswith("WARNING: common/aside.py, lbm/visibility.py: this version does not")
+    assert stale.startswith("WARNING: common/aside.py, lbm/visibility.py: no longer used")
     assert hidden.startswith("WARNING: lbm/inference.py: cannot be imported")
 
 
@@ -119,7 +119,7 @@ def test_files_left_behind_in_a_subfolder_are_named(tmp_path, capsys, left, name
 
     (tmp_path / left).touch()
     warn_of_hidden_files(tmp_path)
-    assert capsys.readouterr().err.startswith(f"WARNING: {named}: this version does not use")
+    assert capsys.readouterr().err.startswith(f"WARNING: {named}: no longer used")
 
 
 def test_no_released_module_has_the_name_of_a_subfolder():

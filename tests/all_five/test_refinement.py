@@ -100,7 +100,7 @@ def test_identical_weights_are_evaluated_once(name, words, tmp_path, monkeypatch
     monkeypatch.setattr("stereo.training.refinement_ablation._PAIRS", 1)
     output = script(*words)
     assert len(refined) == compared(tmp_path)["samples"] == 1
-    assert "before = after" in output and "rests on only 1 validation pair;" in output
+    assert "before = after" in output and "are based on only 1 validation pair;" in output
 
 
 @pytest.mark.parametrize("name", ["stereo"])

@@ -77,7 +77,7 @@ def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tm
     script(*words.split(), "init=small", f"workspace={tmp_path}/a")
     second = *words.split(), f"init={tmp_path}/a", f"workspace={tmp_path}/b"
     script(*second)
-    assert "recipe: section `small`" in log_of(tmp_path / "b")
+    assert "config preset: small" in log_of(tmp_path / "b")
     (tmp_path / "a").rename(tmp_path / "gone")
     assert "resume: the command matches" in script(*second, "max_steps=2")
 

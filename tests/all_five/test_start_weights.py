@@ -83,7 +83,7 @@ def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
     rates = {part: rate for part, _, rate, _ in rows}
     assert (rates[encoder], rates[others[-1]]) == ("2e-05", "0.0003")
     output = train(name, {"freeze_encoder": "true", "workspace": tmp_path / "frozen"})
-    assert f"WARNING: new weights are frozen in: {encoder}" in output
+    assert f"WARNING: newly initialised weights are frozen in: {encoder}" in output
 
 
 def test_parts_that_init_lacks_are_called_new(train, tmp_path):

@@ -150,7 +150,7 @@ def test_a_size_that_was_edited_in_own_yaml_gets_a_warning(system, tmp_path, cap
     text = (ROOT / system / "configs/own.yaml").read_text()
     (tmp_path / "own.yaml").write_text(text.replace("[112, 84]", "[140, 140]"))
     opened(system, tmp_path, [WIDE], "init=small", tmp_path / "own.yaml")
-    assert "set data.match_aspect=false to use it as it is" in capsys.readouterr().out
+    assert "set data.match_aspect=false to use your value unchanged" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("more", "size"), [("", (56, 42)), ("data.match_aspect=true", (88, 26))])

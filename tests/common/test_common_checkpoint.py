@@ -96,7 +96,7 @@ def test_files_are_verified_once_a_machine_and_mapped(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint.dist, "gather", lambda own: next(found))
     said = []
     assert holds(Checkpoints(tmp_path, say=said.append).load(), 1)
-    assert said == ["WARNING: it is missing; trying the checkpoint before it"]
+    assert said == ["WARNING: it is missing; trying the previous checkpoint"]
 
 
 def test_a_checkpoint_has_named_fields_and_its_former_keys(tmp_path):
@@ -592,7 +592,7 @@ def test_optimizer_state_of_another_shape_is_refused():
         optimizer.step()
         states.append(optimizer.state_dict())
         check_moments(optimizer, states[-1])
-    with pytest.raises(ValueError, match=r"parameter 0 is not of its shape \(1, 4\)"):
+    with pytest.raises(ValueError, match=r"parameter 0 does not have shape \(1, 4\)"):
         check_moments(optimizer, states[0])
 
 
@@ -624,7 +624,7 @@ def test_weights_that_do_not_fit_are_reported_whole():
     bad = {k: v for k, v in good.items() if k != "b.bias"}
     bad |= {"a.weight": torch.ones(3, 9), "old.scale": torch.ones(1)}
     names = ("b.bias is missing", "old.scale is unexpected", "a.weight is (3, 9), not (3, 2)")
-    with pytest.raises(ValueError, match=r"do not fit the model, 3 differences") as error:
+    with pytest.raises(ValueError, match=r"do not match the model, 3 differences") as error:
         fit_weights(module, bad)
     assert all(name in str(error.value) for name in names)
     assert same(dict(module.state_dict()), before)

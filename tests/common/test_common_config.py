@@ -155,7 +155,7 @@ def test_an_empty_step_is_refused():
     defaults = ROOT / "lbm" / "configs" / "default.yaml"
     with pytest.raises(ValueError, match="accumulation must be at least 1, not 0"):
         config.parse(["--accumulation", "0"], "", defaults)
-    with pytest.raises(ValueError, match="'batch_size' is empty: give it a number"):
+    with pytest.raises(ValueError, match="'batch_size' is empty: set a number"):
         config.parse(["--batch_size", "null"], "", defaults)
     defaults = ROOT / "stereo" / "configs" / "default.yaml"
     with pytest.raises(ValueError, match=r"val\.iters must be at least 1, not 0"):
@@ -165,10 +165,10 @@ def test_an_empty_step_is_refused():
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("lr:", "'lr' is empty: give it a number, or leave it out"),
+        ("lr:", "'lr' is empty: set a number, or remove the key"),
         ("train: {decay: }", "'train.decay' is empty"),
         ("LR: 5e-5", "unknown key 'LR': did you mean 'lr'?"),
-        ("train:\n\tdecay: 1", "line 2 begins with a tab: indent it by spaces"),
+        ("train:\n\tdecay: 1", "line 2 begins with a tab: YAML requires spaces"),
     ],
 )
 def test_slips_of_the_pen_are_named(parse, capsys, tmp_path, text, reason):
@@ -301,8 +301,8 @@ data:
         ("endless.yaml", "data: &a {sets: [*a]}", "recursive node"),
         ("merged.yaml", "data: &a {new: 1}\ntrain: {<<: *a, decay: 1, decay: 2}", "'decay'"),
         ("deep.json", "[" * 50000, ""),
-        ("list.yaml", "- a\n- b\n", "it contains a list, not keys"),
-        ("word.json", "true", "it contains a bool, not keys"),
+        ("list.yaml", "- a\n- b\n", "expected a mapping of keys, found a list"),
+        ("word.json", "true", "expected a mapping of keys, found a bool"),
         ("broken.json", '{"lr": 1 /*\n*/ "steps": 2}', "line 2"),
         (
             "twice.yaml",
@@ -383,10 +383,10 @@ def test_read_gives_a_config_or_a_value_error(tmp_path_factory, content):
 def test_an_option_without_meaning_here_is_accepted_and_named(parse, tmp_path, capsys):
     """Commands written for other trainers go on working, with or without a value."""
     assert parse("--old_switch") == parse("--old_switch", "7") == parse()
-    assert capsys.readouterr().out == 2 * "without effect here: old_switch\n"
+    assert capsys.readouterr().out == 2 * "ignored options: old_switch\n"
     (tmp_path / "a.yaml").write_text("old_switch: true")
     assert parse("--config", str(tmp_path / "a.yaml")) == parse()
-    assert capsys.readouterr().out == "without effect here: old_switch\n"
+    assert capsys.readouterr().out == "ignored options: old_switch\n"
 
 
 def test_a_section_for_the_small_network_alone(parse, tmp_path):

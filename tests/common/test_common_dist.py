@@ -72,7 +72,7 @@ def test_without_torchrun():
         (
             "lbm/loss.py",
             "raise RuntimeError('pair.cc:561: Connection closed by peer [10.0.0.2]:24974')",
-            "another process has ended: its last lines show why; the same command resumes",
+            "another process has exited: see its output; run the same command to resume",
         ),
         # These are mistakes in the code
         ("lbm/loss.py", "raise RuntimeError('wrong shape')", None),
@@ -330,7 +330,7 @@ def test_a_rank_waits_for_as_long_as_another_one_works(root, tmp_path):
         dist.finish()
     """
     lines = [line for line in torchrun(root, tmp_path, script).splitlines() if "waits" in line]
-    assert all(line.startswith("rank 0 waits for rank 1 (host machine1,") for line in lines)
+    assert all(line.startswith("rank 0 is waiting for rank 1 (host machine1,") for line in lines)
     phases = {line.split("'")[1] for line in lines}
     assert phases == {"listing data/scannet", "cache", "cache, compiling"}
 

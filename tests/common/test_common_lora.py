@@ -54,7 +54,9 @@ def test_batch_norms_train_with_the_statistics_of_inference():
     assert torch.equal(copy.deepcopy(model).train()(x), wanted)
 
     model = build()
-    assert "WARNING: batch norms" in lora.add_lora(model, 2, ["*"], batch_statistics=True)
+    assert "WARNING: BatchNorm uses batch statistics" in lora.add_lora(
+        model, 2, ["*"], batch_statistics=True
+    )
     assert model.train()(x).mean(0).abs().max() < 1e-5
     assert torch.equal(model.eval()(x), wanted)
 
@@ -107,7 +109,7 @@ def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factor
     assert merged.keys() == averaged.keys()
     for key, value in merged.items():
         torch.testing.assert_close(value, averaged[key], rtol=1e-4, atol=1e-5)
-    with pytest.raises(ValueError, match="holds LoRA factors alone: merge them"):
+    with pytest.raises(ValueError, match="contains only a LoRA adapter: merge it"):
         read_weights(factors)
     other = {key: 2 * value for key, value in frozen.items()}
     with pytest.raises(ValueError, match="was trained on different base weights"):

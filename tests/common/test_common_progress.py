@@ -65,7 +65,7 @@ def test_every_measure_that_got_worse_is_named():
         progress.add(step, {"own": own, "reference": reference})
     progress.add_baseline("SGBM", {"own": Result({"rel": 0.1, "aj": 5.0}, {})})
     *_, warning, verdict = Report(progress).lines()
-    assert warning == "WARNING: the table rests on only 1 validation sample; use at least 10"
+    assert warning == "WARNING: the results are based on only 1 validation sample; use at least 10"
     assert verdict == (
         "Inconclusive: error fell 7.5%, but on only 1 sample. Worse than before: AJ fell 8.3%,"
         " reference AJ fell 9.6%. The baseline is still better in error."
@@ -143,7 +143,7 @@ def test_what_is_no_fair_validation_is_told(tmp_path):
     warn_if_short(log, rate, 200)
     assert log.early_lines == []
     warn_if_short(log, rate, 50)
-    assert "ends after 50 steps in its warm-up" in log.early_lines[0]
+    assert "ends during warm-up, at step 50" in log.early_lines[0]
 
 
 def test_averages_of_short_runs_span_a_tenth_of_them():

@@ -27,7 +27,7 @@ def test_scenes_are_generated_on_demand(tmp_path, monkeypatch):
     assert f"generated scenes to score: {folder}" in log.early_lines
     monkeypatch.setattr("common.training.replay.util.find_spec", lambda name: None)
     assert found() is None
-    assert "no scenes to score: there is no `synth`" in log.early_lines[-1]
+    assert "no scenes to score: cannot generate them because `synth`" in log.early_lines[-1]
 
 
 def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
@@ -43,5 +43,5 @@ def test_a_share_of_the_samples_is_old_and_the_same_every_time(tmp_path):
     assert 270 < sum(kind == "old" for kind, *_ in samples) < 330
     assert samples == [read((position, 64), 2) for position in range(1000)]
     assert [read(position)[0] for position in range(1000)] == [kind for kind, *_ in samples]
-    with pytest.raises(ValueError, match="it is a share of the samples"):
+    with pytest.raises(ValueError, match="expected a fraction of the samples"):
         replayed(50)

@@ -127,7 +127,7 @@ def test_weights_on_the_way_keep_what_was_known(tmp_path):
         "step_00000010",
     ]
     log = (tmp_path / "log.txt").read_text()
-    assert "trying weights between the first and the last ones" in log
+    assert "interpolating initial and final weights to reduce forgetting" in log
 
     again = Run(tmp_path, 10, reference)  # the same command once more only checks the best weights
     torch.nn.init.constant_(again.model.weight, 10.0)
@@ -209,7 +209,7 @@ def test_samples_whose_pictures_fail_are_still_scored(tmp_path, capsys):
     run.validation.start(0, 100)
     run.at(100, 9.0)
     assert run.end()["best"] == 100 and stored(tmp_path).weight == 9
-    assert capsys.readouterr().out.count("WARNING: a plot is left out") == 1
+    assert capsys.readouterr().out.count("WARNING: skipped a plot") == 1
 
 
 def test_a_change_in_any_measure_outdates_the_stored_scores():

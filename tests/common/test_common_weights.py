@@ -41,12 +41,12 @@ MOMENTS = {  # of a fine-tuning that was stopped: scores, what best.pt holds, ch
     "from scratch, without a validation": ({}, None, (100,)),
 }
 MEANT = {
-    "before its first checkpoint": ("best.pt", "step 0, those that it started from"),
-    "before its first validation": ("00000200.pt", "step 200, its last checkpoint"),
-    "after a validation": ("best.pt", "step 300, the best so far"),
-    "still best at the start": ("best.pt", "step 0, those that it started from"),
-    "between the first and the last": ("best.pt", "60% of the way from its first to its last"),
-    "from scratch, without a validation": ("00000100.pt", "step 100, its last checkpoint"),
+    "before its first checkpoint": ("best.pt", "initial weights (no improvement yet)"),
+    "before its first validation": ("00000200.pt", "step 200, latest checkpoint"),
+    "after a validation": ("best.pt", "step 300 (best so far)"),
+    "still best at the start": ("best.pt", "initial weights (no improvement yet)"),
+    "between the first and the last": ("best.pt", "60% of the way from initial to final weights"),
+    "from scratch, without a validation": ("00000100.pt", "step 100, latest checkpoint"),
 }
 
 
@@ -129,7 +129,9 @@ def test_weights_of_another_network_are_refused(name, other):
     if name == other:
         fit_weights(model, read_weights(file)[0])
         return
-    with pytest.raises(ValueError, match="do not fit the model: they belong to another network, "):
+    with pytest.raises(
+        ValueError, match="do not match the model: they are from a different model, "
+    ):
         fit_weights(model, read_weights(file)[0])
 
 
@@ -137,13 +139,13 @@ def test_other_sizes_parts_and_prefixes_are_named():
     own = nn.ModuleDict({"encoder": nn.Linear(2, 3), "head": nn.Linear(3, 2)})
     larger = nn.ModuleDict({"encoder": nn.Linear(4, 6), "head": nn.Linear(6, 4)}).state_dict()
     cases = {
-        "they are of a network of another size": larger,
-        "their names begin with 'student.'": {f"student.{k}": v for k, v in larger.items()},
-        "they are of its part 'encoder' alone": nn.Linear(2, 3).state_dict(),
-        "they belong to another network": {"x": torch.zeros(1)},
+        "they are from a model of a different size": larger,
+        "their keys have the prefix 'student.'": {f"student.{k}": v for k, v in larger.items()},
+        "they contain only the submodule 'encoder'": nn.Linear(2, 3).state_dict(),
+        "they are from a different model": {"x": torch.zeros(1)},
     }
     for words, weights in cases.items():
-        with pytest.raises(ValueError, match=f"do not fit the model: {words}, "):
+        with pytest.raises(ValueError, match=f"do not match the model: {words}, "):
             fit_weights(own, weights)
 
 
@@ -155,11 +157,11 @@ def test_the_advice_for_better_weights_repeats_the_command_as_typed(monkeypatch,
     command = "python -m trainers3d.lbm.infer my clip --checkpoint official"
     assert capsys.readouterr().out.splitlines() == [
         f"The included model is good. For real images: {command}",
-        "weights: base, refined by OpenCV; --no-refine: the network alone",
+        "weights: base, refined with OpenCV (disable: --no-refine)",
     ]
     advise("lbm.pt", {"base": "is good"}, network, refined=False)
     advise("official", {"base": "is good"}, network)
-    assert capsys.readouterr().out == "weights: lbm.pt, the network alone\nweights: official\n"
+    assert capsys.readouterr().out == "weights: lbm.pt, unrefined\nweights: official\n"
 
 
 def test_small_weights_keep_their_settings_and_always_have_the_same_bytes(tmp_path):

@@ -106,7 +106,7 @@ def test_a_model_means_its_weights(models):
         (errors.LocalEntryNotFoundError, "cannot be reached, .*download the weights from"),
         (errors.RepositoryNotFoundError, "no such file or folder, and no such model"),
         (errors.RevisionNotFoundError, "no such model or revision"),
-        (errors.GatedRepoError, "ask for access at https://huggingface.co/owner/name"),
+        (errors.GatedRepoError, "request access at https://huggingface.co/owner/name"),
         (errors.EntryNotFoundError, "name one of the files at https://huggingface.co/owner/name"),
     ],
 )
@@ -163,13 +163,18 @@ def broken_hub(tmp_path, monkeypatch):
 
 
 def test_a_download_that_breaks_off_is_one_line_and_falls_back(broken_hub, tmp_path, capsys):
-    with pytest.raises(OSError, match="the download broke off: the same command tries") as found:
+    with pytest.raises(
+        OSError, match="the download was interrupted: run the same command to retry"
+    ) as found:
         find_weights("owner/name")
     assert "\n" not in str(found.value)
     save_file({"x": torch.ones(1)}, tmp_path / "base.safetensors", {"encoder": ""})
     assert pretrained.included(tmp_path) == "small"
-    assert "the included small network, as facebook/dinov2-small cannot" in capsys.readouterr().out
-    with pytest.raises(FileNotFoundError, match=r"and name the file \(.*\), by --some_option"):
+    assert (
+        "the included small network, because facebook/dinov2-small is unavailable"
+        in capsys.readouterr().out
+    )
+    with pytest.raises(FileNotFoundError, match=r"and pass its path \(.*\), by --some_option"):
         hub.fetch(hub.Network("encoder", "owner/name", "1 GB", "MIT"), "some_option")
     assert capsys.readouterr().out == "encoder: owner/name, 1 GB; MIT\n"
 

@@ -79,7 +79,7 @@ def words(first: str, second: str) -> tuple[dict, dict]:
 
 # What each node is given, and a part of the error
 REFUSED = {
-    "seed": (*words("", "seed=1"), f"the option seed is 0 {BOTH.format(1)}: give all"),
+    "seed": (*words("", "seed=1"), f"the option seed is 0 {BOTH.format(1)}: use the same"),
     "two": (*words("lr=0.1", "save_every=5"), "; also different: save_every:"),
     "checkpoint": (*words("", "checkpoint=none"), f"checkpoint is latest {BOTH.format('none')}"),
     "total": (*words("", "total_batch_size=3"), "the option total_batch_size is null"),
@@ -183,8 +183,8 @@ def test_a_workspace_on_each_node_gets_a_warning_at_the_first_launch(home):
 
 
 def test_the_file_of_a_data_set_is_compared(home):
-    fault = f"the code of the data differs {BETWEEN}, in edited.py"
-    assert results(home, "data_code") == 2 * [f"{fault}: give all nodes the same files"]
+    fault = f"the dataset code differs {BETWEEN}, in edited.py"
+    assert results(home, "data_code") == 2 * [f"{fault}: use the same files on all nodes"]
 
 
 def test_an_edited_file_ends_both_nodes_with_one_line(tmp_path):
@@ -199,7 +199,7 @@ def test_an_edited_file_ends_both_nodes_with_one_line(tmp_path):
     host = socket.gethostname()
     fault = f"the code differs between {host} (rank 0) and {host} (rank 1), in lbm/loss.py"
     for node in start_nodes(tmp_path, ["lbm/train.py"], ["lbm/train.py"]):
-        assert node.end(2, 300) == f"error: {fault}: give all nodes the same code\n"
+        assert node.end(2, 300) == f"error: {fault}: use the same code on all nodes\n"
 
 
 def local_training(name: str, data: Path, workspace: Path) -> list:
@@ -228,7 +228,7 @@ def test_every_trainer_takes_a_copy_of_its_data_at_another_path(name, tmp_path, 
     commands = [local_training(name, folder, tmp_path / "run") for folder in (data, copy)]
     for _ in ("trains", "reports"):
         output, _ = [node.end(0, 600) for node in start_nodes(tmp_path, *commands)]
-    assert "the run is finished at step 1" in output and "code changed" not in output
+    assert "the run already finished at step 1" in output and "code changed" not in output
 
 
 def test_a_rank_of_a_released_version_is_named(monkeypatch):

@@ -55,13 +55,15 @@ def test_a_checkpoint_records_its_run(train):
 def test_the_first_line_says_what_happens(train):
     first = lambda **options: train(**options).output.splitlines()[0]
     assert "new: " not in train(max_steps=2).output
-    assert "\nnew: run has no checkpoint to resume from\n" in runs.log_of(Path("run"))
+    assert "\nnew: starting a new run in run\n" in runs.log_of(Path("run"))
     assert first(max_steps=4).startswith("resume: the command matches the run in run, which is at")
     assert first(lr=0.1) == "extend: the run in run continues from step 4 of 8, with lr 0.3 -> 0.1"
-    assert first(lr=0.1).startswith("resume: the run is finished at step 8 of 8")
+    assert first(lr=0.1).startswith("resume: the run already finished at step 8 of 8")
     assert config.read("run/config_until_4.yaml").lr == 0.3
     assert first(checkpoint="none") == "new: checkpoint=none starts at step 0"
-    assert first(checkpoint="none", lr=0.2).endswith("as the run in run began with lr 0.3, not 0.2")
+    assert first(checkpoint="none", lr=0.2).endswith(
+        "because the run in run started with lr 0.3, not 0.2"
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,8 +74,8 @@ def test_the_first_line_says_what_happens(train):
         ({"init": None}, "finished run with init a.pt, not None"),
         ({"init": "null", "epochs": 3}, "started with init a.pt, and cannot switch to null"),
         ({"data__root": "more.json"}, "training samples 4, not 5"),
-        ({"checkpoint": "other", "max_steps": 2}, "name those weights in `init`"),
-        ({"checkpoint": 2}, "name one of the steps that are kept (4, 6, 8)"),
+        ({"checkpoint": "other", "max_steps": 2}, "load these weights with `init`"),
+        ({"checkpoint": 2}, "choose one of the saved steps (4, 6, 8)"),
     ],
 )
 def test_a_refused_command_writes_nothing(train, options, reason):
@@ -94,8 +96,8 @@ def test_start_weights_are_known_by_their_content(train):
     assert "cannot switch to nowhere.pt" in train(init="nowhere.pt", max_steps=5).output
     assert "cannot switch to owner/name" in train(init="owner/name").refusal  # and no download
     shutil.copy("b.pt", "a.pt")
-    assert "cannot switch to the weights that are there now" in train(init="a.pt").output
-    assert "a.pt, not the weights that are there now" in train(init="a.pt").refusal
+    assert "cannot switch to the weights now at that path" in train(init="a.pt").output
+    assert "a.pt, not the weights now at that path" in train(init="a.pt").refusal
 
 
 def test_starting_over_keeps_the_earlier_run_whole(train):
@@ -148,7 +150,7 @@ def test_a_restart_names_its_reason(train, change, reason):
     train(checkpoint="c.pt", max_steps=2)
     outcome = train(**{"checkpoint": "c.pt"} | change)
     assert outcome.first_step == 0
-    assert outcome.output.splitlines()[0].endswith(f"as the run in run began with {reason}")
+    assert outcome.output.splitlines()[0].endswith(f"because the run in run started with {reason}")
 
 
 def test_a_dropped_override_is_seen_after_an_option_is_added(train):
@@ -176,7 +178,7 @@ def test_a_run_takes_its_own_config_after_resuming_on_more_gpus(train, gpus, tmp
     assert config.read("run/config.yaml").accumulation == 1
     for again in (gpus, 2):
         outcome = trivial.train(tmp_path, {"config": "run/config.yaml"}, again)
-        assert outcome.output.startswith("resume: the run is finished at step 4")
+        assert outcome.output.startswith("resume: the run already finished at step 4")
 
 
 def test_a_run_that_ends_while_another_starts_is_left_alone(train, monkeypatch):
@@ -191,7 +193,7 @@ def test_a_run_that_ends_while_another_starts_is_left_alone(train, monkeypatch):
     monkeypatch.setattr(Run, "start", start_late)
     assert "while this one was starting: run the command again" in train().refusal
     assert steps_in("run") == [4, 6, 8] and not Path("run/earlier_1").exists()
-    assert train().output.startswith("resume: the run is finished")
+    assert train().output.startswith("resume: the run already finished")
 
 
 def test_without_the_optimizers_the_error_names_a_way_to_train_on(train):
@@ -235,7 +237,7 @@ def test_a_resumed_run_keeps_the_files_of_the_user(train):
 def test_a_file_of_the_user_is_not_taken_for_the_lock(train):
     Path("run").mkdir()
     Path("run/lock").write_text("mine")
-    assert "lock was not written by a run: rename it" in train().refusal
+    assert "lock is not a run's lock file: rename it" in train().refusal
     assert files_in(Path("run")) == {Path("run/lock"): b"mine"}
 
 
@@ -279,7 +281,7 @@ def test_more_gpus_keep_the_schedule_and_repeat_no_sample(train, gpus, stride, p
     outcome = train(gpus, accumulation=2)
     assert outcome.rates == {step: whole.rates[step] for step in (3, 4)}
     assert outcome.stride == stride and list(outcome.positions.values()) == positions
-    assert ("WARNING: no accumulation keeps" in outcome.output) == (gpus == 3)
+    assert ("WARNING: cannot keep" in outcome.output) == (gpus == 3)
     assert train(accumulation=2, epochs=3).stride == 2
 
 
@@ -292,7 +294,7 @@ def test_other_samples_are_scored_again_and_moved_ones_are_not(train):
     assert weight_in("run") == first.weights[best]
 
     Path("moved.json").write_text("[9, 9]")  # the same names, other labels
-    assert "scored again" in train(**options).output
+    assert "re-evaluating" in train(**options).output
     last = max(first.weights)
     assert last < 8 and table()["best"] == last and weight_in("run") == first.weights[last]
     assert json.loads(Path("run/earlier_1/progress.json").read_text())["scores"] == scores
@@ -327,7 +329,7 @@ def test_without_validation_the_last_weights_count(train):
         ("total_batch_size=16", 8, "of batch_size 4 x 8 processes: set batch_size 2"),
         ("total_batch_size=16", 3, "among 3 GPUs: use a number of GPUs that divides it, or set it"),
         ("total_batch_size=16 accumulation=2", 1, "needs accumulation 4, not 2"),
-        ("total_batch_size=0", 1, "a whole number above 0"),
+        ("total_batch_size=0", 1, "a positive integer"),
     ],
 )
 def test_accumulation_follows_from_the_total(words, ranks, expected, root, monkeypatch):
@@ -366,10 +368,10 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
     total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
     assert f"batch size {total['total_batch_size']} " in runs.script(*words(total))
     assert "x 1 process x accumulation 2" in runs.log_of(run)
-    assert "only reports" in runs.script(f"{name}/train.py", "--config", run / "config.yaml")
+    assert "showing its results" in runs.script(f"{name}/train.py", "--config", run / "config.yaml")
     assert not (run / "earlier_1").exists()
     first = runs.checkpoint(run, 1)
-    assert "holds a finished run with" in runs.script(*words(total, rate), code=2)
+    assert "contains a finished run with" in runs.script(*words(total, rate), code=2)
     other = runs.script(*words(total, {"init": "small", "max_steps": 2}), code=2)
     assert "and cannot switch to small: choose another workspace" in other
 
@@ -411,7 +413,7 @@ def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
     often = SYSTEMS[name].validate | {"validate_every": 1, "max_steps": 3}
     runs.script(*words(often, {"workspace": tmp_path / "whole"}))
     runs.script(*words(often, {"max_steps": 1}))
-    assert "scored again" not in runs.script(*words(often))
+    assert "re-evaluating" not in runs.script(*words(often))
     runs.same_end(tmp_path / "run", tmp_path / "whole", 3)
     tables = [(tmp_path / run / "progress.json").read_text() for run in ("run", "whole")]
     assert json.loads(tables[0])["scores"] == json.loads(tables[1])["scores"]
@@ -422,7 +424,7 @@ def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
     [("stereo", "steps"), ("moge", "low_resolution_training_steps"), ("mvdiff", "val.steps")],
 )
 def test_null_is_refused_where_it_has_no_meaning(name, key, words):
-    assert f"'{key}' is empty: give it a number" in runs.script(*words({key: "null"}), code=2)
+    assert f"'{key}' is empty: set a number" in runs.script(*words({key: "null"}), code=2)
 
 
 @pytest.mark.parametrize("name", ["stereo", "moge"])

@@ -158,7 +158,7 @@ def test_a_library_below_the_floor_is_named(module, monkeypatch):
     script("moge/infer.py", "--help")
     monkeypatch.setattr(sys.modules[module], "__version__", TorchVersion("1.9.0"))
     (line,) = script("moge/infer.py", "--help", code=2).splitlines()
-    assert line.startswith(f"error: {name} {needed} or newer is needed, this is 1.9.0")
+    assert line.startswith(f"error: {name} {needed} or newer is required, found 1.9.0")
 
 
 def test_compiling_says_what_it_needs(unsafe_torch, monkeypatch):

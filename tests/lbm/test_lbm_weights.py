@@ -127,7 +127,7 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
     first = read_weights(refined)[0]
     output = fine_tune(root, refined, tmp_path / "run", "train_visibility=false")
     output += fine_tune(root, refined, tmp_path / "run", "max_steps=3")
-    assert "no loss has trained" not in output and "config changed: train_vis" not in output
+    assert "received no gradient so far" not in output and "config changed: train_vis" not in output
     last = checkpoint(tmp_path / "run", 3)["model"]
     changed = [key for key in first if not torch.equal(first[key], last[key])]
     assert len(changed) > 100 and [key for key in changed if ".vis_" in key] == []
@@ -175,7 +175,7 @@ def test_lora_trains_on_the_running_statistics_except_in_earlier_runs(data, refi
     train.earlier.keep_batch_statistics(cfg, saved)
     assert cfg.bn == "train"
     output = fine_tune(data / "movi_f", refined, tmp_path / "earlier", "lora=2", "max_steps=2")
-    assert "WARNING: batch norms train on each batch's statistics" in output
+    assert "WARNING: BatchNorm uses batch statistics in training" in output
 
 
 @pytest.mark.parametrize("name", ["a.pt", "a.safetensors"])

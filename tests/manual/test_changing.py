@@ -183,7 +183,10 @@ def test_a_new_head_on_old_weights(tmp_path, tmp_path_factory):
     words += [f"data.datasets.0.path={tiny_data(tmp_path_factory, 'stereo')}/train"]
     words += ["data.replay=0", "val.datasets=[]", "data.check=false", "train_iters=1"]
     output = run(*words, "max_steps=1", "workers=0", f"workspace={tmp_path}/run", cwd=tmp_path)
-    assert "confidence_head.weight is missing" in output and "no loss has trained" not in output
+    assert (
+        "confidence_head.weight is missing" in output
+        and "received no gradient so far" not in output
+    )
     assert metrics(tmp_path / "run")[1]["loss/confidence"] > 0
     heads = "print([load_model(name).confidence_head is None for name in ('small', 'run')])"
     output = run("-c", f"from stereo.weights import load_model; {heads}", cwd=tmp_path)
@@ -196,7 +199,7 @@ def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
     words = [f"data.datasets.0.path={tiny_data(tmp_path_factory, 'moge')}", "val.datasets=[]"]
     words += ["data.datasets.0.depth_unit=1", "data.check=false", "accumulation=1", "batch_size=1"]
     words += ["max_steps=1", "workers=0", "ema=false", f"workspace={tmp_path}"]
-    assert "no loss has trained" not in script(*shlex.split(command[1]), *words)
+    assert "received no gradient so far" not in script(*shlex.split(command[1]), *words)
     assert metrics(tmp_path)[1]["loss/metric_scale"] > 0
 
 

@@ -84,7 +84,7 @@ def test_a_run_resumes_infers_and_evaluates(
     train = lambda run, steps: script(
         *SYSTEMS[name].words(data, run, SHORT, {"max_steps": steps}), *typed
     )
-    assert "WARNING: no loss" not in train(tmp_path / "straight", 2)
+    assert "received no gradient so far" not in train(tmp_path / "straight", 2)
     train(run, 1)
     assert "timm/" not in command or f"timm/{DINOV3}.lvd1689m" in asked
     weights = checkpoint(run, 1)["model"]

@@ -112,7 +112,7 @@ def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
 def test_a_run_with_a_teacher_resumes_without_its_init(init, lidar, tmp_path):
     words = ("data.datasets.0.label_type=lidar", "val.datasets=[]", "steps=3")
     output = fine_tune(init, lidar, tmp_path / "whole", *words)
-    assert "no loss has trained" not in output
+    assert "received no gradient so far" not in output
     rows = metrics(tmp_path / "whole")
     for name in ALL:
         assert rows[1][f"loss/preserve_{name}"] < 1e-12 < rows[3][f"loss/preserve_{name}"]

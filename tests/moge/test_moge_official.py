@@ -93,7 +93,7 @@ def test_the_new_options(precision, amp, tf32, capsys):
     words = f"--name a --log_type tensorboard --initial_checkpoint a.pt --precision {precision}"
     cfg = train.parse(words.split())
     assert (cfg.init, cfg.checkpoint, cfg.amp, cfg.allow_tf32) == ("a.pt", "latest", amp, tf32)
-    assert "without effect here: name, log_type" in capsys.readouterr().out
+    assert "ignored options: name, log_type" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("tree", [{"model_version": "v3"}, {"model": V2 | {"refiner": {"a": 1}}}])
@@ -123,7 +123,7 @@ def test_official_options_without_a_meaning_here(capsys):
     words = "--vis_gt True --debug False --tb_log_root tb --wandb_project MoGe --gc_every 1000"
     words += " --find_unused_parameters True --num_process_workers 8"
     assert train.parse(words.split()) == train.parse([])
-    assert "without effect here: vis_gt, debug, tb_log_root, " in capsys.readouterr().out
+    assert "ignored options: vis_gt, debug, tb_log_root, " in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
