@@ -17,6 +17,7 @@ import numpy as np
 
 from common import data
 from common.files.packed import address_of
+from common.runtime.words import plural
 from common.sets import survey, verdict
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
@@ -31,7 +32,7 @@ from .formats.clips import ClassClips, Clip
 from .formats.prepared import first_images
 from .readers import find_tracks, list_sequences, load_frames, load_tracks
 
-_WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
+_WAY_OUT = "plot it with `python lbm/tools/data.py check`; disable with data.check=false"
 
 
 class FolderClips:
@@ -87,8 +88,8 @@ class KubricDataset(EpochDataset):
         elif channels == 3:
             self.names = list_sequences(root)
         else:
-            remedy = "name a class as FILE.py:NAME; data.replay=0 mixes in no generated clips"
-            raise ValueError(f"{root}: folders hold RGB, but in_channels is {channels}: {remedy}")
+            remedy = "pass a class as FILE.py:NAME; data.replay=0 disables generated clips"
+            raise ValueError(f"{root}: folders are RGB, but in_channels is {channels}: {remedy}")
         if exclude:
             self.names = [self.names[row] for row in survey.kept_rows(self.names, exclude)]
         self.root = Path(root)
@@ -113,7 +114,7 @@ class KubricDataset(EpochDataset):
         return len(self.names)
 
     def __str__(self) -> str:
-        return f"{len(self)} sequences of {self.root}{self.report}"
+        return f"{plural(len(self), 'sequence')} in {self.root}{self.report}"
 
     def __getitem__(self, index: int) -> dict:
         """A clip as `sample` returns it, in tensors, with the video as (T, 3, H, W)."""
@@ -221,7 +222,7 @@ class KubricDataset(EpochDataset):
         """The frames that a clip may begin with. hidden: (P, T) bool. ValueError for none."""
         total = hidden.shape[1]
         if total < self.frames:
-            raise ValueError(f"{folder}: {total} frames, data.frames needs {self.frames}")
+            raise ValueError(f"{folder}: data.frames is {self.frames}, but it has only {total}")
         shown = (~hidden).sum(0)[: total - self.frames + 1]
         if self.late_points and not shown.any() and not hidden.all():
             return np.array([total - self.frames])

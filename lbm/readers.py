@@ -41,6 +41,7 @@ from common.files.frames import list_frames
 from common.files.index import listed
 from common.runtime import watch
 from common.runtime.errors import Failure
+from common.runtime.words import plural
 
 from .formats import video_file
 
@@ -54,9 +55,9 @@ def list_sequences(root: str | Path) -> Sequence[str]:
     def find():
         names = storage.list_folders(root)
         if not names:
-            raise ValueError(f"{root}: no sequence folder in it, such as 0000 with 0000/0000.npy")
+            raise ValueError(f"{root}: no sequence folder found, such as 0000 with 0000/0000.npy")
         if not any(find_tracks(root / name) for name in names):
-            raise ValueError(f"{root}: no Kubric set: {names[0]}/{names[0]}.npy is missing")
+            raise ValueError(f"{root}: not a Kubric data set: {names[0]}/{names[0]}.npy is missing")
         return names, [root]
 
     return listed(root, "sequences", find)
@@ -83,7 +84,7 @@ def read_npz(path: Path) -> dict[str, np.ndarray]:
     except Exception as error:  # a damaged archive raises anything
         fault = f"not a readable npz file: {error}"
         if "Object arrays" in str(error):
-            fault = f"{name} holds Python objects: save it as np.array({name}, str), or numbers"
+            fault = f"{name} contains Python objects: save it as np.array({name}, str), or numbers"
         raise ValueError(f"{path}: {fault}") from None
     return found
 
@@ -140,7 +141,7 @@ def load_frames(
     if use_copy and storage.is_file(path):
         frames = storage.load_array(path)
         if frames.dtype != np.uint8 or frames.shape != (total, *frames.shape[1:3], 3):
-            raise ValueError(f"{path}: not ({total}, H, W, 3) uint8: prepare the sequence again")
+            raise ValueError(f"{path}: expected ({total}, H, W, 3) uint8: prepare it again")
         return frames[part]
 
     path = folder / "frames.jpg.npz"
@@ -153,10 +154,10 @@ def load_frames(
         pictures = list_frames(path, (".png",))
         read = files.read_image
     if len(pictures) != total:
-        raise ValueError(f"{path}: {len(pictures)} frames, but the tracks have {total}")
+        raise ValueError(f"{path}: {plural(len(pictures), 'frame')}, but the tracks have {total}")
     frames = [read(picture) for picture in pictures[part]]
     if any(frame is None or frame.shape != frames[0].shape for frame in frames):
-        raise ValueError(f"{path}: a frame is damaged or of another size than the first")
+        raise ValueError(f"{path}: a frame is damaged or differs in size from the first")
     return np.stack(frames)
 
 
@@ -211,7 +212,7 @@ def _open_videos(path: Path, stack: ExitStack) -> Mapping[Any, dict]:
     if isinstance(content, list):
         content = {f"{path.stem}_{i:04d}": element for i, element in enumerate(content)}
     if not isinstance(content, dict):
-        raise ValueError(f"{path}: holds a {type(content).__name__}, not videos by name")
+        raise ValueError(f"{path}: contains a {type(content).__name__}, expected a dict of videos")
     stack.callback(content.clear)  # free the memory before the next file is read
     return content
 
@@ -332,10 +333,10 @@ def make_sample(element: dict, query_mode: str = "first") -> dict[str, np.ndarra
     length = len(element["video"])
     if points.shape != (*known.shape, 2) or visible.shape != (len(points), length):
         shapes = f"points {points.shape}, occluded {visible.shape}"
-        raise ValueError(f"{length} frames, {shapes}: not one clip")
+        raise ValueError(f"inconsistent shapes: {plural(length, 'frame')}, {shapes}")
     visible, known = with_places(points, visible, known)
     if visible.any() and np.median(np.abs(points[visible])) > 2:
-        raise ValueError("its points are pixels, expected parts of the width and height, 0 to 1")
+        raise ValueError("its points are in pixels, expected normalised coordinates from 0 to 1")
     points = np.nan_to_num(points) * np.float32(SIDE)
     sample = sample_first if query_mode == "first" else sample_strided
     ids, queries = sample(points, ~visible)
@@ -399,7 +400,7 @@ def _samples(
     root: str | Path, videos: Iterator[tuple[str, dict]], query_mode: str
 ) -> Iterator[tuple[str, dict[str, np.ndarray]]]:
     for name, element in videos:
-        with storage.blame(root, f"video '{name}' has a wrong layout"):
+        with storage.blame(root, f"video '{name}' has an invalid layout"):
             sample = make_sample(element, query_mode)
         del element  # before the next one is read
         yield name, sample
@@ -411,7 +412,7 @@ class _Kind:
     def __init__(self, code: str, *_):
         self.dtype = np.dtype(code)
         if self.dtype.kind not in "biufcSUO":
-            raise ValueError(f"refused, arrays of type {code} are not read")
+            raise ValueError(f"refused to load arrays of type {code}")
 
     def __setstate__(self, state):
         self.dtype = self.dtype.newbyteorder(state[1])
@@ -463,7 +464,7 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module, name):
         today = module.replace("__builtin__", "builtins").replace("numpy._core", "numpy.core")
         if f"{today}.{name}" not in _KNOWN:
-            raise ValueError(f"refused to load {module}.{name}: no numpy array or plain type")
+            raise ValueError(f"refused to load {module}.{name}: not a NumPy array or built-in type")
         return _KNOWN[f"{today}.{name}"]
 
 

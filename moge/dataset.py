@@ -23,6 +23,7 @@ from common.files.disk import tell_once
 from common.log import set_of
 from common.options import hints
 from common.options.precedence import yield_to
+from common.runtime.words import plural
 from common.sets import verdict, visits
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.extra_keys import with_all_keys
@@ -56,7 +57,7 @@ class Source:
         for key in entry:
             if key not in OWN + SHARED:
                 hint = hints.suggestion(key, {name: name for name in OWN + SHARED})
-                hint = hint or f"an entry takes {', '.join(OWN + SHARED)}"
+                hint = hint or f"valid keys: {', '.join(OWN + SHARED)}"
                 raise ValueError(f"data.datasets: unknown key '{key}', {hint}")
         for key in ("path", "label_type"):
             if not entry.get(key):
@@ -65,7 +66,7 @@ class Source:
         for name in options["image_augmentation"]:
             if name not in AUGMENTATIONS:
                 known = ", ".join(AUGMENTATIONS)
-                raise ValueError(f"unknown image_augmentation '{name}': there are {known}")
+                raise ValueError(f"unknown image_augmentation '{name}'; available: {known}")
         self.root = Path(entry["path"])
         self.depth = entry.get("depth", "depth.png")
         if is_class(self.root):
@@ -114,9 +115,9 @@ class Source:
         """A line with figures of some instances, and warnings; ValueError on proof of a fault."""
         names = [name.decode() for name in self.names]
         unit = self.options["depth_unit"]
-        way_out = "--data.check false trains anyway"
+        way_out = "disable with data.check=false"
         line = check_set(self.instances, names, self.depth, unit, way_out)
-        return f"{self.name}: {len(names)} images, {line}"
+        return f"{self.name}: {plural(len(names), 'image')}, {line}"
 
     def describe_unit(self) -> str:
         """A line that says whether the set trains the metric scale, judging by some instances."""
@@ -127,9 +128,9 @@ class Source:
                 units.append(unit_of(meta, self.options["depth_unit"]))
         checked = verdict.extent(len(units), len(self.names))
         if any(units):
-            return f"{self.name}: the depth is metric{checked}"
-        fault = f"the depth has no unit and does not train the metric scale{checked}"
-        remedy = "if it has one, set depth_unit in data.datasets to metres per unit, such as 1"
+            return f"{self.name}: metric depth{checked}"
+        fault = f"relative depth, so the metric scale is not trained{checked}"
+        remedy = "if it is metric, set depth_unit in data.datasets to metres per unit, such as 1"
         return f"{self.name}: {fault}: {remedy}"
 
 
@@ -146,7 +147,7 @@ class MoGeDataset(EpochDataset):
         if isinstance(section, str | Path):
             section = section_of(section, **options)
         elif options:
-            raise ValueError(f"{', '.join(options)}: options go with a path; put them in `section`")
+            raise ValueError(f"{', '.join(options)}: put these in `section`, or pass a path")
         entries = [entry for entry in section["datasets"] if entry.get("weight", 1) > 0]
         if not entries:
             raise ValueError("data.datasets: there is no data set, or none with a weight above 0")
@@ -175,8 +176,8 @@ class MoGeDataset(EpochDataset):
                 sample = as_tensors(sample, channels_first=("image",))
                 return sample | {"image": sample["image"] / 255}
         where = self.sources[part].where(item)
-        remedy = "take it out of the index, or list it in `exclude`"
-        raise ValueError(f"{where}: five views in a row show no depth: {remedy}")
+        remedy = "remove it from the index, or list it in `exclude`"
+        raise ValueError(f"{where}: five views in a row have no depth: {remedy}")
 
     @property
     def label_types(self) -> set[str]:
@@ -258,7 +259,7 @@ class MoGeDataset(EpochDataset):
                 sets = [other.name for other in self.sources]
                 return sample | set_of(sets, self.sources.index(source))
             item = int(rng.integers(count))
-        raise ValueError(f"{source.root}: five views in a row show no depth: check the data set")
+        raise ValueError(f"{source.root}: five views in a row have no depth: check the data set")
 
     def view(
         self, source: Source, item: int, size: tuple[int, int], rng: np.random.Generator

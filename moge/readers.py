@@ -34,10 +34,10 @@ def read_index(root: str | Path, index: str = ".index.txt") -> list[str]:
     """The instance folders, relative to the root, that an index names."""
     path = safe_join(storage.open_root(root), index)
     if not storage.is_file(path):
-        remedy = "the data set is not there: correct `path`"
+        remedy = "data set not found: correct `path`"
         if storage.is_dir(root):
-            remedy = f"{command('python', 'moge/tools/data.py', 'index', Path(root))} writes one"
-        raise FileNotFoundError(f"{path}: no such index of instance folders: {remedy}")
+            remedy = f"run {command('python', 'moge/tools/data.py', 'index', Path(root))}"
+        raise FileNotFoundError(f"{path}: index file not found: {remedy}")
     names = names_in(storage.read_text(path), Path(root))
     if not names:
         raise ValueError(f"{path}: the index is empty")
@@ -87,7 +87,7 @@ def read_instance(folder: str | Path, depth: str = "depth.png", segmentation: bo
     if not storage.is_file(folder / name):
         for other in storage.list_files(folder):
             if other.startswith("depth."):
-                raise FileNotFoundError(f"{folder}: no {name}, but {other}: name it by `depth`")
+                raise FileNotFoundError(f"{folder}: no {name}; set `depth` to use {other}")
     instance = {
         "image": read_image(folder / "image.jpg", oriented=False),
         "depth": read_depth(folder / name),
@@ -140,7 +140,7 @@ def read_meta(path: str | Path) -> dict:
     K[1, 1] = abs(K[1, 1])  # negative in axes with y up: the same camera
     fx, fy, cx, cy = K[0, 0], K[1, 1], K[0, 2], K[1, 2]
     if min(fx, fy) <= 0 or not np.allclose(K, [[fx, 0, cx], [0, fy, cy], [0, 0, 1]], atol=1e-3):
-        raise ValueError(f"{path}: intrinsics must read [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]")
+        raise ValueError(f"{path}: intrinsics must be [[fx, 0, cx], [0, fy, cy], [0, 0, 1]]")
     if K.max() > LONGEST_FOCAL and "intrinsics" not in _confirmed_in(meta):
         remedy = "divide the first row by the image's width and the second by its height"
         remedy += f"; {CONFIRM_CAMERA}"
@@ -167,12 +167,12 @@ def read_depth(path: str | Path) -> np.ndarray:
         return np.where(stored > 0, stored, np.nan).astype(np.float32)
     codes, text = read_png16(path)
     if codes.dtype != np.uint16 or codes.ndim != 2 or not {"near", "far"} <= text.keys():
-        fault = "no depth of 16 bits with text chunks near and far"
-        raise ValueError(f"{path}: {fault}; moge/tools/data.py convert writes it")
+        fault = "not a 16-bit depth PNG with the text chunks near and far"
+        raise ValueError(f"{path}: {fault}; create it with moge/tools/data.py convert")
     with storage.blame(path, "near, far or unit"):
         near, far, unit = float(text["near"]), float(text["far"]), float(text.get("unit", 1))
     if not (0 < near < far < np.inf and 0 < unit < np.inf):
-        raise ValueError(f"{path}: near {near}, far {far} and unit {unit} are no range of depth")
+        raise ValueError(f"{path}: near {near}, far {far} and unit {unit} are not a valid range")
     t = (np.arange(65536) - 1) / 65533
     table = near * np.exp(t * np.log(far / near)) * unit
     table[0] = np.nan

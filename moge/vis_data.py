@@ -57,9 +57,9 @@ def _draw(folder: Path, to: Path, args: argparse.Namespace) -> str:
     write_image(to / "normal_vis.png", normal_picture(normals_of(points)))
     finite = depth[np.isfinite(depth)]
     fov = math.degrees(2 * math.atan(0.5 / K[0, 0]))
-    text = f"{to}: {finite.size / depth.size:.0%} of the depth known, {fov:.1f} degrees wide"
+    text = f"{to}: {finite.size / depth.size:.0%} valid depth, horizontal FOV {fov:.1f} degrees"
     if finite.size:
-        text += f", {finite.min():.3g} to {finite.max():.3g}"
+        text += f", range {finite.min():.3g} to {finite.max():.3g}"
     if args.ply and finite.size:
         keep = np.isfinite(depth) & (depth <= args.max_depth * finite.min())
         if args.inf:
@@ -84,7 +84,7 @@ def main() -> None:
     add_overwrite(parser)
     args = parser.parse_args()
     if args.show:
-        print("--show has no effect: there is no viewer; open the files of --ply in MeshLab")
+        print("--show has no effect: there is no viewer; open the --ply output in MeshLab")
     if args.fov:
         print("--fov has no effect: the field of view is always printed")
     if args.version:

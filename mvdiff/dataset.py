@@ -23,6 +23,7 @@ from common import data, dist
 from common.files import storage
 from common.files import copies
 from common.files.packed import address_of
+from common.runtime.words import plural
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset
 from common.sets.opened import Opened, RunData, user_set_of
@@ -82,7 +83,7 @@ class MultiViewDataset(EpochDataset):
         elif self.cache is None:
             self.source = Renderings(self.root, self.names, self.views, self.resolution, self.crop)
         if self.condition_view not in self.views:
-            known = f"is none of the views: {', '.join(self.views)}"
+            known = f"is not one of the views: {', '.join(self.views)}"
             raise ValueError(f"condition_view {self.condition_view!r} {known}")
         background_color(self.background, np.random.default_rng(0))  # a wrong one: an error now
 
@@ -178,13 +179,13 @@ class MultiViewDataset(EpochDataset):
             **(pictures.further if isinstance(pictures, Views) else {}),
         }
 
-    def check(self, count: int = 8, override: str = "data.check false trains anyway") -> str:
+    def check(self, count: int = 8, override: str = "disable with data.check=false") -> str:
         """How well the views of some objects fit. ValueError on proof of a fault, see
         `verdict.decide`, which `override` skips.
         """
         drawn = verdict.sample(len(self), self.examine, count)
-        way_out = override and f"`python mvdiff/tools/data.py check` plots it; {override}"
-        objects = f"{len(self)} objects{verdict.extent(len(drawn), len(self))}"
+        way_out = override and f"plot it with `python mvdiff/tools/data.py check`; {override}"
+        objects = f"{plural(len(self), 'object')}{verdict.extent(len(drawn), len(self))}"
         parts = [f"{self.source.root}: {objects}, {self.describe(drawn)}"]
         return "; ".join(parts + verdict.decide(drawn.values(), way_out))
 
@@ -224,19 +225,19 @@ class MultiViewDataset(EpochDataset):
         """One finding for what `measure` gives of some objects. Thin ones do not count."""
         found = [figures for figures in found if figures["points"]]
         if not found:
-            return Finding("", figures="cannot tell whether the views of such thin objects fit")
+            return Finding("", figures="the objects are too thin to check view consistency")
         mean = {key: np.mean([figures[key] for figures in found], 0) for key in found[0]}
         finding = agreement.judge(mean, self.views, len(found))
         if "axes" not in mean:
-            line = f"opposite outlines have {mean['opposite'][0]:.0%} in common"
+            line = f"overlap of opposite silhouettes: {mean['opposite'][0]:.0%}"
         else:
-            line = f"normals fit the outlines at {mean['axes'][0].trace():.2f}"
+            line = f"normal/silhouette agreement: {mean['axes'][0].trace():.2f}"
             fits = mean["surfaces"] + mean["opposite"]
             if not finding.fault and (fits > fits[0] - 0.04).sum() > max(2, len(self.views)):
-                line += ", the order of the views cannot be checked with such round objects"
+                line += "; the objects are too round to check the view order"
         if mean["size"] > 0.85:
-            line += f"; WARNING: objects fill {mean['size']:.0%} of their images: have they been"
-            line += " cut out one by one, and not seen by one camera at one scale?"
+            line += f"; WARNING: objects fill {mean['size']:.0%} of their images: were they"
+            line += " cropped individually instead of rendered with one camera at one scale?"
         return finding._replace(figures=line)
 
     def __getitem__(self, position: int) -> dict[str, Tensor]:
@@ -349,8 +350,8 @@ def split_objects(cfg, cache: Cache | None = None) -> tuple[Subset, Sequence[str
             stop -= 1
         if not stop:
             remedy = f"lower val.objects (num_validation_samples), which is {count}"
-            fault = f"{len(names)} objects leave none to train on: {remedy}, or give val.root"
-            raise ValueError(f"{cfg.data.root}: {fault}. Poses of one mesh stay on one side")
+            fault = f"all {len(names)} objects would be held out: {remedy}, or set val.root"
+            raise ValueError(f"{cfg.data.root}: {fault}. All poses of a mesh share a split")
     stop = min(stop, cfg.data.max_objects or stop)
     return _FirstNames(names, range(stop)), val_names
 
@@ -389,7 +390,7 @@ def read_pictures(cfg, frozen: Frozen) -> dict[str, dict]:
 def training_data(dataset: MultiViewDataset, cfg) -> RunData:
     """The record of a run's data, with the objects to train on and to replay."""
     if cfg.data.replay and cfg.data.cache and not cfg.debug:
-        raise ValueError("data.replay needs images, data.cache has none: set data.replay=0")
+        raise ValueError("data.replay needs images, but data.cache has none: set data.replay=0")
 
     def open_other(folder: Path, generated: bool) -> MultiViewDataset:
         return open_objects(cfg, dataset.clip_size, str(folder), list_objects(str(folder)))

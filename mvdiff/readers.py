@@ -190,7 +190,7 @@ class Renderings:
                 endings = endings_in(self.root / name[:letters] / name)
                 if "rgb" in endings:
                     return letters, endings["rgb"], "mask" in endings
-        which = f"of object {names[0]!r}, nor of {len(names) - 1} others"
+        which = f"for object {names[0]!r} or any other ({len(names) - 1} more)"
         raise FileNotFoundError(f"{self.root}: no rgb_000_front.png (.webp, .jpg) {which}")
 
     def find_endings(self, names: list[str]) -> dict[str, str]:
@@ -277,8 +277,8 @@ def enlarged(size: int, resolution: int) -> str:
     """A warning if views of this size are smaller than the resolution; else ""."""
     if size >= resolution:
         return ""
-    remedy = "render larger ones, or lower data.resolution"
-    return f"WARNING: renderings of {size} pixels are enlarged to {resolution}: {remedy}"
+    remedy = "render at a higher resolution, or lower data.resolution"
+    return f"WARNING: renderings of {size} pixels are upscaled to {resolution}: {remedy}"
 
 
 # ------------------------------------------------------------------------------ pictures

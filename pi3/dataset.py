@@ -28,6 +28,7 @@ from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
 from common.options.precedence import yield_to
+from common.runtime.words import plural
 from common.sets import extra_keys, user_code
 from common.sets.dataloader import EpochDataset
 from common.sets.opened import Opened, RunData, user_set_of
@@ -65,7 +66,7 @@ def _with_depth(draw: Callable[[int], dict]) -> dict:
         try:
             return draw(skipped)
         except _NoDepth:
-            tell_once("some views show no depth: their samples are replaced")
+            tell_once("some views have no valid depth: their samples are replaced")
     return draw(_TRIES - 1)
 
 
@@ -152,7 +153,7 @@ class Mixture(EpochDataset):
         """
         usable = reader.numbers(item)
         if len(usable) < 2:
-            found = f"{len(usable)} usable frames, at least 2 are needed"
+            found = f"{plural(len(usable), 'usable frame')}, at least 2 are needed"
             raise ValueError(f"{reader.sequences[item]}: {found}")
         frames = reader.draw(rng, item, usable, views)
         rng.shuffle(frames)
@@ -266,7 +267,7 @@ def _posed_views(
             source = user_set_of(reader)
             if len(usable) < 2 or (source and source.mode == "0.10"):
                 raise
-            tell_once(f"{reader.root}: frames whose pose is not finite are left out")
+            tell_once(f"{reader.root}: skipping frames whose pose is not finite")
             lost += 1  # the choice widens, to get out of a long gap
             nearby = sampling.nearest_unused(frame, usable, frames)[: 2**lost]
             frames[len(views)] = int(rng.choice(nearby or usable))
@@ -299,8 +300,8 @@ def plan(cfg, first_step: int, last_step: int) -> Iterator[list[tuple[int, int, 
     """Keys of this rank's micro-batches. All ranks draw the same size and number of views."""
     fewest, most = cfg.data.image_num_range
     if not 2 <= fewest <= min(most, cfg.batch_size):
-        limits = f"at least 2 views, and all of them fit into batch_size, {cfg.batch_size} images"
-        raise ValueError(f"data.image_num_range {fewest} to {most}: a sample has {limits}")
+        limits = f"at least 2 views and at most batch_size ({plural(cfg.batch_size, 'image')})"
+        raise ValueError(f"data.image_num_range {fewest} to {most}: a sample needs {limits}")
     options = cfg.data
     ranges = options.pixel_count_range, options.aspect_ratio_range
     steps = [0] if data.overfits(cfg) else range(first_step, last_step)
@@ -349,11 +350,11 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     unset = [f"data.{name}.root" for name in wanted if not cfg.data[name].root]
     problems = missing_weights(cfg)
     if unset:
-        remedy = "Give the folders of these data sets; or set data.weights and val.samples to 0"
+        remedy = "Specify the folders of these data sets, or set data.weights and val.samples to 0"
         problems.append(f"not set: {', '.join(unset)}. {remedy}")
     for key, size in (("data", cfg.data.resolution), ("val", cfg.val.resolution)):
         if size and (len(size) != 2 or size[0] % PATCH or size[1] % PATCH):
-            problems.append(f"{key}.resolution is {size}: width and height, multiples of {PATCH}")
+            problems.append(f"{key}.resolution is {size}: both sides must be multiples of {PATCH}")
     if cfg.val.image_num < 2:
         problems.append("val.image_num must be at least 2")
     readers, weights, held_out = [], [], {}
@@ -398,7 +399,7 @@ def describe_short_sequences(dataset: Mixture, cfg, log: Logger) -> None:
         if lengths and np.median(lengths) < most:
             found = f"sequences of about {np.median(lengths):.0f} frames"
             result = f"frames repeat in samples of up to {most} views"
-            log.text(f"{reader.root} has {found}, so {result}: data.image_num_range limits those")
+            log.text(f"{reader.root} has {found}, so {result}: lower data.image_num_range")
 
 
 def open_split(name: str, section: dict, split: str) -> Reader:

@@ -19,6 +19,7 @@ from common import config, data
 from common.files import storage
 from common.files.disk import tell_once
 from common.log import set_of
+from common.runtime.words import plural
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.opened import Opened, RunData, user_set_of
@@ -89,40 +90,40 @@ class StereoSet:
         unknown = self.augment - set(AUGMENTATIONS)
         if unknown:
             known = ", ".join(AUGMENTATIONS)
-            raise ValueError(f"data set {self.name}: no augmentation {unknown}, but {known}")
+            raise ValueError(f"data set {self.name}: unknown augmentation {unknown}: use {known}")
         if jitter not in augment.JITTER:
             raise ValueError(f"data set {self.name}: jitter '{jitter}' must be mild or raft")
 
     def __str__(self) -> str:
-        text = f"{self.name}: {len(self.pairs)} pairs"
+        text = f"{self.name}: {plural(len(self.pairs), 'pair')}"
         if user_set_of(self.pairs):
             return text + self._describe_class(self.pairs)
         some = spread(self.pairs, 1000)
         folders = dict.fromkeys(pair.name.split("/")[0] for pair in some if "/" in pair.name)
         if 0 < len(folders) <= 8:  # some may not belong there
             text += f" in {', '.join(folders)}"
-        text += f", disparities as {' or '.join(dict.fromkeys(pair.codec for pair in some))}"
+        text += f", disparity codec: {' or '.join(dict.fromkeys(pair.codec for pair in some))}"
         if "flipping" in self.augment and not all(map(self.can_flip, some)):
-            text += "; no flips of those without any of the right view (flip_from_warp)"
+            text += "; pairs without right disparity are not flipped (flip_from_warp)"
         if len(some) < len(self.pairs):
             text += f" (based on {len(some)} of them)"
         if self.incomplete:
-            text += f"; WARNING: {len(self.incomplete)} left out, first {self.incomplete[0]}"
+            text += f"; WARNING: skipped {len(self.incomplete)} (first: {self.incomplete[0]})"
         return text
 
     def _describe_class(self, pairs: UserPairs) -> str:
-        text = f" of {pairs.items}"
+        text = f" from {pairs.items}"
         if "flipping" in self.augment and not (self.flip_from_warp or pairs.has_right_disparity):
-            text += "; no flips of those without right_disparity (flip_from_warp)"
+            text += "; pairs without right_disparity are not flipped (flip_from_warp)"
         return text
 
     def check(self, max_disparity: float) -> str:
         """`check_pairs` as one line, which also warns of disparities that are too large."""
-        shares, largest, faults = check_pairs(self.pairs, anyway="data.check false trains anyway")
+        shares, largest, faults = check_pairs(self.pairs, anyway="disable with data.check=false")
         lines = [f"{self.name}: {mean_fit(shares)}{verdict.extent(len(shares), len(self.pairs))}"]
         if max(largest, default=0) >= max_disparity:
-            ignored = f"those from {max_disparity:g} px on are ignored (model.max_disp)"
-            lines.append(f"WARNING: they go up to {max(largest):.0f} px, and {ignored}")
+            ignored = f"values of {max_disparity:g} px or more are ignored (model.max_disp)"
+            lines.append(f"WARNING: disparities go up to {max(largest):.0f} px, and {ignored}")
         return "; ".join([*lines, *faults])
 
     def can_flip(self, pair: Pair) -> bool:
@@ -165,7 +166,7 @@ class StereoDataset(EpochDataset):
             published = config.read(DEFAULTS).data.image_augmentation
             self.sets = [StereoSet(str(self.sets), image_augmentation=published)]
         if not self.sets:
-            remedy = "name a folder of stereo pairs as data.datasets.0.path"
+            remedy = "set data.datasets.0.path to a folder of stereo pairs"
             raise ValueError(f"data.datasets is empty: {remedy}")
         for source in self.sets:
             if source.label_type not in self.labels:
@@ -332,7 +333,7 @@ def open_held_out(cfg) -> list[StereoSet]:
         entries.append(entry)
     sets = open_sets(entries, split="test")
     if len({source.name for source in sets}) < len(sets):
-        raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
+        raise ValueError("val.datasets: two have the same name: give each a unique `name`")
     return sets
 
 

@@ -81,7 +81,7 @@ class Pairs(Sequence):
         for pair in Pairs(self.root, self.lines, self.lacking):
             parts = zip(("left image", "right image", "disparities"), pair[1:4], strict=True)
             missing = " and no ".join(part for part, path in parts if not path)
-            faults.append(f"{pair.left or pair.right}: no {missing} for it")
+            faults.append(f"{pair.left or pair.right}: no {missing} found for this pair")
         return faults
 
 
@@ -114,8 +114,8 @@ def list_pairs(
     if is_class(root):
         if format != "auto" or codec:
             option = "codec" if codec else "format"
-            fault = f"`{option}` is for files, and a class gives disparities in pixels"
-            raise ValueError(f"{root}: {fault}: leave it out")
+            fault = f"`{option}` applies only to files; a class returns disparities in pixels"
+            raise ValueError(f"{root}: {fault}: remove it")
         return _pairs_of_class(root, exclude, x_offset, index)
     root = storage.open_root(root)
     if not storage.is_dir(root):
@@ -134,8 +134,8 @@ def list_pairs(
             raise ValueError(f"{root}: no '{format}' pair outside {others}: see docs/benchmarks.md")
         if not pairs:
             such = "left/rgb/0000.jpg, right/rgb/0000.jpg and left/disparity/0000.png"
-            fault = f"no stereo pair in the form of '{format}', such as {such}"
-            raise ValueError(f"{root}: {fault}; stereo/README.md lists the other forms")
+            fault = f"no stereo pair found in format '{format}', such as {such}"
+            raise ValueError(f"{root}: {fault}; stereo/README.md lists the other formats")
         deepest = len(root.parts) + _depth_above_scenes(pairs + lacking)
         above = [folder for folder in folders if len(folder.parts) <= deepest]
         inner = InScenes(folder for folder in folders if len(folder.parts) > deepest)
@@ -156,7 +156,7 @@ def list_pairs(
             rows, lacking = np.array([*filter(keep, rows)], int), [*filter(keep, lacking)]
     if len(rows) == 0:
         why = "they are excluded, or lie in folders named TEST (split: all)"
-        raise ValueError(f"{root}: none of {first_lacking} pairs is left: {why}")
+        raise ValueError(f"{root}: no pairs remain out of {first_lacking}: {why}")
     return Pairs(root, lines, rows, x_offset, lacking)
 
 
@@ -170,7 +170,7 @@ def _pairs_of_class(
             named = named_rows((f"0\t{name}" for name in items.names), names, option)
             rows = np.asarray(rows)[np.isin(rows, list(named), invert=option == "exclude")]
     if len(rows) == 0:
-        raise ValueError(f"{path}: none of {len(items)} pairs is left: they are excluded")
+        raise ValueError(f"{path}: no pairs remain out of {len(items)}: they are excluded")
     pairs = UserPairs(items, rows, x_offset)
     pairs.probe()
     return pairs
@@ -213,7 +213,7 @@ def named_rows(
         unknown = {name for name in unknown if not name.startswith(other)}
     if unknown:
         some = " or ".join(sorted(unknown)[:3])
-        raise ValueError(f"{option}: no pair and no folder is called {some}")
+        raise ValueError(f"{option}: no pair or folder is named {some}")
     return rows
 
 
@@ -268,12 +268,12 @@ def with_codes(root: Path, pairs: list[Pair]) -> list[Pair]:
         first = below(root, unknown[0])
         left, right, values = read_files(first)
         if values.dtype.kind != "f":
-            unclear = "cannot tell from the images how it codes disparities"
+            unclear = "cannot infer the disparity encoding from the images"
             reason = check(left, right, values).fault or f"{unclear}: set `codec`, such as div:4"
             raise ValueError(f"{first.disparity}: {reason}")
         codecs["value"] = 1
     if len(codecs) == 1 and len(some) < len(unknown):
-        print(f"{root}: codec {min(codecs)} for {len(unknown)} pairs, based on {len(some)}")
+        print(f"{root}: detected codec {min(codecs)} from {len(some)} of {len(unknown)} pairs")
     own = lambda pair: matched_codec(below(root, pair)) if len(codecs) > 1 else ""
     matched = lambda pair: pair._replace(codec=own(pair) or codecs.most_common(1)[0][0])
     return [matched(pair) if pair.codec == "match" else pair for pair in pairs]
@@ -313,7 +313,7 @@ def codec_of(pair: Pair) -> str:
 def focal_length(pair: Pair) -> float:
     """In pixels, of Falling Things."""
     path = Path(pair.left).parent / "_camera_settings.json"
-    with storage.blame(path, "no focal length of the left camera in it"):
+    with storage.blame(path, "the left camera's focal length was not found"):
         return json.loads(storage.read_text(path))["camera_settings"][0]["intrinsic_settings"]["fx"]
 
 
@@ -368,7 +368,7 @@ def check_pairs(pairs: Sequence[Pair], anyway: str) -> tuple[list[float], list[f
     for item, finding in drawn.items():
         with suppress(ValueError, OSError):  # reported when the pair is read
             largest.append(0.0 if finding.fault else float(read_truth(pairs[item]).max()))
-    way_out = anyway and f"`python stereo/tools/data.py check` plots it; {anyway}"
+    way_out = anyway and f"plot it with `python stereo/tools/data.py check`; {anyway}"
     warnings = verdict.decide(findings, way_out)
     if warnings:
         warnings[-1] += differing([finding.setting for finding in findings])
@@ -445,8 +445,8 @@ def _fault_of_right_view(pair: Pair) -> str:
     result = check(*mirrored, "value")
     if not result.fault:
         return ""
-    remedy = _conversion(result.codec) if result.codec else "correct it, or leave it out"
-    return f"right_disparity does not fit the images: {remedy}"
+    remedy = _conversion(result.codec) if result.codec else "correct it, or omit it"
+    return f"right_disparity does not match the images: {remedy}"
 
 
 def _coded_truth(pair: Pair) -> tuple[np.ndarray, str]:
@@ -471,18 +471,20 @@ def mean_fit(shares: Sequence[float]) -> str:
     """The mean of the shares of some pairs, in words."""
     known = [share for share in shares if not np.isnan(share)]
     if not known:
-        return "cannot tell whether the disparities fit: too few matching points have one"
-    return f"{np.mean(known):.0%} of the disparities fit the images"
+        return "cannot check the disparities: too few feature matches have ground truth"
+    return f"{np.mean(known):.0%} of feature matches agree with the ground truth"
 
 
 def differing(faults: Sequence[str]) -> str:
     """What follows if files need other factors than each other; "": they do not. faults: the
     settings of findings, such as `codec: div:4`. Released versions passed their messages.
     """
-    factors = [float(x) for x in re.findall(r"(?:codec:|fit as) \w+:([\d.]+)", "\n".join(faults))]
+    factors = [
+        float(x) for x in re.findall(r"(?:codec:|fit as|images as) \w+:([\d.]+)", "\n".join(faults))
+    ]
     if not factors or max(factors) < 1.05 * min(factors):
         return ""
-    return "; no codec fits all files, as if each was stretched to its whole range"
+    return "; no codec fits all files, as if each had been normalised separately"
 
 
 def check_size(pair: Pair, truth: np.ndarray, image: np.ndarray) -> None:

@@ -22,7 +22,7 @@ def image_size(text: str) -> tuple[int, int]:
         raise argparse.ArgumentTypeError(fault)
     height, width = map(int, sides)
     if min(height, width) < 8:
-        raise argparse.ArgumentTypeError(f"{text!r} is too small: at least 8 pixels a side")
+        raise argparse.ArgumentTypeError(f"{text!r} is too small: at least 8 pixels per side")
     return height, width
 
 

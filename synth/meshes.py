@@ -72,7 +72,7 @@ def fit(mesh: Mesh) -> Mesh:
     low, high = flat.min(0), flat.max(0)
     size = np.linalg.norm(high - low)
     if not 0 < size < np.inf:
-        raise ValueError(f"the mesh has no extent: its corners lie between {low} and {high}")
+        raise ValueError(f"the mesh has no extent: its vertices lie between {low} and {high}")
     return replace(mesh, corners=(mesh.corners - (low + high) / 2) / size)
 
 
@@ -183,7 +183,7 @@ def read_picture(path: Path, line: str | None) -> np.ndarray | None:
             raise FileNotFoundError("it is missing")
         return read_rgba(file, oriented=False).astype(np.float32) / 255
     except (OSError, ValueError) as error:
-        what = f"the texture {name} is left out, {error}: a plain colour replaces it"
+        what = f"skipped the texture {name} ({error}); using a plain colour"
         tell_once(f"{path}: {what}")
         return None
 

@@ -205,7 +205,7 @@ def _object(out: Path, args, item) -> tuple[str, str]:
         options = (mesh, not args.fixed_pose, args.chairs, find_photos(args.photos))
         seen = views(args.seed, index, args.size[0], *options)
         if not any(view["alpha"].any() for view in seen.values()):
-            raise ValueError(f"{file}: nothing of it can be seen")
+            raise ValueError(f"{file}: the mesh is not visible in the renderings")
     except (OSError, ValueError, MemoryError) as error:  # the others go on
         return uid, str(error) or f"{file}: it does not fit into memory"
 
@@ -276,4 +276,4 @@ def write(out: Path, args) -> None:
     write_whole(out / "objects.json", [json.dumps(names, indent=0).encode()])
     faults = dict.fromkeys(fault for _, fault in done if fault)
     if faults:
-        raise SystemExit("\n".join([*faults, f"{len(faults)} of {len(meshes)} meshes left out"]))
+        raise SystemExit("\n".join([*faults, f"skipped {len(faults)} of {len(meshes)} meshes"]))

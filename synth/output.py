@@ -53,7 +53,7 @@ def stamp(out: Path, kind: str, args: Namespace, names: str, more: dict, **later
         if differ:
             changed = ", ".join(f"{key}: {then} -> {now}" for key, (then, now) in differ.items())
             remedy = "Remove the folder or choose another one."
-            raise SystemExit(f"{out} contains data of other settings ({changed}). {remedy}")
+            raise SystemExit(f"{out} was made with other settings ({changed}). {remedy}")
         return
     out.mkdir(parents=True, exist_ok=True)
     # Another run may write its stamp at this moment

@@ -142,7 +142,7 @@ def write(out: Path, args, make=views, **source) -> None:
     if args.fov and not 0 < args.fov[0] <= args.fov[1] < 180:
         raise SystemExit("pi3: --fov takes two angles below 180 degrees, the smaller one first")
     if not args.fov and 4 * args.size[0] != 3 * args.size[1]:
-        raise SystemExit("pi3: TartanAir's images are 480x640, or smaller ones of this shape")
+        raise SystemExit("pi3: TartanAir's images are 480x640, or smaller at the same ratio")
     output.stamp(out, "pi3", args, "seed size frames fov roll", source)
     for split, stream, count in (("", 30, args.scenes), ("val/", 31, args.val_scenes)):
         draw = partial(_sequence, out, make, args, split, stream)

@@ -42,7 +42,7 @@ class Section(NamedTuple):
 def sections_in(text: str) -> list[Section]:
     """The sections of a file, in its order. ValueError for XML, whose tags hide numbers."""
     if re.match(r"\s*<", text) and re.search(r"[\d.]</", text):
-        raise ValueError("XML is not supported: save it as YAML or JSON, as cv2.FileStorage can")
+        raise ValueError("XML is not supported: save it as YAML or JSON, e.g. with cv2.FileStorage")
     with suppress(RecursionError):
         sections = [it for node in _documents(text) for it in sections_below(node, "", set())]
         if any(section.fields for section in sections):
@@ -175,7 +175,7 @@ def by_name(cameras: list[Section], name: str) -> list[Section]:
     same = [camera for camera in cameras if camera.name.lower() == name.lower()]
     similar = [camera for camera in cameras if name.lower() in camera.name.lower()]
     if not similar:
-        raise ValueError(f"no camera is called '{name}', but {listed(cameras)}")
+        raise ValueError(f"camera '{name}' not found; available: {listed(cameras)}")
     return same or similar
 
 
@@ -193,7 +193,7 @@ def by_size(cameras: list[Section], size: tuple[int, int]) -> list[Section]:
 
 def ambiguous(cameras: list[Section]) -> str:
     """The message for cameras among which nothing decides."""
-    found = f"it has {len(cameras)} cameras for such images, {listed(cameras)}"
+    found = f"{len(cameras)} cameras match these images: {listed(cameras)}"
     return f"{found}: choose one with the option `camera`, as in --camera NAME"
 
 

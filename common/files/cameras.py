@@ -67,7 +67,7 @@ def read_camera(path: str | Path, image: Path | None = None, name: str | None = 
         files = Path(path).with_name(re.sub(r"\d+", "*", Path(path).name))
         tell_once(f"WARNING: {files}: {warning}")
     if len({matrix_key(other) for other in cameras}) > 1:
-        tell_once(f"{path}: of {len(cameras)} cameras, '{chosen.name}' is used")
+        tell_once(f"{path}: using '{chosen.name}', one of {len(cameras)} cameras")
     return camera
 
 
@@ -88,7 +88,7 @@ def read_intrinsics(path: str | Path) -> np.ndarray:
     """K (3, 3) float64 of `read_camera`. ValueError where the pictures are distorted."""
     camera = read_camera(path)
     if camera.distortion.any():
-        raise ValueError(f"{path}: a camera with distortion: undistort the images first")
+        raise ValueError(f"{path}: the camera has lens distortion: undistort the images first")
     return camera.K
 
 
@@ -230,24 +230,24 @@ def camera_of(section: Section, path: str | Path) -> Camera:
         distortion = numbers[4:] if numbers[4:].any() else distortion
     elif len(numbers) in COUNTS:
         has_centre = lambda K: K[:2, 2].any() and not K[2, :2].any()
-        K = matrix_of(numbers, has_centre, f"{path}: the numbers")[:3, :3].copy()
+        K = matrix_of(numbers, has_centre, f"{path}: the camera matrix values")[:3, :3].copy()
     else:
-        raise ValueError(f"{len(numbers)} numbers, expected a camera matrix: 3 x 3, or fx fy cx cy")
+        raise ValueError(f"expected 3 x 3 values or fx fy cx cy as intrinsics, got {len(numbers)}")
     K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # negative where y points up: the same camera
     if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
-        raise ValueError(f"no camera matrix in pixels: {K.tolist()}")
+        raise ValueError(f"not a camera matrix in pixel units: {K.tolist()}")
     if abs(K[1, 0]) > 1e-3 * K[1, 1] or (abs(K[2, :2]) > 1e-3).any():
         raise ValueError(
             f"{K.tolist()} is not upper triangular: write K as fx 0 cx, 0 fy cy, 0 0 1"
         )
     if not K[:2, 2].any():
-        usual = "the centre of the image is the usual value, (width - 1) / 2 and (height - 1) / 2"
-        raise ValueError(f"cx and cy are 0, the principal point was never set: {usual}")
+        usual = "the usual value is the image centre, (width - 1) / 2 and (height - 1) / 2"
+        raise ValueError(f"cx and cy are 0, so the principal point was never set: {usual}")
     if not any(distortion):
         distortion = fields.get("distortion", [0])
     if any(distortion):
         if FISHEYE.search(section.name):  # by its title alone
-            remedy = "undistort the images first, and give the camera of the result"
+            remedy = "undistort the images first, and use the undistorted intrinsics"
             raise ValueError(f"the camera '{section.name}' has a fisheye lens: {remedy}")
         count = next((count for count in (4, 5, 8, 12) if count >= len(distortion)), 14)
         distortion = [*distortion, *[0] * count][:count]  # as many as OpenCV takes

@@ -142,5 +142,5 @@ def matrix_of(numbers: np.ndarray, fits: Callable, name: str) -> np.ndarray:
     matrix, turned = numbers.reshape(rows, -1), numbers.reshape(-1, rows).T
     if fits(matrix) or not fits(turned):
         return matrix
-    tell_once(f"{name} are written column by column")
+    tell_once(f"{name} are read in column-major order")
     return turned

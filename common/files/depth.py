@@ -17,7 +17,7 @@ from .npy import load_npy
 DEPTHS = (".png", ".tif", ".tiff", ".npy", ".npz", ".exr", ".pfm")
 FARTHEST = 1e9  # depth in any unit; Blender writes 1e10 where there is nothing,
 HALF = 65504  # or the largest number of 16-bit floats
-STRETCHED = "each was stretched by itself, so they have no common unit: save depth as it is"
+STRETCHED = "each map seems to be normalised separately, so they share no unit: save the raw depth"
 
 
 def list_depths(folder: str | Path) -> dict[str, Path]:
@@ -30,7 +30,7 @@ def list_depths(folder: str | Path) -> dict[str, Path]:
         files.sort(key=lambda path: kinds.index(path.suffix.lower()))
     found = {path.stem: path for path in files}
     if len(found) < len(files):
-        tell_once(f"{folder}: of depth maps of one name those in {kinds[-1]} files are taken")
+        tell_once(f"{folder}: depth maps exist in several formats; using the {kinds[-1]} files")
     return found
 
 
@@ -46,8 +46,8 @@ def read_stored(path: str | Path) -> np.ndarray:
     values = arrays[suffix](path) if suffix in arrays else read_png16(path)[0]
     values = values.squeeze()
     if values.ndim != 2 or values.dtype.kind not in "uif" or values.dtype.itemsize < 2:
-        found = f"{values.dtype} values of the shape {values.shape}"
-        raise ValueError(f"{path}: {found}, but depth must be one plane of 16 bits or more")
+        found = f"{values.dtype} values of shape {values.shape}"
+        raise ValueError(f"{path}: {found}, but depth must be a single channel of at least 16 bits")
     return values
 
 
@@ -79,7 +79,7 @@ def map_matrix(path: Path) -> np.ndarray:
     """A matrix in a .npy file, of which only what is used is read."""
     depth = storage.load_array(path).squeeze()
     if depth.ndim != 2:
-        raise ValueError(f"{path}: an array of shape {depth.shape}, expected a matrix")
+        raise ValueError(f"{path}: an array of shape {depth.shape}, expected a 2-D array")
     return depth
 
 
@@ -117,7 +117,7 @@ def check_scale(scale: float) -> None:
     if scale < 1:
         meant = f"if a unit is {scale:g} metres, depth_scale is {1 / scale:g}"
         meant += "; for units above a metre, store the depth as floats in metres"
-        raise ValueError(f"depth_scale {scale:g} is not the number of units in a metre: {meant}")
+        raise ValueError(f"depth_scale {scale:g} must be in units per metre: {meant}")
 
 
 def unit(scale: float) -> str:
@@ -132,7 +132,7 @@ def read_npz(path: str | Path, name: str = "depth") -> np.ndarray:
     with blame(path), np.load(data, allow_pickle=False) as arrays:
         names = arrays.files
         if name not in names and len(names) != 1:
-            raise ValueError(f"arrays {', '.join(names)}, none of which is called {name}")
+            raise ValueError(f"array {name} not found; available: {', '.join(names)}")
         return arrays[name if name in names else names[0]]
 
 
@@ -187,7 +187,7 @@ def choose(layers: dict[str, dict[str, np.ndarray]], channels: tuple[str, ...]) 
     """The channel that is asked for. ValueError names those that there are."""
     names = [name for name in layers if "depth" in name.lower().split(".")]
     if len(names) > 1:
-        raise ValueError(f"several depth layers, {', '.join(names)}: save one of them alone")
+        raise ValueError(f"several depth layers, {', '.join(names)}: save only one of them")
     image = layers.get(names[0] if names else "", {})
     if len(layers) == 1:
         (image,) = layers.values()
@@ -200,7 +200,7 @@ def choose(layers: dict[str, dict[str, np.ndarray]], channels: tuple[str, ...]) 
     if not found:
         names = [(layer, name) for layer in layers for name in layers[layer]]
         known = ", ".join(f"{layer}.{name}".strip(".") for layer, name in names)
-        raise ValueError(f"channels {known}, expected one, or {' or '.join(channels)}")
+        raise ValueError(f"found channels {known}, expected only one, or {' or '.join(channels)}")
     return image[found[0]]
 
 
@@ -211,7 +211,7 @@ def shape_of(header: dict, size: int) -> tuple[int, int]:
         raise ValueError("it contains only a part of an image: save it without cropping")
     height, width = bottom + 1, right + 1
     if height * width > MAX_PIXELS:
-        raise ValueError(f"{width} x {height} pixels, at most {MAX_PIXELS // 10**6} million")
+        raise ValueError(f"{width} x {height} pixels; the limit is {MAX_PIXELS // 10**6} million")
     if height * width > MAX_RATIO * size:
-        raise ValueError(f"cut short: {size} bytes for {width} x {height} pixels")
+        raise ValueError(f"truncated: {size} bytes for {width} x {height} pixels")
     return height, width

@@ -36,7 +36,7 @@ def read_file(path: str | Path) -> bytes:
     except FileNotFoundError:
         fault = "no such file"
         if os.path.islink(path):
-            fault = f"its link to {os.readlink(path)} is broken: copy the data by cp -rL"
+            fault = f"its link to {os.readlink(path)} is broken: copy the data with cp -rL"
         raise FileNotFoundError(f"{path}: {fault}") from None
 
 
@@ -73,7 +73,7 @@ def safe_join(root: str | Path, relative: str) -> Path:
     """root/relative; ValueError where that leaves the root. Links in it are the owner's choice."""
     normal = os.path.normpath(relative)
     if Path(normal).anchor or normal.split(os.sep)[0] == ".." or "\0" in normal:  # also D:x
-        raise ValueError(f"path {relative!r} leaves its root {root}")
+        raise ValueError(f"path {relative!r} is outside its root {root}")
     return Path(root) / normal
 
 
@@ -86,7 +86,7 @@ def blame(path: str | Path, fault: str = "") -> Iterator[None]:
         raise
     except Exception as error:  # libraries raise any kind where a file is damaged
         if not isinstance(error, ValueError):
-            fault = fault or "does not follow the format"
+            fault = fault or "invalid file format"
         reason = repr(error) if isinstance(error, LookupError) else str(error)
         reason = re.sub(" <.* at 0x.*>", "", reason)  # an object's address, another one each time
         raise ValueError(": ".join(filter(None, (str(path), fault, reason)))) from None

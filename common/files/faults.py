@@ -29,5 +29,5 @@ def in_one_line(faults: Sequence[str]) -> str:
     """The first few faults, for an error message. Any others are printed, one on each line."""
     for fault in faults[_LISTED:]:
         print(fault)
-    more = f"; and the {len(faults) - _LISTED} listed above" if len(faults) > _LISTED else ""
+    more = f"; and {len(faults) - _LISTED} more, listed above" if len(faults) > _LISTED else ""
     return "; ".join(faults[:_LISTED]) + more

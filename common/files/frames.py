@@ -7,6 +7,7 @@ from decimal import Decimal
 from itertools import pairwise
 from pathlib import Path
 
+from ..runtime.words import plural
 from . import storage
 from .images import IMAGES, REMEDY, UNREAD
 
@@ -64,7 +65,7 @@ def unread(folder: str | Path) -> str:
     names = [path.name for path in list_frames(folder, UNREAD)]
     if not names:
         return ""
-    return f"{folder}: {len(names)} images left out, first {names[0]}: {REMEDY}"
+    return f"{folder}: skipped {plural(len(names), 'image')} (first: {names[0]}): {REMEDY}"
 
 
 # ------------------------------------------------------------------------------ released names

@@ -60,7 +60,7 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
     """(BGR or grey array, texts of a PNG). PIL checks the header; it decodes what OpenCV cannot."""
     if Path(path).suffix.lower() in VIDEOS:
         frames = f"mkdir frames && {command('ffmpeg', '-i', Path(path), 'frames/%06d.png')}"
-        raise ValueError(f"{path}: a video, but this takes images: extract its frames, `{frames}`")
+        raise ValueError(f"{path}: expected images, got a video: extract frames with `{frames}`")
     data = storage.read_bytes(path)
     try:
         if is_float_colour(data):
@@ -86,7 +86,7 @@ def decode(path, flags: int) -> tuple[np.ndarray, dict[str, str]]:
             reason += f": {REMEDY}"
         raise ValueError(f"{path}: not a readable image{reason}") from None
     if image is None:
-        raise ValueError(f"{path}: the image is corrupt or cut short")
+        raise ValueError(f"{path}: the image is corrupt or truncated")
     if picture.format == "TIFF" and flags & cv2.IMREAD_IGNORE_ORIENTATION:
         # Undo the turn by the EXIF orientation, which OpenCV gives every TIFF
         orientation = picture.getexif().get(ExifTags.Base.Orientation, 1)
@@ -194,7 +194,7 @@ def read_visible(path: str | Path) -> tuple[np.ndarray, np.ndarray]:
     alpha = read_alpha(path)
     if alpha is None or not alpha.any():  # some renderers write 0 everywhere
         return rgb, np.ones(rgb.shape[:2], bool)
-    tell_once(f"{Path(path).parent}: images with alpha: their transparent parts are shown as white")
+    tell_once(f"{Path(path).parent}: the images have alpha; transparent pixels become white")
     opacity = alpha[..., None] / np.float32(255)
     return np.uint8(rgb * opacity + 255 * (1 - opacity) + 0.5), alpha > 127
 
@@ -220,7 +220,7 @@ def to_8_bits(image: np.ndarray, path: str | Path, beside: str | Path) -> np.nda
     low, high = stretch
     where = " and ".join(str(folder / pattern) for folder, pattern in both)
     kind = "float images" if image.dtype.kind == "f" else "images with a narrow range"
-    values = f"values from {low:.6g} to {high:.6g} are stretched to 0 to 255"
+    values = f"values from {low:.6g} to {high:.6g} are rescaled to 0..255"
     tell_once(f"{where}: {kind}: {values}, based on up to eight images")
     levels = (np.nan_to_num(image.astype(np.float64), nan=low).clip(low, high) - low) / (high - low)
     return np.uint8(255 * levels + 0.5)

@@ -52,7 +52,7 @@ def listed(root: Path, name: str, find: Callable[[], Listing]) -> Lines:
         if use_shared or _is_current(root, path, code):
             return
         watch.note(f"listing {root}")
-        message = f"{root}: listing the samples, once; the list is kept in {path}"
+        message = f"{root}: indexing the samples (first run only); the index is cached in {path}"
         timer = threading.Timer(3.0, print, [message])  # a small set needs no words
         timer.start()
         try:
@@ -92,9 +92,9 @@ def _is_current(root: Path, path: Path, code: str) -> bool:
         return False
     if header["unwatched"] and dist.is_main():
         tell_once(
-            f"{root}: checked for changes: all folders that hold scenes, and {WATCHED} of"
-            f" {WATCHED + header['unwatched']} paths inside the scenes. After adding frames to a"
-            " scene, run tools/data.py index"
+            f"{root}: checked all parent folders of scenes and {WATCHED} of "
+            f"{WATCHED + header['unwatched']} paths inside the scenes for changes. After adding "
+            "frames to a scene, run tools/data.py index"
         )
     return True
 

@@ -35,11 +35,11 @@ def check_lens(
         return ""
     declared = _declared_models(text, cameras)
     models = [_model_of(name, declared) for name in names]
-    remedy = "undistort the images first, and give the camera of the result"
+    remedy = "undistort the images first, and use the undistorted intrinsics"
     if all(models):
         fault = f"the camera model '{models[0]}' is not supported, nor is any other fisheye lens"
-        raise ValueError(f"{fault}: {remedy}; if it is not their model, remove that entry")
-    return f"it mentions '{mention[0]}' but is read as a pinhole; for a fisheye lens, {remedy}"
+        raise ValueError(f"{fault}: {remedy}; if the model is wrong, remove that entry")
+    return f"mentions '{mention[0]}' but is read as a pinhole camera; if it is a fisheye, {remedy}"
 
 
 @lru_cache(maxsize=16)  # a file may have an entry for each of thousands of images

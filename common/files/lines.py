@@ -68,5 +68,5 @@ def home() -> Path:
             return folder
     folder = Path(tempfile.gettempdir(), f"vision_data_{system.user()}")
     fault = f"cannot write to {os.environ.get('XDG_CACHE_HOME') or '~/.cache'}"
-    tell_once(f"WARNING: {fault}, so the cache is in {folder}: XDG_CACHE_HOME sets another folder")
+    tell_once(f"WARNING: {fault}, so the cache is in {folder}: set XDG_CACHE_HOME to move it")
     return folder

@@ -22,7 +22,7 @@ def mapped_or_read(map_file: Callable[[], T], read_file: Callable[[], T]) -> T:
         return map_file()
     except (OSError, RuntimeError):
         content = read_file()
-    tell_once("WARNING: a file system cannot map files (mmap): reading them whole is slower")
+    tell_once("WARNING: the file system lacks mmap: reading whole files, which is slower")
     return content
 
 

@@ -23,7 +23,7 @@ def load_npy(path: str | Path, load_objects: Callable | None = None) -> np.ndarr
                 raise ValueError("it is longer than its header says")
             return array
     if load_objects is None:
-        raise ValueError(f"{path}: refused, it holds Python objects, not numbers")
+        raise ValueError(f"{path}: refused because it contains Python objects, not numbers")
     return load_objects(path, file)
 
 

@@ -275,7 +275,7 @@ class Outputs:
         optional = {key: origin for key, origin in item.origins.items() if key not in renewed}
         stale = self._stale(item._replace(origins=optional), set(earlier).difference(new))
         if stale and len(faults) > record.get("faults", 0) and not self.overwrite:
-            raise ValueError(f"{faults[0]}: repair it, or leave it out with --overwrite")
+            raise ValueError(f"{faults[0]}: repair it, or skip it with --overwrite")
         origins = {key: origin for key, origin in item.origins.items() if key in renewed}
         removed = set(stale)
         staying = {key: it for key, it in record.get("origins", {}).items() if key not in removed}
@@ -375,7 +375,7 @@ class Outputs:
             if self._is_input(name, name in own):
                 raise InTheWay(f"{path} would be overwritten, but is an input: {remedy}")
             if path.is_dir():
-                raise InTheWay(f"{path} is a folder, where a file is to be written: {remedy}")
+                raise InTheWay(f"{path} is a folder, but the output is a file: {remedy}")
             if name not in own and not self.overwrite:
                 fault = f"was not written by {self.command}, or has changed since"
                 raise InTheWay(f"{path} {fault}: {remedy}, or replace it with --overwrite")
@@ -616,7 +616,7 @@ def check_file(
     """
     remedy = "choose another name"
     if path.is_dir():
-        raise InTheWay(f"{path} is a folder: name a file")
+        raise InTheWay(f"{path} is a folder: specify a file")
     if _is_checkpoint(path):
         raise InTheWay(f"{path} is a run's checkpoint: {remedy}")
     if not path.exists():

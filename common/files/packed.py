@@ -47,8 +47,8 @@ def open_packed(path: Path) -> None:
     is_remote = "://" in address_of(path)
     for root in (path, *path.parents):
         if is_remote and len(root.parts) < 2:
-            packed = "which `tools/data.py pack` writes: nothing else at an address can be read"
-            raise FileNotFoundError(f"{address_of(path)}: no {RECORD} there, {packed}")
+            packed = "only data packed by `tools/data.py pack` can be read from a URL"
+            raise FileNotFoundError(f"{address_of(path)}: {RECORD} not found: {packed}")
         record = f"{address_of(root)}/{RECORD}"
         found = False
         # Without the right to list, S3 denies what is not there
@@ -123,7 +123,7 @@ class Packed:
         shard, first, length = found
         data = self.load(shard, first, first + length) if length else b""  # stores refuse 0 bytes
         if len(data) != length:
-            raise OSError(f"{self.address}/{shard} is cut short: {path} is missing in it")
+            raise OSError(f"{self.address}/{shard} is truncated: {path} is missing")
         if copy:
             with suppress(OSError):  # a full disk is no reason to go without the file
                 write_whole(copy, [data])
@@ -172,12 +172,12 @@ def fetch(address: str, first: int | None = None, last: int | None = None) -> by
             if first is None or len(data) == last - first:
                 return data
             if len(data) > last - first:
-                fault = "the server sends whole files where parts are asked for (no byte ranges)"
+                fault = "the server does not support HTTP range requests"
                 raise OSError(f"{address}: {fault}: copy the data set, or use another server")
-            problem = f"{len(data)} of {last - first} bytes came"
+            problem = f"received {len(data)} of {last - first} bytes"
         if wait:
             time.sleep(wait)
-    raise OSError(f"{address}: {len(WAITS) + 1} tries failed, the last with {problem}")
+    raise OSError(f"{address}: {len(WAITS) + 1} attempts failed, the last with {problem}")
 
 
 # ------------------------------------------------------------------------------ released names

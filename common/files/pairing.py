@@ -29,7 +29,7 @@ def pair_with(
     timed = by_time(images, others, limit)
     if count(timed) <= count(best):
         return best
-    tell_once(f"{others[0].parent}: paired with the images by time stamps")
+    tell_once(f"{others[0].parent}: paired with the images by timestamp")
     return timed
 
 

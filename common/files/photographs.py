@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from ..runtime import ranks, system
+from ..runtime.words import plural
 from .frames import in_order, list_frames, unread
 from .images import IMAGES, read_image
 
@@ -48,8 +49,9 @@ def list_photographs(folder: str | Path, once: bool = True) -> list[Path]:
     if ranks.rank() == 0 and left_out:
         first = in_order(left_out)[0].name
         print(
-            f"{folder}: {len(left_out)} masks or depth maps left out, such as {first}: the images"
-            f" are those that end in {kind}"
+            f"{folder}: skipped "
+            f"{plural(len(left_out), 'mask or depth map', 'masks or depth maps')}, such as "
+            f"{first}; using the images that end in {kind}"
         )
     return [file for file in files if file not in left_out]
 

@@ -169,7 +169,7 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
     root, out = open_root(root), Path(out)
     files, _ = walk(root)
     if not files:
-        raise FileNotFoundError(f"{root}: no such folder, or nothing in it")
+        raise FileNotFoundError(f"{root}: the folder is missing or empty")
     if (out / RECORD).exists():  # not even its own: machines keep copies of its files
         raise ValueError(f"{out} already contains a packed data set: choose another folder")
     outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
@@ -181,7 +181,7 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
         record = _write_shards(root, files, out) | {"sources": [copies.portable(origin)]}
         (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
     outputs.release(item)  # scripts that upload a packed set expect files only
-    print(f"train with {out} instead of {root}, or where you copy that folder to")
+    print(f"train with {out} instead of {root}, or with a copy of that folder")
 
 
 def _write_shards(root: Path, files: list[str], out: Path) -> dict:
@@ -197,7 +197,7 @@ def _write_shards(root: Path, files: list[str], out: Path) -> dict:
         with tarfile.open(out / name, "w") as shard:
             for path in waiting:
                 if "\t" in path or "\n" in path:
-                    raise ValueError(f"{path!r}: rename it: tabs and line breaks cannot be packed")
+                    raise ValueError(f"{path!r}: cannot pack tabs or line breaks: rename it")
                 data = read_bytes(root / path)
                 member = tarfile.TarInfo(path)
                 member.size = len(data)

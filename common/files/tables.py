@@ -45,7 +45,7 @@ def read_table(path: str | Path, columns: int, names: Sequence[str] = ()) -> np.
     for line, cells in rows.items():
         row = [cells[place] for place in places]
         if len(row) < columns or not all(map(is_number, row)):
-            raise ValueError(f"{path}, line {line}: {row} is not {columns} numbers")
+            raise ValueError(f"{path}, line {line}: expected {columns} numbers, got {row}")
         numbers.append([float(cell) for cell in row])
     table = np.array(numbers)
     if titles and "frame" in names:
@@ -59,18 +59,18 @@ def _first_frame(path: str | Path, titles: list[str], rows: Rows, column: int) -
     title = titles[column]
     seconds = rf"(?i)\b{title}\s*[\[(]\s*(m?s|sec|seconds|min)\s*[\])]"
     if re.search(seconds, storage.read_text(path)):
-        remedy = "add a column frame that counts from 0"
+        remedy = "add a zero-based column named frame"
         raise ValueError(f"{path}: the column {title} has times, not frame numbers: {remedy}")
     lowest = min(float(cells[column]) for cells in rows.values())
     if title == "slice" and lowest < 1:
-        remedy = "rename the column to frame if it counts from 0"
+        remedy = "rename the column to frame if it is zero-based"
         raise ValueError(f"{path}: slice {lowest:g}, but ImageJ counts slices from 1: {remedy}")
     # For a hyperstack ImageJ writes Frame. Its other columns and its row numbers identify it.
     is_numbered = titles[0] == "" and next(iter(rows.values()))[0] == "1"
     is_imagej = is_numbered and bool({"area", "mean", "ch", "slice"} & set(titles))
     is_imagej |= {"area", "mean", "min", "max"} <= set(titles)
     if title == "slice" or (title == "frame" and is_imagej and lowest >= 1):
-        tell_once(f"{path}: read as a table of ImageJ, whose {title} 1 is frame 0 here")
+        tell_once(f"{path}: read as an ImageJ table: {title} 1 becomes frame 0")
         return 1
     return 0
 
@@ -88,7 +88,7 @@ def find_column(path: str | Path, titles: list[str], name: str) -> int:
             both = " and ".join(f"{place + 1} ({titles[place]})" for place in found[:2])
             raise ValueError(f"{path}: the columns {both} have the same meaning: rename one")
     known = ", ".join(filter(None, titles))
-    raise ValueError(f"{path}: its columns are {known}, and none is {patterns[0]}: call one so")
+    raise ValueError(f"{path}: no column {patterns[0]}: rename one of its columns ({known})")
 
 
 def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], Rows]:
@@ -99,7 +99,7 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
     rows = split(text, ";\t ,")
     numeric = [cells for cells in rows.values() if any(map(is_number, cells))]
     if not numeric:
-        raise ValueError(f"{path}: no line with numbers")
+        raise ValueError(f"{path}: no numeric rows found")
     while not any(cells[-1] for cells in numeric):  # lines may end with a separator
         for cells in rows.values():
             cells[-1:] = filter(None, cells[-1:])
@@ -120,7 +120,7 @@ def read_cells(path: str | Path, names: Sequence[str] = ()) -> tuple[list[str], 
         del rows[line]
     for line, cells in rows.items():
         if len(cells) != width:
-            raise ValueError(f"{path}, line {line}: {len(cells)} cells, the others have {width}")
+            raise ValueError(f"{path}, line {line}: expected {width} cells, got {len(cells)}")
     return list(map(plain, titles)), rows
 
 
@@ -159,7 +159,7 @@ def read_pose(path: str | Path) -> np.ndarray:
     """A pose (4, 4) float64 of 3 x 4 or 4 x 4 finite numbers."""
     numbers = read_numbers(path, (12, 16))
     if len(numbers) not in (12, 16):
-        raise ValueError(f"{path}: {len(numbers)} numbers, but a pose has 3 x 4 or 4 x 4")
+        raise ValueError(f"{path}: a pose needs 3 x 4 or 4 x 4 numbers, got {len(numbers)}")
     if not np.isfinite(numbers).all():
         raise ValueError(f"{path}: the pose is not finite")
     pose = matrix_of(numbers, is_pose, f"{Path(path).parent}: poses")

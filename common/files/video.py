@@ -86,7 +86,7 @@ class VideoReader:
         self._source = str(path)  # Path drops slashes from a URL
         self._opened = None
         if self.path.suffix.lower() in {*UNREAD, *HEIF} - {".gif"}:
-            raise ValueError(f"{path}: no video, and not a readable image: {REMEDY}")
+            raise ValueError(f"{path}: neither a video nor a readable image: {REMEDY}")
         with ExitStack() as stack:
             container, stream = stack.enter_context(_open(self._source))
             self.length = _indexed_length(container, stream)
@@ -94,7 +94,7 @@ class VideoReader:
             head = next(frames, None)  # None after an error
             first = head or next(filter(None, frames), None)
             if first is None:
-                raise ValueError(f"{path}: no frame can be decoded: it may be damaged or cut short")
+                raise ValueError(f"{path}: no frame can be decoded: it may be damaged or truncated")
             is_raw = first.pts is None or container.format.name == "dv"  # these have no mean rate
             self.fps = float((not is_raw and stream.average_rate) or stream.guessed_rate or 25)
             self._announced = stream.frames or round((container.duration or 0) / 1e6 * self.fps)
@@ -208,7 +208,7 @@ class VideoReader:
             is_damaged |= is_cut_short(self._source)
         if is_damaged:
             read = f"{count} of {self._announced}" if count < self._announced else count
-            tell_once(f"WARNING: {self._source}: {read} frames could be read: it is damaged")
+            tell_once(f"WARNING: {self._source}: {read} frames could be read: the video is damaged")
 
 
 class _Converter:
@@ -280,7 +280,7 @@ def _open(path: str | Path) -> Iterator[tuple[InputContainer, av.VideoStream]]:
     try:
         container = av.open(url, container_options=options, timeout=timeout, **lenient)
     except av.FFmpegError as error:
-        reason = "it may be damaged or cut short"
+        reason = "it may be damaged or truncated"
         if isinstance(error, FileNotFoundError | PermissionError | IsADirectoryError):
             reason = error.strerror
         elif isinstance(error, av.error.ProtocolNotFoundError):
@@ -394,7 +394,7 @@ class Mp4Writer:
         factor = min(1, _LONGEST_SIDE / max(size))
         self._size = height, width = [max(1, round(side * factor)) for side in size]
         if factor < 1:
-            print(f"{path}: scaled down to {width} x {height} pixels, the limit of H.264 here")
+            print(f"{path}: scaled down to {width} x {height} pixels, the H.264 encoder's limit")
 
         self._container = _av().open(_url(self.path), "w", "mp4", {"movflags": "+faststart"})
         rate = Fraction(fps).limit_denominator(1001) or 1
@@ -475,5 +475,5 @@ def _av() -> ModuleType:
     except ModuleNotFoundError:
         raise ValueError("videos need PyAV: pip install -r requirements.txt") from None
     if is_older(av.__version__, "17.1"):
-        raise ValueError(f"videos need PyAV 17.1 or newer, this is {av.__version__}: upgrade `av`")
+        raise ValueError(f"videos need PyAV 17.1 or newer, found {av.__version__}: upgrade `av`")
     return av

@@ -57,9 +57,9 @@ def with_blanks(sample: dict, blanks: dict) -> dict:
 
 def blank_warning(key: str, source: object, is_array: bool) -> str:
     """The line about a key that `with_blanks` fills in."""
-    filled = f"it is {'0' if is_array else 'None'} in the others"
-    remedy = f"which a loss can leave out by the batch's 'has_{key}'"
-    return f"WARNING: '{key}' of {source} is not in all training samples: {filled}, {remedy}"
+    filled = f"it is filled with {'0' if is_array else 'None'}"
+    remedy = f"use the batch's 'has_{key}' to mask it in a loss"
+    return f"WARNING: '{key}' of {source} is missing in some training samples: {filled}; {remedy}"
 
 
 def _blanks_of(samples: list[dict]) -> dict:

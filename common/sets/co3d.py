@@ -51,7 +51,7 @@ class CO3D(Reader):
             files = [folder / _FRAMES for folder in found]
         if not files:
             names = f"CATEGORY_{self.split}.jgz or CATEGORY/frame_annotations.jgz"
-            raise FileNotFoundError(f"{self.root}: no CO3Dv2 annotations {names} in it")
+            raise FileNotFoundError(f"{self.root}: CO3Dv2 annotations not found ({names})")
         return self._lines(files), [self.root, *watched]
 
     def _lines(self, files: list[Path]) -> Iterator[str]:
@@ -159,7 +159,7 @@ def co3d_sequences(annotations: list[dict], splits: Path, split: str) -> dict[st
             for key in ("focal_length", "principal_point"):
                 view[key] = view[key] * sides / sides.min()
         elif form != "ndc_isotropic":
-            raise ValueError(f"intrinsics of the unknown form {form}")
+            raise ValueError(f"unknown intrinsics format {form}")
         view["depth_scale"] = (frame.get("depth") or {}).get("scale_adjustment", 1.0)
         sequences.setdefault(name, []).append(view)
     return sequences

@@ -18,7 +18,7 @@ def read_photos(folders: list[Path]) -> list[list[np.ndarray]]:
     for folder in folders:
         paths = list_photographs(folder)
         if not paths:
-            raise ValueError(f"{folder}: no images there: name a folder that has some")
+            raise ValueError(f"{folder}: no images found: pass a folder that contains images")
         photos.append([read_image(path) for path in paths])
     return photos
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import cv2
 import numpy as np
 
+from ..runtime.words import plural
 from . import verdict
 
 SIDE = 320  # pixels, the longer side of the images in which points are found
@@ -42,9 +43,9 @@ NOISE = 0.15  # the least by which falls vary
 OFF = 0.1  # how much the logarithms of lengths may differ in right data
 HALF = np.array([[0, 0, 0.5], [0, 0, 0.5], [0, 0, 0]])  # of a pixel
 UNITS = (0.001, 0.01, 0.1, 1, 10, 100, 256, 1000, 4000, 5000, 10000)  # a metre, that people use
-DISTANCES = "the maps hold distances from the camera, not depth along z"
+DISTANCES = "the maps contain distances from the camera, not depth along z"
 RESIZED = "depth was resized with interpolation, which puts points between surfaces at their edges"
-FADED = "depth falls towards its holes, as if resized with interpolation: use the nearest pixel"
+FADED = "depth drops near its holes, as if resized with interpolation: use nearest neighbour"
 WIDEST = 170  # degrees: no pinhole camera has a larger field of view
 
 
@@ -455,11 +456,11 @@ def others(part: str, what: str, errors: tuple[str, ...] = ()) -> list[Reading]:
 
     orders = {}
     for by in (1, -1, 2, -2, 3, -3):
-        frames = f"{abs(by)} frame{'s' * (abs(by) > 1)}"
-        orders[f"of {frames} {'later' if by > 0 else 'earlier'}"] = partial(np.add, -by)
+        frames = plural(abs(by), "frame")
+        orders[f"from {frames} {'later' if by > 0 else 'earlier'}"] = partial(np.add, -by)
     orders["in reverse order"] = np.flip
-    orders["in the order of text, 1, 10, 2"] = lambda n: n.astype(str).argsort().argsort()
-    words = f"{what} {{}}: files of one name are not of the same frame"
+    orders["sorted alphabetically (1, 10, 2)"] = lambda n: n.astype(str).argsort().argsort()
+    words = f"{what} {{}}: files with the same name belong to different frames"
     return [Reading(words.format(it), read(by), errors=errors) for it, by in orders.items()]
 
 
@@ -544,35 +545,35 @@ def centred(view: View) -> dict:
 
 MIRRORED = "depth is mirrored"
 UPSIDE_DOWN = "depth is upside down"
-BESIDE = "depth is not aligned with the image, but beside it"
-OTHER = "depth is not aligned: another camera took it"
+BESIDE = "depth is not aligned with the image: it is shifted"
+OTHER = "depth is not aligned: it comes from another camera"
 SIZE = "the intrinsics are for images of about {size:.3g} times this size"
-CUT = "the principal point is that of images from which these were cut out"
+CUT = "the principal point refers to the images before cropping"
 DEPTH = ("edges", "pairs")  # the cheaper one first
 CAMERA = ("pairs",)
 READINGS = [  # of depth and camera
     Reading(DISTANCES, each(as_depth), errors=("pairs", "planes")),
     Reading(
-        "the maps hold disparities or inverse depth, not depth",
+        "the maps contain disparities or inverse depth, not depth",
         each(lambda view: {"depth": inverse(view.depth)}),
         errors=("pairs", "planes"),
     ),
     Reading(MIRRORED, warped(x=-1), errors=DEPTH),
     Reading(BESIDE, beside, errors=DEPTH),
     Reading(UPSIDE_DOWN, warped(y=-1), errors=DEPTH),
-    *others("depth", "depth is that", DEPTH),
+    *others("depth", "depth is", DEPTH),
     *[Reading(OTHER, warped(by, by), errors=DEPTH) for by in (0.9, 1.1)],
-    Reading("cx and cy are exchanged", camera(0, 1, 3, 2), errors=("pairs", "middle")),
-    Reading("fx, fy and cx, cy are exchanged", camera(2, 3, 0, 1), errors=("pairs", "middle")),
+    Reading("cx and cy are swapped", camera(0, 1, 3, 2), errors=("pairs", "middle")),
+    Reading("fx, fy and cx, cy are swapped", camera(2, 3, 0, 1), errors=("pairs", "middle")),
     Reading(SIZE, each(resized), errors=("pairs", "middle")),
     Reading(CUT, each(centred), errors=CAMERA),
     *[
-        Reading(f"the focal length is about {by:.2g} times too long", zoomed(by), errors=CAMERA)
+        Reading(f"the focal length is about {by:.2g}x the true value", zoomed(by), errors=CAMERA)
         for by in (1.3, 0.77, 1.15, 0.87, 1.5, 0.67, 2, 0.5)
     ],
     *[
         Reading(
-            "lens distortion is left in the images",
+            "the images still have lens distortion",
             each(lambda _, by=by: {"bend": by}),
             errors=CAMERA,
         )

@@ -58,7 +58,7 @@ class EpochDataset(Dataset):
     def checked(self, index: int) -> int:
         """The index from 0, also of a negative one. IndexError beyond the end."""
         if not -len(self) <= index < len(self):
-            raise IndexError(f"sample {index} of a data set of {len(self)}")
+            raise IndexError(f"sample {index} is out of range for a data set of length {len(self)}")
         return operator.index(index) % len(self)
 
     def rng(self, index: int) -> np.random.Generator:

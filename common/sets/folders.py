@@ -71,7 +71,7 @@ def camera_of(
     path, *others = [path for path in places if storage.is_file(path)] or places[-1:]
     if others:
         kind = path.parent if path == own else path
-        tell_once(f"{folder}: cameras from {kind}, not from {others[0].name}")
+        tell_once(f"{folder}: reading cameras from {kind}, not from {others[0].name}")
     camera = read_camera(path, image, camera_name)
     camera.K[:2, 2] -= 0.5 if half_pixel else 0
     return camera
@@ -90,7 +90,7 @@ def read_frame(
     photo, K = read_view(image, camera, stored.shape)
     alpha = read_alpha(image, oriented=False)
     if alpha is not None and alpha.any() and alpha.shape == photo.shape[:2]:
-        tell_once(f"{image.parent}: images with alpha: depth is unknown where they are transparent")
+        tell_once(f"{image.parent}: the images have alpha; depth is ignored at transparent pixels")
         opaque = fit_depth(alpha, stored.shape) > 127
         note_left_out("where the images are transparent", is_known(stored), opaque)
         stored = np.where(opaque, stored, stored.dtype.type(0))

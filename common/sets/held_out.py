@@ -5,9 +5,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..files.outputs import some_of
+from ..runtime.words import plural
 
 TRAIN, VAL, BOTH = "train", "val", "both"  # the sides of a source; BOTH: its end is held out
-_WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both sides"}
+_WORDS = {TRAIN: "training", VAL: "validation", BOTH: "both splits"}
 
 
 def first_held_out(names: Sequence[str], count: int) -> int:
@@ -15,7 +16,7 @@ def first_held_out(names: Sequence[str], count: int) -> int:
     folders from the end; of a single folder its last samples. ValueError if none is left to train.
     """
     if count >= len(names):
-        raise ValueError(f"--val {count}: there are only {len(names)} samples")
+        raise ValueError(f"--val {count} leaves nothing to train on: try --val {len(names) // 2}")
     folders = [name.rpartition("/")[0] for name in names]
     cut = len(names) - count
     return folders.index(folders[cut]) if count and folders[0] != folders[cut] else cut
@@ -26,7 +27,7 @@ def last_recordings(total: int, val: int, unit: str) -> list[str]:
     if total == 1:
         return [BOTH]
     if val >= total:
-        raise ValueError(f"--val {val}: there are only {total} {unit}")
+        raise ValueError(f"--val {val} leaves no {unit} to train on: try --val {total // 2}")
     return [TRAIN] * (total - val) + [VAL] * val
 
 
@@ -51,7 +52,7 @@ def warn_of_moves(out: Path, moves: Mapping[tuple[str, str], list[str]]) -> None
     for (before, now), names in moves.items():
         change = f"moved from {_WORDS[before]} to {_WORDS[now]} because --val has changed"
         if before == now:
-            change = "split at another frame because the frames have changed"
+            change = "split at a different frame because the frames have changed"
         risk = "" if now == TRAIN else ". Earlier runs may have trained on what is now held out"
         print(f"WARNING: {out}: {change}: {some_of(names)}{risk}")
 
@@ -64,12 +65,12 @@ def warn_of_one_recording(recordings: list[str]) -> None:
 
 def report_split(out: Path, trained: int, held: int, val: int, unit: str) -> None:
     """Print both counts of a converted set, in the unit of --val (singular)."""
-    print(f"{out}: {trained} {unit}{'s' * (trained != 1)} for training, {held} held out")
+    print(f"{out}: {plural(trained, unit)} for training, {held} held out")
     if val and held > 2 * val:
-        reason = "scenes are held out whole, from the end"
+        reason = "only whole scenes are held out, starting from the last"
         print(f"WARNING: {out}: {held} {unit}s are held out, more than twice --val {val}: {reason}")
     elif val and not held:
-        remedy = "known samples keep their side until you pass another --val"
+        remedy = "existing samples keep their split until you pass a different --val"
         print(f"WARNING: {out}: nothing is held out despite --val {val}: {remedy}")
 
 
@@ -86,5 +87,5 @@ def split(names: list[str], count: int) -> tuple[list[str], list[str]]:
     """(training, validation), see `first_held_out`."""
     cut = first_held_out(names, count)
     if count and names[0].rpartition("/")[0] == names[cut].rpartition("/")[0]:
-        print("WARNING: no whole folder can be held out: the last samples may resemble the others")
+        print("WARNING: training and validation share a folder; metrics may be optimistic")
     return names[:cut], names[cut:]

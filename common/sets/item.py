@@ -91,7 +91,7 @@ class Item:
             array = array[0]
         self._fit(key, array, shape)
         if np.dtype(dtype) == bool and array.dtype.kind == "f" and not np.isin(array, (0, 1)).all():
-            raise self.mistake(key, "has other values than 0 and 1", "a mask of bool")
+            raise self.mistake(key, "has values other than 0 and 1", "a bool mask")
         return np.array(array, dtype, order="C")
 
     def shared(self, key: str, shape: Shape = ()) -> np.ndarray | None:
@@ -110,8 +110,8 @@ class Item:
         if array is None:
             expected = f"a bool mask {self._describe(shape)}" if shape else "True or False"
             if key in self.required:
-                raise self.mistake(key, "has another form than in other items", expected)
-            self.warnings.append(f"'{key}' is ignored, as it is not {expected}")
+                raise self.mistake(key, "differs in type or shape between items", expected)
+            self.warnings.append(f"'{key}' is ignored because it is not {expected}")
             return None
         self.understood.add(key)
         return array
@@ -141,7 +141,7 @@ class Item:
         if array.ndim == len(lead) + 2 and array.shape[-1] > 4:
             array = array[..., None]
         if array.ndim == len(shape) and array.shape[-1] > 4 and min(array.shape[:-2]) <= 4:
-            raise self.mistake(key, f"has its channels first, {array.shape}", expected)
+            raise self.mistake(key, f"is channels-first, {array.shape}", expected)
         if array.ndim == len(shape) and array.shape[-1] == 1:
             array = array.repeat(3, -1)
         if array.ndim == len(shape) and array.shape[-1] == 4:
@@ -174,7 +174,7 @@ class Item:
             if key in self._taken:
                 continue
             if key in reserved or key in ("position", "bad", "set"):
-                raise self.mistake(key, "is a name that the batch uses itself", "another name")
+                raise self.mistake(key, "is a reserved batch key", "another name")
             array = _as_numbers(value)
             if array is None:
                 others[key] = value.tolist() if isinstance(value, np.ndarray) else value
@@ -203,7 +203,7 @@ class Item:
             if len(array) == 1:
                 return array[0], names
             expected = self._describe((*names, len(array)))
-            raise self.mistake(key, f"has its channels first, {array.shape}", expected)
+            raise self.mistake(key, f"is channels-first, {array.shape}", expected)
         return array, ()
 
     def _numbers(self, key: str, expected: str, is_image: bool = False) -> np.ndarray:
@@ -216,7 +216,7 @@ class Item:
         if array is None:
             found = f"is a {type(value).__name__}"
             if isinstance(value, list | tuple):
-                found += " that makes no array of numbers"
+                found += " that cannot be converted to a numeric array"
             raise self.mistake(key, found, expected)
         return array
 
@@ -228,7 +228,7 @@ class Item:
             wanted = sizes.setdefault(size, length) if isinstance(size, str) else size
             fits = fits and wanted == length
         if not fits:
-            raise self.mistake(key, f"has the shape {array.shape}", self._describe(shape))
+            raise self.mistake(key, f"has shape {array.shape}", self._describe(shape))
         self.sizes = sizes
         self._origins = dict.fromkeys(sizes, key) | self._origins
 

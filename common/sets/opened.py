@@ -101,7 +101,7 @@ class RunData:
         self._lead = lead
         self.opened += sets_of(dataset)
         if self._replay_scenes and self.cfg.data.replay_from is None:
-            remedy = "name a data set or `generated`, or set data.replay=0"
+            remedy = "specify a data set or `generated`, or set data.replay=0"
             raise ValueError(f"'data.replay_from' is empty: {remedy}")
         if self._replay_scenes and self.cfg.data.replay_from != "generated":
             self._open_replay(Path(self.cfg.data.replay_from), False)

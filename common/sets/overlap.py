@@ -82,7 +82,7 @@ class HeldOut:
             trained = {id_of(image): sample for sample, image in alike}
             for sample, known in self._among(trained.keys()):
                 found.setdefault(sample, f" (same image as {trained[known]})")
-        self._warn(found, "trained on", HELD_OUT)
+        self._warn(found, "also trained on", HELD_OUT)
 
     def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
         """Warn of those with one of these images, which were trained on at that time."""
@@ -117,7 +117,7 @@ class HeldOut:
         verb = "were" if is_past else "are"
         count = f"{len(new)} of {len(self._paths)} {self._kind} samples {verb} {what}"
         example = f"such as {min(new)}{found[min(new)]}"
-        self._say(f"WARNING: {count}, {example}, so the scores are too optimistic. {remedy}")
+        self._say(f"WARNING: {count}, {example}, so the metrics are too optimistic. {remedy}")
 
 
 def read_trained(weights: str | Path | None, say: _Say) -> set[ImageId]:

@@ -54,7 +54,7 @@ def compare(
     wrong = ~np.isclose(found, given, precision, slack, equal_nan=True)
     if wrong.any():
         example = f"{given[wrong][0]:.6g} as {found[wrong][0]:.6g}"
-        raise ValueError(f"{wrong.sum()} values of the {what} would be misread, such as {example}")
+        raise ValueError(f"the {what} would be misread, such as {example} ({wrong.sum()} in all)")
 
 
 class Proof:
@@ -125,15 +125,15 @@ class Proof:
         """Print what was read back, and the share of the labels that is left out."""
         if not self.written:  # all samples were up to date
             return
-        checked = f"{self.read} of {self.written} {self.samples} read back"
-        print(f"{checked}: they match the source to {PRECISION:.1%}")
+        checked = f"Verified {self.read} of {self.written} converted {self.samples}"
+        print(f"{checked}: they match the source to within {PRECISION:.1%}")
         lost = sum(self.left_out.values())
         if lost:
             share = lost / (lost + self.kept)
             warning = "WARNING: " if share >= _MUCH else ""
-            print(f"{warning}{_percent(share)} of the labels are left out ({self.reasons()})")
+            print(f"{warning}{_percent(share)} of the labels were dropped ({self.reasons()})")
         elif self.kept:
-            print(f"100% of the labels of these {self.samples} are kept")
+            print(f"100% of the labels in these {self.samples} were kept")
 
 
 def _percent(share: float) -> str:

@@ -13,6 +13,7 @@ from ..files.depth import in_metres
 from ..files.index import InScenes, Listing, listed
 from ..runtime import watch
 from ..runtime.bars import progress_bar
+from ..runtime.words import plural
 
 
 class Frame(NamedTuple):
@@ -61,14 +62,14 @@ class Reader:
         short = len(rows) - len(self.rows)
         if missing or short:
             frames = f"{missing} of {missing + sum(counts)} frames"
-            what = f"{frames} and {short} whole sequences" if short else frames
+            what = f"{frames} and {plural(short, 'whole sequence')}" if short else frames
             first = next((reason for *_, reason in summaries if reason), "it has no frames")
-            self.left_out = f"{self.root}: {what} left out, the first: {first}"
+            self.left_out = f"{self.root}: skipped {what} (first: {first})"
 
     def look_into(self, folders: list[Path], *parts: str) -> Listing:
         """A line for each sequence; and what to watch: folders above, and these parts of each."""
         if not folders:
-            raise FileNotFoundError(f"{self.root}: no {self.sought} in it")
+            raise FileNotFoundError(f"{self.root}: no {self.sought} found")
         watched = [self.root, *(folder.parent for folder in folders if folder != self.root)]
         lines = []
         inner = InScenes()

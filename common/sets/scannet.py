@@ -33,7 +33,7 @@ class ScanNet(Reader):
         is_train = lambda scene: int(SCENE.fullmatch(scene.name)[1]) <= 660
         super().__init__(root, "scannet", lambda scene: is_train(scene) == (split == "train"))
         if not self.sequences:
-            raise FileNotFoundError(f"{root}: no {self.sought} of the {split} split")
+            raise FileNotFoundError(f"{root}: no {self.sought} found for the {split} split")
 
     def find(self) -> Listing:
         places = [self.root, self.root / "scans", self.root / "scans_test"]
@@ -44,7 +44,7 @@ class ScanNet(Reader):
 
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
         if not storage.is_dir(folder / "color"):
-            return [], [f"{folder}: no color/, which ScanNet's SensReader makes of the .sens file"]
+            return [], [f"{folder}: no color/: extract the .sens file with ScanNet's SensReader"]
         images = list_frames(folder / "color", (".jpg",))
         return with_pose(folder, {image.stem: int(image.stem) for image in images})
 

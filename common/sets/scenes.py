@@ -21,6 +21,7 @@ from ..files.disk import blame, safe_join
 from ..files.images import read_image, read_png16
 from ..files.index import Listing
 from ..files.npy import load_npy
+from ..runtime.words import plural
 from .proof import note_left_out
 from .rgbd import Frame, Reader
 
@@ -49,7 +50,7 @@ class Scenes(Reader):
             beside = sorted(set(folders) - set(scenes))
             others += beside
             if scenes and beside:
-                print(f"{len(beside)} folders without {self.file} left out, first {beside[0]}")
+                print(f"skipped {plural(len(beside), 'folder')} without {self.file}: {beside[0]}")
             if scenes:
                 break
             folders = [folder / name for folder in folders for name in storage.list_folders(folder)]
@@ -102,7 +103,7 @@ class WAI(Scenes):
             if usable:  # a distorted set is found out before training
                 wai_intrinsics(meta | frames[usable[0]], self.half_pixel)
         missing = len(frames) - len(usable)
-        return usable, [f"{folder}: a frame without a pose or depth"] * missing
+        return usable, [f"{folder}: a frame has no pose or no depth"] * missing
 
     def dataset(self, item: int) -> str:
         """The data set that a scene is from, such as blendedmvs."""
@@ -157,7 +158,7 @@ def read_wai(folder: Path) -> dict:
     with blame(path):
         convention = meta["camera_convention"]
         if convention != "opencv":
-            raise ValueError(f"camera_convention {convention!r}, only opencv is read")
+            raise ValueError(f"camera_convention is {convention!r}, but only opencv is supported")
     return meta
 
 
@@ -175,10 +176,10 @@ def wai_intrinsics(camera: dict, half_pixel: bool) -> np.ndarray:
     model = camera.get("camera_model", "PINHOLE")
     if model != "PINHOLE" or any(map(camera.get, ("k1", "k2", "k3", "k4", "p1", "p2"))):
         remedy = "run map-anything's undistort stage first"
-        raise ValueError(f"camera model {model}, with distortion: {remedy}")
+        raise ValueError(f"camera model {model} has distortion: {remedy}")
     K = pinhole(*(camera[key] for key in ("fl_x", "fl_y", "cx", "cy")))
     if not np.isfinite(K).all() or min(K[0, 0], K[1, 1]) <= 0:
-        raise ValueError(f"no camera: fl_x {K[0, 0]}, fl_y {K[1, 1]}, cx {K[0, 2]}, cy {K[1, 2]}")
+        raise ValueError(f"bad camera: fl_x {K[0, 0]}, fl_y {K[1, 1]}, cx {K[0, 2]}, cy {K[1, 2]}")
     K[:2, 2] -= 0.5 if half_pixel else 0
     return K
 
@@ -257,7 +258,7 @@ def read_cameras(folder: Path, kind: str, names: list[str], shape: tuple[int, in
         matrices = np.stack([load_npy(path / f"{Path(name).stem}.npy") for name in names])
     if matrices.shape != (len(names), *shape) or matrices.dtype.kind != "f":
         found = f"{matrices.dtype} of shape {matrices.shape}"
-        raise ValueError(f"{path}: {found} for {len(names)} frames")
+        raise ValueError(f"{path}: unexpected {found} for {plural(len(names), 'frame')}")
     if not np.isfinite(matrices).all():
         raise ValueError(f"{path}: not all numbers are finite")
     return matrices.astype(np.float64)
@@ -289,7 +290,7 @@ def inside(folder: Path, name: str) -> Path:
         if parts[0] not in files + folders:
             parts = parts[parts.index(folder.name) + 1 :]
     if ".." in PurePosixPath(name).parts or not parts or parts[0] == "/":
-        raise ValueError(f"path {name!r} leaves the scene")
+        raise ValueError(f"path {name!r} is outside the scene folder")
     return safe_join(folder, str(PurePosixPath(*parts)))
 
 

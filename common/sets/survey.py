@@ -19,6 +19,7 @@ from ..files.storage import tell_once
 from ..files.tables import names_as_text, read_names
 from ..runtime.bars import progress_bar
 from ..runtime.system import CAN_FORK
+from ..runtime.words import plural
 from . import verdict
 from .verdict import Examine, Finding
 
@@ -158,7 +159,7 @@ def write_names(path: Path, names: list[str], as_json: bool) -> None:
     text = json.dumps(names) if as_json else names_as_text(path, names)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, encoding="utf-8")
-    print(f"{path}: {len(names)} names to exclude")
+    print(f"{path}: {plural(len(names), 'name')} to exclude")
 
 
 def kept_rows(names: Sequence[str], exclude: str | Path) -> list[int]:

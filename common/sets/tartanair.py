@@ -43,7 +43,9 @@ class TartanAir(Reader):
         folder = self.sequences[item]
         poses = load_tartanair_poses(folder / "pose_left.txt")
         if number >= len(poses):
-            raise ValueError(f"{folder}/pose_left.txt has {len(poses)} lines, none for {number}")
+            raise ValueError(
+                f"{folder}/pose_left.txt has {len(poses)} lines, none for frame {number}"
+            )
         image = read_image(folder / "image_left" / f"{number:06d}_left.png", oriented=False)
         depth = map_matrix(folder / "depth_left" / f"{number:06d}_left_depth.npy")
         scale = image.shape[1] / 640

@@ -27,7 +27,7 @@ _HELD_OUT_ITEMS = 256  # of a class: so many are recognised in training
 _TRAINED_ITEMS = 32  # of a class: so many are compared with those before the first step
 _FRAMES = 8  # of a sequence
 _SECONDS = 5  # to read the items of one class
-_SEED_IT = "sort what it lists, and seed its split"
+_SEED_IT = "sort its file list and seed its split"
 
 Used = tuple[UserSet, Names]  # a class and its items in use, whose names begin with their index
 
@@ -71,9 +71,9 @@ class RepeatCheck:
         where = self._first_difference(again)
         if where:
             log.text(
-                f"WARNING: {where} differs between two reads with the same seed, so the run will"
-                " not resume exactly: use the global generators of random, np.random or torch,"
-                " not a generator or state of the class's own"
+                f"WARNING: {where} differs between two reads with the same seed, so the run will "
+                "not resume exactly: use the global generators of random, np.random or torch, not "
+                "the class's own generator or state"
             )
             same = {i: it for i, it in self._expected.items() if it.name == again.get(i, it).name}
             self._expected = {i: it._replace(digest="") for i, it in same.items()}
@@ -103,7 +103,7 @@ class RepeatCheck:
         return ""
 
     def _describe(self, where: str, processes: str) -> str:
-        result = "so held-out items may leak into the training, and the run is not reproducible"
+        result = "so held-out items may leak into training, and the run is not reproducible"
         return f"{where} differs between {processes}, {result}: {_SEED_IT}"
 
 

@@ -52,7 +52,7 @@ def import_package(path: Path, root: Path) -> str:
             return ""
         import_module(name)
     except (Exception, SystemExit) as error:  # the file may need nothing of what failed
-        tell_once(f"{path} is loaded without its package, as `import {name}` fails: {error!r}")
+        tell_once(f"{path} is loaded without its package because `import {name}` fails: {error!r}")
         return ""
     return name
 

@@ -242,7 +242,7 @@ class UserSet:
         if hasattr(module, self.name):
             return getattr(module, self.name)
         if "(" in self.name:
-            raise ValueError(f"{self}: a name takes no arguments: {self._how_to_call(self.name)}")
+            raise ValueError(f"{self}: cannot pass arguments: {self._how_to_call(self.name)}")
         defined = []
         for name, value in vars(module).items():
             if (isclass(value) or isfunction(value)) and value.__module__ == module.__name__:
@@ -257,14 +257,14 @@ class UserSet:
             reason = "samples are read by index, so that a run resumes exactly"
             raise Mistake(f"{self} is an iterable data set, expected {_MAP_STYLE}: {reason}")
         if not _is_indexed(dataset) or isinstance(dataset, str):
-            raise Mistake(f"{self} gives a {kind}, expected {_MAP_STYLE}")
+            raise Mistake(f"{self} returns a {kind}, expected {_MAP_STYLE}")
         if isinstance(dataset, Mapping) and 0 not in dataset:  # such as a DatasetDict
             keys = ", ".join(map(repr, list(dataset)[:5]))
-            raise Mistake(f"{self} gives a {kind} with the keys {keys}, expected {_MAP_STYLE}")
+            raise Mistake(f"{self} returns a {kind} with the keys {keys}, expected {_MAP_STYLE}")
         with user_code.running(self.file, f"len({self})", 0):
             count = len(dataset)
         if count == 0:
-            raise Mistake(f"{self} has the length 0, expected at least one item")
+            raise Mistake(f"{self} has length 0, expected at least one item")
         return count
 
 

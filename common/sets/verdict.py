@@ -46,7 +46,7 @@ class Finding(NamedTuple):
             return self.fault
         if order:
             return f"{self.fault}: set {self.setting}"
-        return f"{self.fault}; it fits better with {self.setting}"
+        return f"{self.fault}; the labels agree better with {self.setting}"
 
 
 Examine = Callable[[list[int]], list[Finding]]  # the findings for the scenes with these numbers
@@ -150,7 +150,7 @@ def decide(findings: Collection[Finding], way_out: str) -> list[str]:
 def after_converting(findings: Collection[Finding]) -> list[str]:
     """The rule for `convert`, whose output is written: a proven fault, or else print warnings."""
     try:
-        warnings = decide(findings, "the files were written nevertheless")
+        warnings = decide(findings, "the files were written anyway")
     except ValueError as proven:
         return [str(proven)]
     for line in warnings:

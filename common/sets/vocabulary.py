@@ -29,7 +29,7 @@ def misnamed_keys(item: Item, keys: Collection[str]) -> Iterator[str]:
         elif meant == "valid_mask" and "mask" in keys:  # mvdiff
             yield f"{fault}: all pixels are trained on, and 'mask' marks the object"
         elif meant == "pixel_center" and "intrinsics" in keys:
-            yield f"{fault}: for pixel centres at halves, subtract 0.5 from cx and cy"
+            yield f"{fault}: if pixel centres are at +0.5, subtract 0.5 from cx and cy"
 
 
 def _meaning_of(key: str) -> str:

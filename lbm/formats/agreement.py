@@ -64,7 +64,7 @@ def check(
             return Finding("", along, fault, proven=proven)
     fault = outside(clip)
     if not fault and has_evidence and given.share < verdict.BAD and given.along < 0.12:
-        fault = "the tracks hardly follow the image"
+        fault = "the tracks barely follow the image"
     cut_short = f" in the first {LENGTH} frames" if len(frames) > LENGTH else ""
     return Finding("", along, fault, figures=cut_short)
 
@@ -80,7 +80,7 @@ def better_reading(clip: Clip, given: Fit) -> tuple[str, Fit]:
     what = next(what for what in found if found[what].gain > most - slack)
     other = found[what]
     clearly = max(0.03, 2.5 * other.error(given))
-    if "beside" in what:  # where all moves in much the same way, and there may be more texture
+    if "offset" in what:  # where all moves in much the same way, and there may be more texture
         clearly = max(0.1, 4 * math.hypot(given.error(), other.error()))
     is_better = other.gain > max(0.04, given.gain + clearly) and other.share >= verdict.BAD
     return (what, other) if is_better else ("", given)
@@ -107,28 +107,28 @@ def readings(clip: Clip) -> Iterator[tuple[str, Clip]]:
     def at(x: np.ndarray, y: np.ndarray) -> Clip:
         return clip._replace(tracks=np.stack([x, y], -1))
 
-    yield "visible and hidden are exchanged", clip._replace(visible=~clip.visible)
+    yield "visible and hidden are swapped", clip._replace(visible=~clip.visible)
     yield "the frames run backwards", retimed(clip, times[::-1])
     in_text = np.array(sorted(times, key=str))
-    yield "the frames are in the order of text: 1, 10, 2", retimed(clip, in_text)
+    yield "the frames are sorted alphabetically: 1, 10, 2", retimed(clip, in_text)
     if x.shape[1] >= 10:  # among a few key points the nearest one fits as well as the right one
-        yield "the points are numbered anew in each frame", linked(clip)
-    yield "x and y are exchanged", at(y, x)
-    yield "y is counted from below", at(x, height - y)
+        yield "the points are renumbered in each frame", linked(clip)
+    yield "x and y are swapped", at(y, x)
+    yield "y is measured from the bottom", at(x, height - y)
     yield "the frames are mirrored", at(width - x, y)
     yield "the frames are upside down", at(width - x, height - y)
-    yield "the frames are turned to the left", at(y, height - x)
-    yield "the frames are turned to the right", at(width - y, x)
-    yield "they are in per cent of the width and height", at(x * width / 100, y * height / 100)
+    yield "the frames are rotated counterclockwise", at(y, height - x)
+    yield "the frames are rotated clockwise", at(width - y, x)
+    yield "they are percentages of the width and height", at(x * width / 100, y * height / 100)
     for side in (256, 224, 384, 512, 1000):
         yield f"they belong to frames of {side} x {side}", at(x * width / side, y * height / side)
     scales = (0.5, 2, 1.5, 0.25, 4, 3, 0.33, 0.67, 0.75, 1.25, 0.4, 0.8, 0.6, 2.5, 0.3, 0.2, 5, 1.1)
     for scale in scales:
         yield f"they belong to frames of {scale:g} times the size", at(x / scale, y / scale)
     for right, down in product(range(-16, 17, 4), repeat=2):
-        what = f"they lie {right} % of the width and {down} % of the height beside their points"
+        what = f"they are offset by {right} % of the width and {down} % of the height"
         moved = at(x - width * right / 100, y - height * down / 100)
-        yield f"{what}, as if the frames had been cut", moved
+        yield f"{what}, as if the frames had been cropped", moved
     for count in (1, 2, 3, 4, 5, 6, 8, 10, 12):
         length = "a frame" if count == 1 else f"{count} frames"
         yield f"they are {length} late", retimed(clip, times + count)
@@ -232,10 +232,10 @@ def odd_places(clip: Clip) -> str:
     share = (seen == (x, y)).all(-1).mean()
     if counts.max() > 1 and share > 0.015 and share * len(seen) > 3:
         exchanged = share > 0.5 and not visible.all()
-        cause = "visible and hidden are exchanged" if exchanged else "were they not found?"
+        cause = "visible and hidden are swapped" if exchanged else "is it a placeholder?"
         return f"{share:.0%} of the visible points lie at ({x - 0.5:g}, {y - 0.5:g}): {cause}"
     if np.abs(seen).max() < 2:
-        return "the tracks are parts of the width and height, not pixels"
+        return "the tracks are fractions of the width and height, not pixels"
     # Points that stop dead while the picture goes on. Those that never move are background.
     steps = np.linalg.norm(tracks[1:] - tracks[:-1], axis=-1)
     both = visible[1:] & visible[:-1]
@@ -248,7 +248,7 @@ def odd_places(clip: Clip) -> str:
     changed = (differ & (correlate(before, after) < 0.7)).sum()
     if changed > max(4, 0.015 * len(seen), 0.2 * len(times)):
         share = changed / len(seen)
-        return f"hidden points seem to stay where they were, and to be called visible ({share:.0%})"
+        return f"hidden points seem to be frozen in place and labelled visible ({share:.0%})"
     return ""
 
 
@@ -259,7 +259,7 @@ def outside(clip: Clip) -> str:
     share = sides.any((0, 2)).mean()
     few, many = np.sort(sides.mean(1), axis=0)
     if share > 0.2 or (share > 0.015 and (few < 0.1 * many).any()):
-        cause = "were these cut or resized after tracking?"
+        cause = "were the frames cropped or resized after tracking?"
         return f"{share:.0%} of the visible points are outside the frames: {cause}"
     return ""
 
@@ -270,5 +270,5 @@ def describe(found: Iterable[Finding]) -> str:
     along = [finding.fit for finding in found if not math.isnan(finding.fit)]
     where = max((finding.figures for finding in found), default="")
     if not along:
-        return f"cannot tell whether the tracks follow the image: too little moves{where}"
-    return f"patches correlate at {np.mean(along):.2f} along the tracks{where}"
+        return f"cannot tell whether the tracks follow the image: too little motion{where}"
+    return f"patch correlation along tracks{where}: {np.mean(along):.2f} (exact tracks: about 0.90)"

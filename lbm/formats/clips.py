@@ -112,10 +112,10 @@ class ClassClips:
             axes = self._axes.get(key, found)
             lengths = tuple(item.sizes[size] for size in axes)
             if axes and forms[key].dtype is None:
-                raise item.mistake(key, "is no array of numbers", "one, as in other clips")
+                raise item.mistake(key, "is not a numeric array", "one, as in other clips")
             if axes and value.shape[: len(axes)] != lengths:
-                expected = f"one that begins with ({', '.join(axes)}) = {lengths} as in 'tracks'"
-                raise item.mistake(key, f"has the shape {value.shape}", expected)
+                expected = f"a shape starting ({', '.join(axes)}) = {lengths} as in 'tracks'"
+                raise item.mistake(key, f"has shape {value.shape}", expected)
             if key in following and not axes:
                 value = value.view(Loose)
             further[key] = axes, value
@@ -132,7 +132,7 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
     flags = item.array("visible", ("T", "N"), np.float32)
     if not np.isin(flags, (0, 1, 2)).all():
         expected = "flags, such as likelihood > 0.6"
-        raise item.mistake("visible", "has other values than 0, 1 and 2", expected)
+        raise item.mistake("visible", "has values other than 0, 1 and 2", expected)
     visible = flags == 1
     known = np.ones(flags.shape, bool)
     if flags.max() == 2:
@@ -141,8 +141,8 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
     if "known" in item:
         known = item.array("known", ("T", "N"), bool)
     if "valid" in item:
-        expected = "'valid_mask' or 'known' (T, N) for where the labels count, or another name"
-        raise item.mistake("valid", "is a name that the batch uses itself", expected)
+        expected = "'valid_mask' or 'known' (T, N) to mark valid labels, or another name"
+        raise item.mistake("valid", "is a reserved batch key", expected)
     valid = item.shared("valid_mask", ("T", "N"))
     if valid is not None:
         visible &= valid

@@ -85,7 +85,7 @@ def open_clips(root: str, dataset: str, channels: int = 3) -> KubricDataset | No
     if is_class(root):
         return KubricDataset(root, channels=channels)
     if channels != 3:
-        remedy = "name a class as FILE.py:NAME; val.keep=off scores no generated clips"
+        remedy = "pass a class as FILE.py:NAME; val.keep=off skips validation on generated clips"
         raise ValueError(f"{root}: its videos are RGB, but in_channels is {channels}: {remedy}")
     try:
         find_files(root, dataset)
@@ -130,7 +130,7 @@ def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int
         try:
             sample = _sample_of(clips.open(name), query_mode, channels)
         except (OSError, ValueError) as error:  # a training must not end at a validation
-            tell_once(f"WARNING: clip {name} is not scored: {error}")
+            tell_once(f"WARNING: skipped clip {name}: {error}")
             continue
         yield name, sample
 

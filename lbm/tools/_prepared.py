@@ -58,7 +58,7 @@ def record(
         which = (
             out / others[0] if len(others) == 1 else f"{out / others[0]} and {len(others) - 1} more"
         )
-        print(f"WARNING: not in {root}, but still used for training unless deleted: {which}")
+        print(f"WARNING: gone from {root}, but still trained on unless you delete them: {which}")
 
 
 def originals(folder: Path, in_place: bool) -> list[Path]:

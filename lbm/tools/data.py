@@ -38,6 +38,7 @@ from common.files.outputs import Item, add_overwrite
 from common.files.unfinished import Journal
 from common.images import write_image
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recordings
 from common.sets.proof import Proof, compare, note_left_out
@@ -183,7 +184,7 @@ def convert(
     if (source / "tracks.npz").exists():
         folders = [source]
     if not folders:
-        raise FileNotFoundError(f"{source}: no tracks.npz in it or the folders under it")
+        raise FileNotFoundError(f"{source}: no tracks.npz found here or in any subfolder")
     converted = _clips.Converted(out, folders, frames, stride, overwrite, source)
     others = _clips.other_videos(out / "tapvid_davis.pkl", folders, converted, overwrite)
     sources = converted.sources
@@ -194,7 +195,7 @@ def convert(
         clips, faults = _convert_videos(converted, others, has_held_out, proof)
     if others and has_held_out:
         path = out / "tapvid_davis.pkl"
-        print(f"{path} has held-out videos only: those that are trained on are left out")
+        print(f"{path} contains only the held-out videos, not the training videos")
     proof.report()
     sources.report_missing()
     report_recordings(out, _clips.sides_in(out), val, "video")
@@ -302,7 +303,7 @@ def _write_video(
     inside = ((tracks >= 0) & (tracks < video.shape[2:0:-1])).all(-1)
     _count_labels(proof, visible[:trained], inside[:trained], starts, frames)
     if starts and not (visible & inside)[:trained].any():
-        remedy = "check that tracks are pixels, and that `visible` does not mean hidden"
+        remedy = "check that tracks are in pixels, and that `visible` does not mean hidden"
         faults.append(f"{folder}: all visible points lie outside the images: {remedy}")
     return {"clips": clips, "faults": faults}
 
@@ -337,7 +338,7 @@ def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:
 
 def _why_none(shown: np.ndarray, frames: int) -> str:
     if not shown.any():
-        return "no point is visible in the frames to train on: check `visible` in tracks.npz"
+        return "no point is visible in the training frames: check `visible` in tracks.npz"
     first = int(shown.argmax())
     remedy = f"convert with --frames {len(shown) - first}"
     remedy += f" and train with data.frames={len(shown) - first}"
@@ -447,7 +448,7 @@ def _open_own(folder: Path) -> tuple[Frames, np.ndarray, np.ndarray, np.ndarray]
     visible, known = with_places(tracks, visible, known)
     if visible.sum() < marked:
         count = marked - visible.sum()
-        tqdm.write(f"{path}: {count} visible points are at (0, 0) or nowhere: taken as unknown")
+        tqdm.write(f"{path}: ignoring {plural(count, 'visible point')} at (0, 0) or NaN")
     tracks = np.where(np.isfinite(tracks), tracks, 0).astype(np.float32)
     tracks += np.float32(0.5 - _pixel_center(path, content))
     return video, tracks, visible, known
@@ -461,7 +462,7 @@ def _pixel_center(path: Path, content: dict[str, np.ndarray]) -> float:
             raise ValueError(f"{path}: pixel_center is {center}, expected 0 or 0.5")
         return center
     if {"queries", "uncertainty", "fps"} <= content.keys() or _is_earlier_label(path, content):
-        origin = "recognised as written by an earlier infer.py, with pixel centres at halves"
+        origin = "recognised as written by an earlier infer.py, with pixel centres at +0.5"
         tqdm.write(f"{path}: {origin}; if that is wrong, add pixel_center=0 to the file")
         return 0.5
     return 0.0
@@ -541,20 +542,20 @@ def main() -> None:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     root = args.source if args.command == "convert" else args.root
     if args.command != "check" and is_class(root):
-        remedy = "give a class to train.py as it is, as data.root"
-        raise ValueError(f"{root}: {args.command} is for files: {remedy}")
+        remedy = "pass the class directly to train.py as data.root"
+        raise ValueError(f"{root}: {args.command} works only on files: {remedy}")
     bad = []
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
     elif args.command == "index":
         index.keep(args.root)
-        print(f"{len(list_sequences(args.root))} sequences")
+        print(plural(len(list_sequences(args.root)), "sequence"))
     elif args.command == "convert":
         given = (args.frames, args.stride, args.val, args.overwrite)
         clips, bad = convert(args.source, args.out, *given)
         if bad and not clips:
             raise ValueError(in_one_line(bad))
-        print(f"{len(clips)} clips in {args.out}/kubric, videos in {args.out}/tapvid_davis.pkl")
+        print(f"{plural(len(clips), 'clip')} in {args.out}/kubric, videos in tapvid_davis.pkl")
     elif args.command == "check":
         cfg = config.parse(rest, __doc__, DEFAULTS, shared=SHARED)
         resize = cfg.data.resize is not False  # null: as in a new training
@@ -564,10 +565,10 @@ def main() -> None:
             bad = check(dataset, args.out, survey.scope_of(args))
         if clips != args.root and (held_out := videos_beside(clips)):
             bad += _check_held_out(held_out)
-        print(f"{len(bad)} faults in {len(dataset)} sequences")
+        print(f"{plural(len(bad), 'problem')} in {plural(len(dataset), 'sequence')}")
     else:
         bad = prepare(args.root, args.out, args.quality, args.workers, args.overwrite)
-        print(f"{len(bad)} of {len(list_sequences(args.root))} sequences cannot be used")
+        print(f"{len(bad)} of {plural(len(list_sequences(args.root)), 'sequence')} cannot be used")
     for line in bad:
         print(line)
     sys.exit(int(bool(bad)))

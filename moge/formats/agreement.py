@@ -13,6 +13,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 
+from common.runtime.words import plural
 from common.sets import consistency as fit
 from common.sets import verdict
 from common.sets.verdict import Finding
@@ -28,7 +29,7 @@ REACH = 10  # metres that it measures
 RUN = 4  # neighbours that are drawn together, as frames of a film tell more than single images
 RUNS = 6
 HINTS = {fit.DISTANCES: " (data.py convert --distance reads such maps)"}
-_CONFIRM = " (if it is right, data.py convert --depth_scale confirms it)"
+_CONFIRM = " (if it is right, confirm it with data.py convert --depth_scale)"
 
 
 def check_set(
@@ -109,25 +110,25 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
     maps = [np.nan_to_num(it["depth"], nan=0, posinf=0) for it in instances]
     middle = float(np.median([np.median(depth[depth > 0]) for depth in maps]))
     focal = float(np.median([it["intrinsics"][0, 0] for it in instances]))
-    line = f"median depth {middle:.3g}, {fit.field_of_view(focal):.0f} degrees wide"
+    line = f"median depth {middle:.3g}, horizontal FOV {fit.field_of_view(focal):.0f} degrees"
     faults = []
     confirmed = {name for it in instances for name in it.get("confirmed", ())}
     is_unit_sure = "unit" in confirmed and unit in (None, 1)
     if unit and not is_unit_sure and not METRES[0] < middle * unit < METRES[1]:
-        fault = f"a median depth of {middle * unit:.3g} metres: depth_unit may be wrong"
+        fault = f"the median depth is {middle * unit:.3g} metres: depth_unit may be wrong"
         faults.append(fault + (_CONFIRM if unit == 1 else ""))
     metric = [depth for depth, it in zip(maps, instances, strict=True) if it.get("metric")]
     if unit is None and metric and not is_unit_sure:
         metres = np.median([np.median(depth[depth > 0]) for depth in metric])
         if not METRES[0] < metres < METRES[1]:
             remedy = "it is marked as metric, so convert it to metres or set depth_unit"
-            faults.append(f"a median depth of {metres:.4g} metres: {remedy}{_CONFIRM}")
+            faults.append(f"the median depth is {metres:.4g} metres: {remedy}{_CONFIRM}")
     is_camera_sure = "intrinsics" in confirmed
     if fit.field_of_view(focal) > fit.WIDEST and not is_camera_sure:
-        fault = f"a field of view above {fit.WIDEST} degrees: the focal length is too short"
+        fault = f"the field of view exceeds {fit.WIDEST} degrees: the focal length is too short"
         faults.append(f"{fault} ({CONFIRM_CAMERA})")
     if len(maps) > 1 and {depth.max() for depth in maps} == {1}:
-        faults.append("the farthest depth of every map is 1, as if each had been stretched")
+        faults.append("the maximum of every depth map is 1, as if each had been normalised")
     found = Counter(fault for depth in maps for fault in faults_of(depth))
     faults += [fault for fault, times in found.items() if times >= len(maps) / 2]
     if fit.is_resized(maps):
@@ -135,7 +136,7 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
     elif fit.fades_into_holes(maps):
         faults.append(fit.FADED)
     if not is_camera_sure and max(it["intrinsics"][:2, 2].max() for it in instances) < 0.01:
-        faults.append("the principal point of the intrinsics is 0, never set: 0.5 is usual")
+        faults.append("the principal point is 0, so it was never set: the usual value is 0.5")
     given, proven = math.nan, False
     if not faults:
         frames = [view_of(instance) for instance in instances].__getitem__
@@ -147,7 +148,7 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         given, points = fit.agreeing(frames, matches, posed=False)
         if readings and len(matches) > 2:
             proven = verdict.proves(given, fit.agreeing(better, matches, posed=False)[0], points)
-        compared = f"{len(matches)} pairs of neighbours compared"
+        compared = f"{plural(len(matches), 'neighbouring pair')} compared"
         line += f", {compared if matches else 'no overlapping views'}"
     angles = []
     for instance in instances:
@@ -159,7 +160,7 @@ def check(instances: Iterable[dict], unit: float | None = 1.0) -> Finding:
         apart = f"depth and normals {np.median(angles):.0f} degrees apart"
         line += f", {apart}"
         if np.median(angles) > 20:
-            faults.append(f"{apart}: the normals are in other axes, or the intrinsics wrong")
+            faults.append(f"{apart}: the normals use other axes, or the intrinsics are wrong")
     return Finding("", given, "; ".join(faults), proven=proven, figures=line)
 
 
@@ -172,7 +173,7 @@ def faults_of(depth: np.ndarray) -> list[str]:
     others = np.repeat(codes[:-1], counts[:-1])
     steps = np.repeat(np.diff(codes), counts[:-1])
     if len(codes) <= 256 and np.median(steps) > 30:  # 1.5 %: those of a Kinect are smaller
-        faults.append("depth goes in steps of 8 bits")
+        faults.append("depth is quantised to 8 bits")
     is_far = codes[-1] > np.median(others) + 500  # 1.3 times
     if is_far and counts[-1] > 0.02 * counts.sum() and are_holes(depth):
         faults.append("the largest depth seems to mark unknown pixels, instead of 0")
@@ -196,11 +197,11 @@ def other_units(stored: np.ndarray, scale: float) -> str:
     for step in (10, 5):
         if scale == 1000 and not (stored % step).any():
             reason = f"every depth is a multiple of {step}"
-            return f"{reason}: if these are millimetres times {step}, --depth_scale {step * 1000}"
+            return f"{reason}: if it is millimetres x {step}, pass --depth_scale {step * 1000}"
     middle = float(np.median(stored))
     if USUAL[0] < middle / scale < USUAL[1]:
         return ""
-    found = f"half of the depth lies beyond {middle / scale:.3g} m"
+    found = f"the median depth is {middle / scale:.3g} m"
     for unit in fit.UNITS:
         if unit >= 100 and unit != scale and 0.3 < middle / unit < USUAL[1]:
             found += f", or {middle / unit:.3g} m with --depth_scale {unit:g}"

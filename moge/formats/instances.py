@@ -94,7 +94,7 @@ class ClassInstances:
 
     def __init__(self, path: str | Path, depth: str = "depth.png") -> None:
         if depth != "depth.png":
-            raise ValueError(f"{path} has no file {depth}: leave out `depth`, which is for folders")
+            raise ValueError(f"{path} has no file {depth}: remove `depth`, which is for folders")
         self.user_set = UserSet(path)
         self.name = self.user_set.name
         self.location = None
@@ -158,7 +158,7 @@ def open_instances(
 def refuse_class(path: str | Path, command: str) -> None:
     """ValueError if a command that works on files is given FILE.py:NAME."""
     if is_class(path):
-        remedy = "train.py, eval.py and tools/data.py check take it as it is"
+        remedy = "train.py, eval.py and tools/data.py check accept it directly"
         raise ValueError(f"{path} is a class, and {command} needs a folder: {remedy}")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from common.files import storage
 from common.files.disk import write_whole
 from common.files.outputs import Item, Outputs, some_of
+from common.runtime.words import plural
 from common.sets.held_out import BOTH, TRAIN, VAL, first_held_out, is_other_val, report_split, split
 from common.sets.sources import Sources
 
@@ -100,7 +101,7 @@ def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
     listed = {it for it in listed if _splits(out).progress(Item(it, job="--val")) != "done"}
     chosen = {name for name in names if _sequence_of(name) in listed} - set(before[_TRAIN])
     if chosen:
-        print(f"{len(chosen)} instances stay held out, as {out / _VAL} lists their sequences")
+        print(f"still held out, as listed in {out / _VAL}: {plural(len(chosen), 'instance')}")
     return chosen
 
 
@@ -127,7 +128,7 @@ def _write_lists(
         with _splits(out).writing(Item(sequence, job="--val")):
             pass
     if others := len(after[_INDEX]) - len(names):
-        print(f"added to the {others} other instances that {out} lists")
+        print(f"added to {plural(others, 'other instance')} already listed in {out}")
     return after
 
 

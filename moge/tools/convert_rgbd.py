@@ -14,6 +14,7 @@ if __spec__ is None or not __spec__.parent:  # a script: import from the folder 
     __spec__ = spec_from_file_location(f"{__package__}.convert_rgbd", __file__)
 
 from common import config, dist
+from common.runtime.words import plural
 
 from .data import add_convert_options, convert
 
@@ -29,10 +30,10 @@ def main() -> None:
     out = args.pop("output")
     val = args.pop("val")
     if args.pop("quality"):
-        print("--quality has no effect: images that are no JPEG are written as one of 97")
+        print("--quality has no effect: non-JPEG images are saved as JPEG at quality 97")
     for source in sources:
         names, _ = convert(source, out, val=val if source is sources[-1] else 0, **args)
-        print(f"{len(names)} instances in {out}")
+        print(f"{plural(len(names), 'instance')} in {out}")
 
 
 if __name__ == "__main__":

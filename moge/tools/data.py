@@ -40,6 +40,7 @@ from common.files import check_picture, storage
 from common.files.index import forget
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
+from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.sources import has_record
 
@@ -88,7 +89,11 @@ def check(
     findings = survey.examine(len(names), examine, scope, agreement.RUN, together=32)
     bad = survey.report(findings, unusable, scope, names.__getitem__)
     figures = agreement.figures_of(findings.values()) + verdict.extent(len(findings), len(names))
-    print("\n".join([figures, *bad, f"{len(names)} instances, {len(bad)} problems"]))
+    print(
+        "\n".join(
+            [figures, *bad, f"{plural(len(names), 'instance')}, {plural(len(bad), 'problem')}"]
+        )
+    )
     return bad
 
 
@@ -121,7 +126,7 @@ def check_instance(instance: dict, name: str) -> None:
     depth, K = instance["depth"], instance["intrinsics"]
     known = np.isfinite(depth).mean()
     if known < 0.001:
-        raise ValueError(f"{name}: {known:.2%} of the depth is known: too little to train on")
+        raise ValueError(f"{name}: only {known:.2%} of the pixels have depth: too few to train on")
     if abs(math.log(depth.shape[1] * height / (depth.shape[0] * width))) > 0.05:
         raise ValueError(f"{name}: image and depth have different aspect ratios")
     aspect = width / height
@@ -133,7 +138,7 @@ def check_instance(instance: dict, name: str) -> None:
             raise ValueError(f"{name}: {fault} ({CONFIRM_CAMERA})")
     pixel = K[1, 1] * height / (K[0, 0] * width)
     if abs(math.log(pixel)) > math.log(2) and not is_confirmed:
-        fault = f"by the intrinsics a pixel is {pixel:.2g} times as wide as high"
+        fault = f"the intrinsics imply pixels that are {pixel:.2g} times as wide as they are high"
         raise ValueError(f"{name}: {fault} ({CONFIRM_CAMERA})")
 
 
@@ -158,7 +163,7 @@ def convert(
     else:
         names = convert_folders(source, out, stride, problems, overwrite, None, then, **given)
     for line in problems:
-        print(f"left out: {line}")
+        print(f"skipped: {line}")
     return names, problems
 
 
@@ -170,7 +175,7 @@ def write_index(root: Path, overwrite: bool = False) -> list[str]:
     files, _ = storage.walk(root)
     names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
     if not names:
-        raise FileNotFoundError(f"{root}: no folder with a meta.json in it")
+        raise FileNotFoundError(f"{root}: no folder with a meta.json found")
     earlier = _lists.read_lists(root)
     outputs = Outputs(root, "index", (), overwrite or _lists_all(root, names), "folder")
     with outputs.writing(Item("index", [".index.txt"]), keep=True):
@@ -245,13 +250,13 @@ def main() -> None:
     chosen = args.pop("command")
     problems = []
     if chosen == "index":
-        print(f"{len(write_index(**args))} instances")
+        print(plural(len(write_index(**args)), "instance"))
     elif chosen == "pack":
         refuse_class(args["root"], "pack")
         storage.pack(**args)
     elif chosen == "convert":
         names, problems = convert(**args)
-        print(f"{len(names)} instances in {args['out']}")
+        print(f"{plural(len(names), 'instance')} in {args['out']}")
         problems += check_converted(args["out"], names)
     else:
         scope = survey.scope_of(argparse.Namespace(**args))

@@ -27,6 +27,7 @@ from common.files.png import TINIEST
 from common.files.storage import list_files, list_folders, read_json, tell_once
 from common.files.unfinished import Journal
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
 from common.sets.proof import Proof, note_left_out
@@ -41,8 +42,8 @@ from ._proof import confirmed, prove
 from ._sequences import FILES, Listing, sequence_item
 
 _NO_FRAMES = (
-    "neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg in it or its folders; convert"
-    " COLMAP projects and phone captures with pi3/tools/data.py first"
+    "neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg found here or in any subfolder; "
+    "convert COLMAP projects and phone captures with pi3/tools/data.py first"
 )
 
 
@@ -62,7 +63,7 @@ def convert_folders(
     """
     names: list[str] = []
     faults: list[str] = []
-    unit = "in metres: depth_unit 1"
+    unit = "is in metres: use depth_unit 1"
     found = {}
     proof = Proof("frames")
     folders = [source, *in_order(source / name for name in list_folders(source))]
@@ -84,7 +85,7 @@ def convert_folders(
             names += new
             faults += failed
             if new and not is_metric(it.path):
-                unit = "is right up to scale: no depth_unit"
+                unit = "is relative (unknown scale): leave depth_unit unset"
         if not names:
             raise ValueError(faults[0])
         problems += faults
@@ -159,10 +160,10 @@ def find_frames(folder: Path) -> list[tuple[str, Path, Path]]:
         return []  # images of another kind of project
     missing = [image.name for image, depth in pairs if not depth]
     if missing and not frames:
-        names = "call them alike, or give both the same number"
-        raise ValueError(f"{folder}: no depth map for {missing[0]}, nor for any other: {names}")
+        names = "give each image and its depth map the same name or number"
+        raise ValueError(f"{folder}: no depth map for {missing[0]} or any other image: {names}")
     if missing:
-        print(f"{folder}: {len(missing)} images without a depth map left out, first {missing[0]}")
+        print(f"{folder}: skipped {plural(len(missing), 'image')} without depth, e.g. {missing[0]}")
     return frames
 
 
@@ -249,7 +250,7 @@ def convert_folder(
                     nearest, farthest = min(nearest, low), max(farthest, high)
         if has_begun and not farthest:  # inside the block, so that earlier results stay
             unknown = proof.reasons() or "0, negative values and NaN mean unknown"
-            raise ValueError(f"{folder}: no depth is left ({unknown})" if names else faults[0])
+            raise ValueError(f"{folder}: no depth remains ({unknown})" if names else faults[0])
     if names:
         ends = [f"{end:.2f}" if end >= 0.01 else f"{end:.2g}" for end in (nearest, farthest)]
         units = " and ".join(map(unit, sorted(scales)))
@@ -285,7 +286,7 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
     """
     height, width = shape[:2]
     x, y = normalised(K, shape)[:2, 2]
-    tile = f"if they are tiles or crops, --camera_size {width} {height} confirms the intrinsics"
+    tile = f"if they are tiles or crops, confirm the intrinsics with --camera_size {width} {height}"
     factor = None if has_size else other_size(normalised(K, shape))
     other = (round((factor or 1) * width), round((factor or 1) * height))
     if factor and 0.6 < factor < 1.4:  # a crop on two sides moves the principal point as far
@@ -293,12 +294,12 @@ def check_centre(folder: Path, K: np.ndarray, shape: tuple[int, ...], has_size: 
         tell_once(f"WARNING: {folder}: {guess} (see --camera_size)")
     elif factor:
         raise ValueError(
-            f"{folder}: the intrinsics are for images of another size, {other[0]} x {other[1]} and"
-            f" not {width} x {height}: if so, --camera_size {other[0]} {other[1]}; {tile}"
+            f"{folder}: the intrinsics are for images of another size, {other[0]} x {other[1]} and "
+            f"not {width} x {height}: if so, pass --camera_size {other[0]} {other[1]}; {tile}"
         )
     if not (0.2 < x < 0.8 and 0.2 < y < 0.8):
         place = f"({K[0, 2]:.0f}, {K[1, 2]:.0f}) in images of {width} x {height}"
-        resized = "if they were resized, give their original size with --camera_size"
+        resized = "if they were resized, pass their original size with --camera_size"
         fault = f"{folder}: the principal point is at {place}: {resized}; {tile}"
         if not has_size:
             raise ValueError(fault)
@@ -313,12 +314,12 @@ def units_of(
     """
     said = camera.depth_scale
     if said and given and abs(math.log(said / given)) > 0.01:
-        wrong = f"{said:g} units a metre and --depth_scale {given:g}: correct the wrong one"
+        wrong = f"{said:g} units per metre, but --depth_scale is {given:g}: correct the wrong one"
         raise ValueError(f"{folder}/camera.json says {wrong}")
     stored = some_stored(depths) or [read_stored(depths[0])]  # its error says why
     if not given and all(map(is_stretched, stored)):
-        reason = f"{STRETCHED}; --depth_scale confirms that they have one"
-        raise ValueError(f"{folder}: depth covers the whole range of its type: {reason}")
+        reason = f"{STRETCHED}; if they do share one, confirm it with --depth_scale"
+        raise ValueError(f"{folder}: depth spans the full range of its dtype: {reason}")
     default = _default_scale(stored[0])
     maps = [without_marks(values) for values in stored if _default_scale(values) == default]
     whole = maps[0].dtype.kind in "ui"
@@ -329,8 +330,8 @@ def units_of(
     if units and not given and abs(math.log(np.median(units) / scale)) > 0.2:
         usual = usual_unit(np.median(units), 0.2)
         raise ValueError(
-            f"{folder}: the steps between depths are those of a Kinect with {np.median(units):.0f} "
-            f"units a metre, not {scale:g}: --depth_scale {usual}"
+            f"{folder}: the depth quantisation suggests a Kinect with {np.median(units):.0f} units "
+            f"per metre, not {scale:g}: pass --depth_scale {usual}"
         )
     values = np.concatenate([codes[(codes > 0) & (codes <= max_depth * scale)] for codes in maps])
     if values.size and is_metric(folder):
@@ -353,15 +354,15 @@ def _check_unit(
         print(f"{folder}: {hint}; {_confirming(scale)}")
     if stored.dtype.kind in "ui" and middle > 4 * high and max_depth == math.inf:  # millimetres?
         farthest = f"{math.ceil(2 * stored.max().item() / scale)}"
-        raise ValueError(f"{folder}: {hint}; if that is right, --max_depth {farthest} confirms it")
+        raise ValueError(f"{folder}: {hint}; if that is right, pass --max_depth {farthest}")
     if scale != 1 and not low / 100 < middle < 4 * high:
         print(f"WARNING: {folder}: {hint}")
 
 
 def _confirming(scale: float) -> str:
     if scale in (1, 1000):
-        return "--depth_scale 1 confirms metres, and --depth_scale 1000 millimetres"
-    return f"--depth_scale {scale:g} confirms this unit"
+        return "pass --depth_scale 1 for metres or --depth_scale 1000 for millimetres"
+    return f"confirm this unit with --depth_scale {scale:g}"
 
 
 def to_z(distance: np.ndarray, K: np.ndarray) -> np.ndarray:

@@ -88,7 +88,7 @@ def convert_scenes(
         keys += ", depth_unit: 1"
     if unknown:
         keys += ", finite_depth_mask: only_known"  # it must not teach the mask
-    print(f"for data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
+    print(f"add to data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
     return names
 
 

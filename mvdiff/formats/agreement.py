@@ -16,13 +16,13 @@ SIDE, BANDS = 64, 8  # pixels, and parts of the height, that are enough
 USUAL = 0.6  # how well right normals fit the outlines; from 0.4 for flat objects to 0.8 for balls
 AXES = ("x points to the left", "y points down", "z points away from the viewer")
 PICTURES = {AXES[0]: ", or the images are mirrored", AXES[1]: ", or the images are upside down"}
-OUTLINES = ["they lie beside each other, or show different objects", "the normals are mirrored"]
-OUTLINES += ["the normals are upside down", "they are of another view"]
+OUTLINES = ["they are misaligned, or show different objects", "the normals are mirrored"]
+OUTLINES += ["the normals are upside down", "they belong to another view"]
 # {why normals do not have length 1: (f, p, o), if f * stored^p + o are normals, stored in [0, 1]}
 LENGTHS = {
     "are they normals, saved as (n + 1) / 2?": (2, 1, -1),
-    "they were saved through a colour profile (sRGB)": (2, 2.2, -1),
-    "they were turned from sRGB to linear colours": (2, 1 / 2.2, -1),
+    "they were saved with a colour profile (sRGB)": (2, 2.2, -1),
+    "they were converted from sRGB to linear colours": (2, 1 / 2.2, -1),
     "they are absolute values, not (n + 1) / 2": (1, 1, 0),
 }
 # A fault or "", and for `verdict.proves` how well the pictures fit as given and without that fault
@@ -128,7 +128,7 @@ def judge(figures: dict[str, np.ndarray], views: tuple[str, ...], count: int) ->
     margin = 0.04 * (1 + 12 / count / len(views))  # so much better another reading must fit
     fault, given, other = "", 0.0, 0.0
     if figures["rim"] > 0.5:
-        fault = "the masks cover the rim of the images: are they inverted?"
+        fault = "the masks cover the image borders: are they inverted?"
     if not fault and "lengths" in figures:
         fault, given, other = judge_normals(figures, margin)
     if not fault and len(views) > 2:
@@ -142,16 +142,16 @@ def judge_normals(figures: dict[str, np.ndarray], margin: float) -> Judgement:
     errors, common = figures["lengths"], figures["outlines"]
     best = errors.argmin()
     if figures["cut"] > 0.3:
-        return "the normals do not have length 1: values below 0 were cut off", 0, 0
+        return "the normals are not unit length: values below 0 were clipped", 0, 0
     # Small detail, such as leaves, is averaged in a pixel
     if errors[0] > 0.3 or (errors[0] > 0.1 and errors[best] < 0.05):
         best = best if errors[best] < 0.05 else 0
-        fault = f"the normals do not have length 1: {list(LENGTHS)[best]}"
+        fault = f"the normals are not unit length: {list(LENGTHS)[best]}"
         return fault, figures["unit"][0], figures["unit"][best]
     is_other = common.max() > max(0.8, common[0] + 2 * margin)
     if is_other or common[0] < 0.7:
         best = common.argmax() if is_other else 0
-        return f"outlines of colours and normals differ: {OUTLINES[best]}", common[0], common[best]
+        return f"colour and normal silhouettes differ: {OUTLINES[best]}", common[0], common[best]
     worst_axis = 3 * figures["axes"][0].diagonal().min()
     best_axes = np.linalg.svd(figures["axes"], compute_uv=False).sum(1).max()
     return judge_axes(figures["axes"], margin), worst_axis / USUAL, best_axes / USUAL
@@ -171,12 +171,12 @@ def judge_order(
     best = fits.argmax()
     if fits[best] > fits[0] + 1 + 2 * margin and surfaces[best] > 0.5:
         shown = [f"{views[i]} shows {views[at]}" for at, i in enumerate(orders[best]) if at != i]
-        fault = f"views are exchanged, so that opposite ones do not fit: {', '.join(shown)}"
+        fault = f"views are swapped, so opposite views do not match: {', '.join(shown)}"
         if np.allclose(facing[orders[best]], facing * [-1, 1, 1], atol=0.01):
-            fault = "the views run the other way round"
+            fault = "the views circle the object in the wrong direction"
         return fault, figures["worst"], (surfaces[best] + opposite[best]) / 2
     if count > 3 and (opposite[0] < 0.5 or ("surfaces" in figures and surfaces[0] < 0.05)):
-        expected = "as one level camera sees it at 0, 45, 90, 180, 270 and 315 degrees"
+        expected = "as seen by a level camera at azimuths 0, 45, 90, 180, 270 and 315 degrees"
         return f"the views do not show one object from all sides, {expected}", 0, 0
     return "", 0, 0
 
@@ -190,11 +190,11 @@ def judge_axes(products: np.ndarray, margin: float) -> str:
         turn = front @ front_right
         scene = f"a scene with {'xyz'[np.abs(turn[1]).argmax()]} up"
         scene = "the front view" if turn.trace() > 2.5 else scene
-        return f"all normals are in the axes of {scene}, not of each view's own"
+        return f"normals are in the coordinates of {scene}, not in each view's camera frame"
     turn = own @ own_right  # from stored normals to right ones
     source = np.abs(turn).argmax(1)
     moved = [name for i, name in enumerate(("red", "green", "blue")) if source[i] != i]
-    faults = [f"{' and '.join(moved)} are exchanged"] if moved else []
+    faults = [f"{' and '.join(moved)} are swapped"] if moved else []
     faults += [AXES[i] for i in range(3) if turn[i, source[i]] < 0]
     other = PICTURES.get(faults[0], "") if len(faults) == 1 else ""
-    return f"of the normals, {' and '.join(faults)}{other}" if faults else ""
+    return f"in the normal maps, {' and '.join(faults)}{other}" if faults else ""

@@ -25,7 +25,7 @@ from ..nets.camera import DOMAINS
 from ..readers import list_objects
 from .pictures import BACKGROUNDS, background_color
 
-REMEDY = "run `python mvdiff/tools/data.py cache` with the config and options of the training"
+REMEDY = "run `python mvdiff/tools/data.py cache` with the same config and options as for training"
 
 
 class Cache:
@@ -48,7 +48,7 @@ class Cache:
         for color in possible_colors(background):
             paths = [self.path(name, color) for name in islice(names, 8)]
             if not any(map(storage.is_file, paths)):
-                what = f"no such entry, nor those of {len(paths) - 1} others"
+                what = f"cache entry not found ({len(paths) - 1} more missing)"
                 raise FileNotFoundError(f"{paths[0]}: {what}: {REMEDY}")
         return names
 
@@ -83,7 +83,7 @@ def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:
 def cache_settings(cfg, frozen: Frozen, order: Callable = sorted) -> dict:
     """What entries depend on beside the pictures. ValueError for random crops and backgrounds."""
     if cfg.data.augment or "random" in (cfg.data.crop, cfg.data.background):
-        remedy = "set data.augment false, data.crop and data.background not random"
+        remedy = "set data.augment=false, and use a fixed data.crop and data.background"
         raise ValueError(f"a cache stores one version of each object: {remedy}")
     parts = (frozen.vae.encoder, frozen.vae.quant_conv, frozen.image_encoder)
     keys = ("resolution", "condition_view", "crop", "clean_normals", "clip_resize")

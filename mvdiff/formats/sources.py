@@ -67,7 +67,7 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
         if image_id and image_id in cached:
             return
         found.add(image_id)
-    fault = f"the cache {cache.root} was made from other objects than those in {root}"
+    fault = f"the cache {cache.root} was made from different objects than {root} contains"
     if any(found) and None not in cached:
         raise ValueError(f"{fault}: pass its source as --data, or {REMEDY}")
     if found and set(present).isdisjoint(names):

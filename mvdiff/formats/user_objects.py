@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from common.runtime.words import plural
 from common.sets.item import Item
 from common.sets.user_set import UserSet
 
@@ -117,7 +118,7 @@ class UserObjects:
         count, height, width, channels = colors.shape
         if count not in (len(VIEWS), len(self.views)):
             expected = f"{len(self.views)}: {', '.join(self.views)}"
-            raise item.mistake("color", f"has {count} views", expected)
+            raise item.mistake("color", f"has {plural(count, 'view')}", expected)
         if height != width and not self.crop:
             raise item.mistake("color", f"is {width} x {height}", "square views, or crop center")
         masks = _read_masks(item) if "mask" in item else None

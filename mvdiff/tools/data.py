@@ -40,6 +40,7 @@ from common.images import read_image, write_image
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.runtime.gpu import set_tf32
+from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.image_ids import IDS_FILE, follow_move, load_ids, save_ids
@@ -165,13 +166,13 @@ def _report_objects(sources: Sources) -> None:
     out = sources.outputs.folder
     names = _objects_in(out)
     sources.report_missing()
-    count = f"{len(names)} object{'s' * (len(names) != 1)}"
+    count = plural(len(names), "object")
     print(f"{out}: {count}; training holds out the last val.objects, unless val.root is set")
     first = min(sources.stored, default=None)
     later = [name for name in names if name not in sources.stored and first and name > first]
     if later:
         risk = "which may replace held-out ones: to keep the validation set fixed, use val.root"
-        print(f"WARNING: {out}: added {some_of(later)} after earlier objects, {risk}")
+        print(f"WARNING: {out}: added {some_of(later)} after the existing objects, {risk}")
     images = {name: set(sources.entries[name].images) for name in names if name in sources.entries}
     counts = Counter(chain.from_iterable(images.values()))
     twins = [name for name in images if any(counts[image] > 1 for image in images[name])]
@@ -201,7 +202,7 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
     """
     files = list_photographs(part_of(folder, COLOUR) or folder)
     if len(files) < 8:
-        raise ValueError(f"{folder}: {len(files)} images, at least 8 of one turn are needed")
+        raise ValueError(f"{folder}: need at least 8 images of one full turn, found {len(files)}")
     images, boxes, doubts = {}, [], []
     for view, degrees in AZIMUTHS.items():
         turned = degrees if clockwise else 360 - degrees
@@ -209,15 +210,15 @@ def convert_object(folder: Path, target: Path, resolution: int, clockwise: bool)
         image = Image.fromarray(read_cut_out(file))
         levels = np.asarray(image.convert("L"))
         if not has_alpha(image) and ((levels > 15) & (levels < 240)).mean() < 0.02:
-            raise ValueError(f"{file}: only black and white: a mask, not a colour image")
+            raise ValueError(f"{file}: the image is only black and white, so it looks like a mask")
         images[view] = cut_out(image, doubts)
         box = images[view].getchannel("A").getbbox()
         if box is None:
-            what = "no object in front of a plain background, nor in its alpha channel"
+            what = "no object found against a plain background or in the alpha channel"
             raise ValueError(f"{file}: {what}")
         boxes.append(box)
     for doubt in dict.fromkeys(doubts):
-        remedy = "look at the result, or put a mask NAME_mask.png beside each image"
+        remedy = "check the result, or put a mask NAME_mask.png next to each image"
         tqdm.write(f"WARNING: {folder}: {doubt}: {remedy}")
 
     left, top = np.min(boxes, 0)[:2]
@@ -242,7 +243,7 @@ def list_photographs(folder: Path) -> list[Path]:
             maps.append(file)
     if not maps or len(maps) == len(files):
         return files
-    tqdm.write(f"{folder}: {len(maps)} masks or depth maps left out, such as {maps[0].name}")
+    tqdm.write(f"{folder}: skipped masks or depth maps: {len(maps)}, such as {maps[0].name}")
     return [file for file in files if file not in maps]
 
 
@@ -298,7 +299,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     """Encode the objects of a training, but for what is current. Returns a line for each fault."""
     cfg = parse([*options, "--data.cache", "null", "--data.pred_type", "joint"])
     if cfg.debug:
-        raise ValueError("debug trains on noise, which cannot be cached: leave it out")
+        raise ValueError("debug trains on noise, which cannot be cached: remove that option")
     device = dist.start(cfg.timeout)
     set_tf32(cfg.allow_tf32)  # as the training would encode them
     frozen = load_frozen(weights_folders(cfg))
@@ -311,7 +312,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     is_users = isinstance(source, UserObjects)
     if is_users and source.items.further and dist.is_main():
         keys = ", ".join(source.items.further)
-        print(f"WARNING: a cache holds no extra keys, so training from it lacks {keys}")
+        print(f"WARNING: a cache does not store extra keys, so training from it lacks {keys}")
     cache = open_cache(root, cfg, frozen)
     words = ["mvdiff", "cache", "PARENT", *options, "--data", "SOURCE"]
     origin = {}
@@ -354,7 +355,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     if dist.is_main():
         save_ids(cache.folder, ids.items())
         copies.save(cache.folder, origin, failed=set(dataset.names).difference(ids))
-        entries = f"{counts['written']:.0f} entries written, {counts['kept']:.0f} kept"
+        entries = f"cache entries: {counts['written']:.0f} written, {counts['kept']:.0f} kept"
         replay = " --data.replay 0" if cfg.data.replay else ""  # which needs images
         option = shell.command("--data.cache", Path(root))
         print(f"{entries} in {cache.folder}; train with {option}{replay}")
@@ -402,15 +403,15 @@ def main() -> None:
 
     root = args.source if args.command == "convert" else args.root
     if is_class(root) and args.command not in ("check", "cache"):
-        remedy = "give it to train.py as it is, in data.root"
-        raise ValueError(f"{root} is a data set class, and `{args.command}` is for files: {remedy}")
+        remedy = "pass it directly to train.py as data.root"
+        raise ValueError(f"{root} is a class, but `{args.command}` works only on files: {remedy}")
 
     bad = []
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
     elif args.command == "index":
         index.keep(args.root)
-        print(f"{len(list_objects(args.root))} objects")
+        print(plural(len(list_objects(args.root)), "object"))
     elif args.command == "cache":
         bad = write_cache(args.root, args.options)
     elif args.command == "convert":
@@ -424,7 +425,7 @@ def main() -> None:
                 bad = check(dataset, args.out, scope=survey.scope_of(args))
         else:
             bad = prepare(dataset, args.out, args.overwrite)
-        print(f"{len(bad)} of {len(dataset)} objects cannot be used")
+        print(f"{len(bad)} of {plural(len(dataset), 'object')} cannot be used")
     if dist.is_main():
         for line in bad:
             print(line)

@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from common import config, data, dist
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.files.storage import read_json
+from common.runtime.words import plural
 
 from ..augment import compose
 from ..dataset import MultiViewDataset
@@ -224,7 +225,7 @@ def main() -> None:
     schedule = args.out / "scheduler" / "scheduler_config.json"
     if not schedule.exists():  # mvdiff/base has its own
         write_json(schedule, read_config(TINY, "scheduler"))
-    print(f"{args.out}: PSNR {quality:.2f} dB on {held_out} objects that it was not trained on")
+    print(f"{args.out}: PSNR {quality:.2f} dB on {plural(held_out, 'held-out object')}")
 
 
 if __name__ == "__main__":

@@ -50,9 +50,9 @@ def _parse_arguments() -> argparse.Namespace:
 
 def _check_arguments(args: argparse.Namespace) -> None:
     if args.out.suffix.lower() not in FORMATS or args.out.is_dir():
-        raise ValueError(f"--out {args.out}: name a file that ends in one of {', '.join(FORMATS)}")
+        raise ValueError(f"--out {args.out}: the file name must end in one of {', '.join(FORMATS)}")
     if args.turntable and args.turntable.suffix.lower() not in (".png", ".jpg", ".jpeg"):
-        raise ValueError(f"--turntable {args.turntable}: name a .png or .jpg file")
+        raise ValueError(f"--turntable {args.turntable}: specify a .png or .jpg file")
     if args.truth_up and not args.truth:
         raise ValueError("--truth_up describes the ground truth: add --truth MESH")
     views = args.views.glob("**/*_000_*.png")

@@ -28,11 +28,11 @@ from .user_class import UserClass
 SIDE = 168  # pixels, the height of the pictures that are drawn
 QUICK_SIDE = 200  # pixels, of the views for a `glance`
 FIT = 0.15  # where fewer points agree, things that move do not explain it
-NOTHING_FITS = "the views do not fit together, whatever the pose convention and the unit of depth"
-POSES_MISFIT = "the poses do not fit the images, whatever their convention"
-STRETCHED = "depth covers the whole range of its type in every map, as if each had been stretched"
-UNSURE = "cannot tell whether poses and depth fit: the views have too little in common"
-_SPARSE = "cannot tell whether poses and depth fit: too few of the matched points have depth"
+NOTHING_FITS = "the views are inconsistent under every pose convention and depth unit"
+POSES_MISFIT = "the poses do not match the images under any convention"
+STRETCHED = "every depth map spans the full range of its dtype, as if each had been normalised"
+UNSURE = "cannot tell whether poses and depth agree: the views overlap too little"
+_SPARSE = "cannot tell whether poses and depth agree: too few of the matched points have depth"
 
 
 # ------------------------------------------------------------------------------ poses
@@ -64,12 +64,12 @@ def one_by_one(frames: Frames, count: int) -> Frames:
 
 CUBE = Rotation.create_group("O").as_matrix().round()  # every rotation by quarters
 MIRRORS = {axis: np.diag([-1.0 if axis == other else 1 for other in "xyz"]) for axis in "yzx"}
-SENSOR = "the poses are those of a sensor that is turned beside the camera, by a quarter or half"
-MOVED = "the translations are in other axes than the rotations"
+SENSOR = "the poses belong to a sensor that is rotated by 90 or 180 degrees relative to the camera"
+MOVED = "the translations and rotations use different axes"
 POSES = [
     Reading("the quaternions have w first", turned(w_first)),
     Reading("the rotations are transposed", turned(lambda R, t: (R.T, t))),
-    Reading("the translation is that of world to camera", turned(lambda R, t: (R, -R @ t))),
+    Reading("the translation is world-to-camera", turned(lambda R, t: (R, -R @ t))),
     *[
         Reading(
             f"the axes are left-handed, with {axis} mirrored",
@@ -77,8 +77,8 @@ POSES = [
         )
         for axis, M in MIRRORS.items()
     ],
-    *fit.others("pose", "the poses are those"),
-    Reading("each pose is relative to the one before", one_by_one),
+    *fit.others("pose", "the poses are"),
+    Reading("each pose is relative to the previous one", one_by_one),
     *[Reading(MOVED, turned(lambda R, t, Q=Q: (R, Q @ t))) for Q in [*MIRRORS.values(), *CUBE]],
     *[Reading(SENSOR, turned(lambda R, t, Q=Q: (R @ Q, t))) for Q in CUBE],
 ]
@@ -94,7 +94,7 @@ def forms(reader: Reader) -> list[Reading]:
 
         return fit.each(pose)
 
-    words = {"poses": "the poses are ", "axes": "the cameras have the axes of "}
+    words = {"poses": "the poses are ", "axes": "the cameras use the axis convention of "}
     found = []
     for form in itertools.product(DIRECTIONS, AXES):
         options = dict(zip(words, form, strict=True))
@@ -234,7 +234,7 @@ def other_centres(
         errors.append(fit.pose_errors(moved, matches, floor=0))
     if len(matches) < 4 or (np.argmin(errors, 0) != 1).any():
         return []
-    fault = f"pixel centres lie at {'whole numbers' if reader.half_pixel else 'halves'}"
+    fault = f"pixel centres lie at {'integer' if reader.half_pixel else 'half-integer'} coordinates"
     return [Reading(fault, options={"half_pixel": not reader.half_pixel})]
 
 
@@ -255,9 +255,9 @@ def other_unit(
     off = f"{max(factor, 1 / factor):.4g} times too {'small' if factor > 1 else 'large'}"
     is_float_class = isinstance(reader, UserClass) and stored.dtype.kind == "f"
     if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
-        remedy = f"divide it by {1 / factor:.4g} in the class, as float depth must be in metres"
-        return Reading(f"depth is {off} beside the poses: {remedy}")
-    return Reading(f"depth is {off} beside the poses", options={key: units})
+        remedy = f"divide it by {1 / factor:.4g} in the class because float depth must be in metres"
+        return Reading(f"depth is {off} relative to the poses: {remedy}")
+    return Reading(f"depth is {off} relative to the poses", options={key: units})
 
 
 def setting_of(reader: Reader, faults: list[Reading]) -> str:
@@ -283,7 +283,7 @@ def examine_each(reader: Reader, items: list[int], thorough: int | None = None) 
     return findings
 
 
-def check(readers: list[Reader], way_out: str = "data.check=false trains anyway") -> list[str]:
+def check(readers: list[Reader], way_out: str = "disable with data.check=false") -> list[str]:
     """Examine some sequences of each data set. Returns lines for the log; ValueError on proof of a
     fault, see `verdict.decide`.
     """
@@ -295,15 +295,15 @@ def check(readers: list[Reader], way_out: str = "data.check=false trains anyway"
         alone = sum(not flag for flag in flags)
         if alone:
             counts = f"{alone} of {len(flags)} sequences{verdict.extent(len(flags), len(reader))}"
-            lines.append(f"{reader.root}: {counts} have no depth, and train the cameras alone")
+            lines.append(f"{reader.root}: {counts} have no depth and supervise only the cameras")
         findings = verdict.sample(len(reader), partial(examine_each, reader, thorough=1)).values()
         lines += verdict.decide(findings, way_out)
         if any(finding.fault for finding in findings):
             continue
         shares = [finding.fit for finding in findings if not np.isnan(finding.fit)]
-        other = "images" if alone == len(flags) else "depth"
+        other = "epipolar" if alone == len(flags) else "reprojection"
         unsure = next((finding.figures for finding in findings if finding.figures), UNSURE)
-        result = f"poses and {other} fit, {np.mean(shares):.0%}" if shares else unsure
+        result = f"{other} inliers: {np.mean(shares):.0%}" if shares else unsure
         lines.append(f"{reader.root}: {result}{verdict.extent(len(findings), len(reader))}")
     return lines
 

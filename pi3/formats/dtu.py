@@ -49,7 +49,7 @@ class DTU(ListedFrames):
 def read_cam(path: Path) -> tuple[np.ndarray, np.ndarray]:
     """The intrinsics (3, 3) and the camera-to-world pose (4, 4) in a text file of MVSNet."""
     words = storage.read_text(path).split()
-    with blame(path, "not a camera of MVSNet"):
+    with blame(path, "not an MVSNet camera file"):
         world_to_camera = np.array(words[1:17], float).reshape(4, 4)
         intrinsics = np.array(words[18:27], float).reshape(3, 3)
         return intrinsics, np.linalg.inv(world_to_camera)

@@ -45,7 +45,7 @@ class ETH3D(ListedFrames):
         intrinsics = pinhole(fx, fy, cx, cy)
         image_file, depth_file = self.files(item, number)
         image = read_image(image_file, oriented=False)
-        with blame(depth_file, "not float32 values of the image's size"):
+        with blame(depth_file, "expected one float32 value per image pixel"):
             depth = np.frombuffer(storage.read_bytes(depth_file), "<f4").reshape(image.shape[:2])
         image, depth = undistort(image, depth, intrinsics, np.array([k1, k2, k3, k4]))
         return Frame(image, depth, intrinsics, np.linalg.inv(view.world_to_camera))
@@ -58,7 +58,7 @@ def views_of(folder: Path) -> list[Registered]:
 
 @until_changed
 def _views_in(path: Path) -> list[Registered]:
-    with blame(path, "not a COLMAP model, or cut short"):
+    with blame(path, "not a COLMAP model, or truncated"):
         return sorted(read_images(path.parent), key=lambda view: view.name)
 
 

@@ -73,7 +73,7 @@ def read_files(
     camera = camera_of(folder, photo.stem, None, half_pixel, photo, camera_name)
     if camera.depth_scale not in (None, depth_scale):
         remedy = f"set depth_scale to {camera.depth_scale:g}"
-        raise ValueError(f"{folder}/camera.json has another unit of depth: {remedy}")
+        raise ValueError(f"{folder}/camera.json specifies a different depth unit: {remedy}")
     image, depth, K = read_frame(photo, folder / depth_name if depth_name else None, camera)
     if depth.shape != image.shape[:2] and has_aspect(image, depth.shape[::-1]):  # of phones
         depth = fit_depth(depth, image.shape)
@@ -89,8 +89,8 @@ class RGBDFolder(sampling.Reader):
     """
 
     sought = (
-        "sequence with color/, depth/, pose/ and intrinsics.txt, which python pi3/tools/data.py"
-        " convert makes of captures,"
+        "sequence with color/, depth/, pose/ and intrinsics.txt (create one with python "
+        "pi3/tools/data.py convert)"
     )
     choose = staticmethod(sampling.video_frames)
 
@@ -142,7 +142,7 @@ class RGBDFolder(sampling.Reader):
             if depth or poses_alone:
                 names[name] = (inside(image), inside(depth) if depth else "", name)
         frames, faults = with_pose(folder, names)
-        return frames, faults + [f"{folder}/depth: nothing for {name}" for name in alone]
+        return frames, faults + [f"{folder}/depth: no depth map for {name}" for name in alone]
 
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))

@@ -30,13 +30,13 @@ def open_benchmark(benchmark: Benchmark) -> Reader:
     args = benchmark.args
     protocol = benchmark.protocol
     if args.kind != protocol.options.kind:
-        raise ValueError(f"--benchmark {benchmark.name} has its own reader: leave out --kind")
+        raise ValueError(f"--benchmark {benchmark.name} has its own reader: remove --kind")
     if not set(args.metrics) <= set(protocol.options.metrics):
         known = " ".join(protocol.options.metrics)
-        raise ValueError(f"--benchmark {benchmark.name} has only --metrics {known}")
+        raise ValueError(f"--benchmark {benchmark.name} supports only --metrics {known}")
     for option in ("conditions", "permutation", "pictures"):
         if getattr(args, option) and not protocol.cameras:
-            raise ValueError(f"--benchmark {benchmark.name} has no cameras: leave out --{option}")
+            raise ValueError(f"--benchmark {benchmark.name} has no cameras: remove --{option}")
     return open_reader(args.kind, args.data, args.split, **protocol.reader)
 
 
@@ -50,8 +50,8 @@ def list_sequences(benchmark: Benchmark, reader: Reader) -> list[int]:
         names = read_names(reader.root / protocol.list)
         items = [by_name[name] for name in names if name in by_name]
     elif protocol.list:
-        source = "the branch `evaluation` of github.com/yyfz/Pi3 has it"
-        benchmark.warn(f"no {reader.root / protocol.list}, so all sequences are taken: {source}")
+        source = "get it from the `evaluation` branch of github.com/yyfz/Pi3"
+        benchmark.warn(f"no {reader.root / protocol.list}, so all sequences are used: {source}")
     return sorted(items, key=lambda item: folders[item].parent.name in protocol.last)
 
 
@@ -75,7 +75,7 @@ def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
         elif protocol.lost_poses and reader.numbers(item):
             skipped.append(reader.name(item))
     if not chosen:
-        reason = reader.left_out or "docs/benchmarks.md says what it needs"
+        reason = reader.left_out or "see docs/benchmarks.md for the required files"
         raise ValueError(f"{args.data}: no complete sequence of {benchmark.name}: {reason}")
 
     found = len(chosen) + len(skipped)
@@ -85,7 +85,7 @@ def choose_frames(benchmark: Benchmark, reader: Reader) -> dict[int, list[int]]:
     if found == protocol.count and protocol.frames:
         benchmark.check_count(sum(map(len, chosen.values())), protocol.frames, "frames")
     if skipped:
-        benchmark.notes.append(f"Skipped for a missing pose, as officially: {', '.join(skipped)}.")
+        benchmark.notes.append(f"Skipped for a missing pose (official rule): {', '.join(skipped)}.")
     return chosen
 
 

@@ -69,7 +69,7 @@ class CO3D(sampling.Reader, co3d.CO3D):
         file = Path(self.usable(item)[number][0]).with_suffix(".png")
         mask = read_png16(self.sequences[item] / "masks" / file)[0]
         if mask.shape != frame.depth.shape:
-            raise ValueError(f"{self.sequences[item]}/masks/{file}: not of the depth's size")
+            raise ValueError(f"{self.sequences[item]}/masks/{file}: size differs from depth")
         return frame._replace(foreground=mask / 255 > 0.1)
 
 
@@ -130,7 +130,7 @@ class WAI(Scenes, layouts.WAI):
         share = map_matrix(path)
         count = len(meta["frames"])
         if share.shape != (count, count):
-            raise ValueError(f"{path}: of shape {share.shape}, the scene has {count} frames")
+            raise ValueError(f"{path}: shape {share.shape} does not match {count} frames")
 
         def near(frame: int) -> np.ndarray:
             overlap = (share[frame] + share[:, frame]) / 2 / (share[frame, frame] + 1e-8)
@@ -162,7 +162,7 @@ class VGGTOmega(Scenes, layouts.VGGTOmega):
             return lambda frame: np.argsort(np.abs(np.arange(count) - frame), kind="stable")[1:]
         ranking = map_matrix(path)
         if len(ranking) != count or ranking.dtype.kind not in "iu":
-            raise ValueError(f"{path}: {ranking.dtype} of shape {ranking.shape} for {count} frames")
+            raise ValueError(f"{path}: {ranking.dtype} {ranking.shape} cannot rank {count} frames")
 
         def near(frame: int) -> np.ndarray:
             row = ranking[frame]
@@ -202,7 +202,7 @@ def covisible_frames(rng: Generator, near: Near, usable: list[int], count: int) 
         if len(longest) == count:
             return longest
     if len(longest) < 2:
-        raise ValueError("no two frames of the scene see the same")
+        raise ValueError("no two frames of the scene overlap")
     return longest + sampling.draw(rng, np.array(longest), count - len(longest)).tolist()
 
 

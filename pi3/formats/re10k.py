@@ -20,7 +20,7 @@ from .listed import ListedFrames, without_depth
 class RealEstate10K(ListedFrames):
     """Videos of houses, with poses in a unit of their own."""
 
-    sought = "cameras of RealEstate10K, train/SEQUENCE.txt or test/SEQUENCE.txt,"
+    sought = "RealEstate10K camera file (train/SEQUENCE.txt or test/SEQUENCE.txt)"
     has_normals = False
     metres = False
 

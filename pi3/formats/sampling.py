@@ -170,4 +170,4 @@ def random_sizes(
         sizes.add((width, height))
         if len(sizes) == count:
             return sorted(sizes)
-    raise ValueError(f"num_resolution {count}: there are only {len(sizes)} such image sizes")
+    raise ValueError(f"num_resolution {count}: the size ranges allow only {len(sizes)}")

@@ -34,7 +34,7 @@ class SevenScenes(ListedFrames):
     centimetres, which then count as ground truth.
     """
 
-    sought = "scene of 7-Scenes with TrainSplit.txt and TestSplit.txt"
+    sought = "7-Scenes scene with TrainSplit.txt and TestSplit.txt"
     z_far = 10.0005  # 10,000 mm are valid
     has_normals = False
 

@@ -41,14 +41,14 @@ class Sintel(ListedFrames):
 def after_tag(path: Path) -> bytes:
     data = storage.read_bytes(path)
     if not data.startswith(TAG):
-        raise ValueError(f"{path}: not a file of Sintel: download it again")
+        raise ValueError(f"{path}: not a Sintel file: download it again")
     return data[len(TAG) :]
 
 
 def read_dpt(path: Path) -> np.ndarray:
     """Depth (H, W) float32."""
     data = after_tag(path)
-    with blame(path, "cut short"):
+    with blame(path, "truncated file"):
         width, height = struct.unpack_from("<ii", data)
         return np.frombuffer(data, "<f4", offset=8).reshape(height, width)
 
@@ -56,7 +56,7 @@ def read_dpt(path: Path) -> np.ndarray:
 def read_cam(path: Path) -> tuple[np.ndarray, np.ndarray]:
     """The intrinsics (3, 3) and the camera-to-world pose (4, 4)."""
     data = after_tag(path)
-    with blame(path, "cut short"):
+    with blame(path, "truncated file"):
         numbers = np.array(struct.unpack("<21d", data))
         world_to_camera = np.vstack([numbers[9:].reshape(3, 4), [0, 0, 0, 1]])
         return numbers[:9].reshape(3, 3), np.linalg.inv(world_to_camera)

@@ -69,7 +69,7 @@ class UserClass(sampling.Reader):
     ) -> None:
         for name, value in for_files.items():
             if value is not None and value != _UNSET.get(name):
-                raise ValueError(f"{root}: `{name}` is for files, not for a class: leave it out")
+                raise ValueError(f"{root}: `{name}` applies to files, not to a class: remove it")
         check_form(depth_scale, poses, axes)
         self.depth_scale = depth_scale
         self.pose_scale = pose_scale
@@ -90,7 +90,7 @@ class UserClass(sampling.Reader):
     def _probe(self, item: int) -> dict[str, bool]:
         count = self.source.frame_count(item)
         if count < 2:
-            raise ValueError(f"{self.source.where(item)} has {count} frames, expected at least 2")
+            raise ValueError(f"{self.source.where(item)} needs at least 2 frames, has {count}")
         ends = [self._first_posed(item, order) for order in (range(count), range(count)[::-1])]
         check_same_keys(self.source.where(item), [end.maps | end.others for end in ends])
         self._lengths[item] = count
@@ -250,23 +250,23 @@ def _intrinsics_of(values: Item) -> np.ndarray:
     if _length_of(values, "intrinsics") == 4:
         if np.size(values.value("intrinsics")[0]) == 4:
             expected = "(3, 3), such as K[:3, :3], or fx fy cx cy"
-            raise values.mistake("intrinsics", "has the shape (4, 4)", expected)
+            raise values.mistake("intrinsics", "has shape (4, 4)", expected)
         fx, fy, cx, cy = values.array("intrinsics", (4,), float)
         K = np.array([[fx, 0, cx], [0, fy, cy], [0, 0, 1]])
     else:
         K = values.array("intrinsics", (3, 3), float)
     if not np.allclose(K[2], (0, 0, 1)):
         raise values.mistake("intrinsics", f"has the last row {K[2].tolist()}", "0 0 1")
-    focal = f"has the focal lengths fx {K[0, 0]:.4g} and fy {K[1, 1]:.4g}"
+    focal = f"has focal lengths fx {K[0, 0]:.4g} and fy {K[1, 1]:.4g}"
     if not np.isfinite(K).all() or K[0, 0] <= 0 or K[1, 1] == 0:
         expected = "[[fx, 0, cx], [0, fy, cy], [0, 0, 1]]; do not transpose portrait images"
         raise values.mistake("intrinsics", focal, expected)
     width, height = values.sizes["W"], values.sizes["H"]
     if not (1 < K[0, 2] < width and 1 < K[1, 2] < height):
         found = f"has the principal point ({K[0, 2]:.4g}, {K[1, 2]:.4g})"
-        raise values.mistake("intrinsics", found, f"pixels of the image of {width}x{height}")
+        raise values.mistake("intrinsics", found, f"pixels within the {width}x{height} image")
     if max(field_of_view(K[0, 0], width), field_of_view(K[1, 1], height)) > WIDEST:
-        raise values.mistake("intrinsics", focal, "them in pixels, not normalised")
+        raise values.mistake("intrinsics", focal, "values in pixels, not normalised")
     return K
 
 

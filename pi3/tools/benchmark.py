@@ -90,7 +90,7 @@ def score_scene(
     """Errors of all pairs, "rotation" and "translation" in degrees; means of "delta", "AbsRel"."""
     names = (folder / "frames.txt").read_text(encoding="utf-8").splitlines()
     if not numbers or max(numbers) >= len(names):
-        raise ValueError(f"{folder}/frames.txt: {len(names)} frames, asked for {numbers}")
+        raise ValueError(f"{folder}/frames.txt: requested {numbers}, but it lists {len(names)}")
     names = [names[number] for number in numbers]
     depths = [read_npz(folder / "depths" / f"{Path(name).stem}.npz") for name in names]
     images = [crop(read_image(safe_join(folder / "images", name))) for name in names]
@@ -142,7 +142,7 @@ def main() -> None:
 
     rows, problems = score_all({scene: scene for scene in frames}, score)
     if problems and dist.is_main():
-        print("WARNING: some scenes are left out, so the figures are not comparable")
+        print("WARNING: some scenes were skipped, so the results are not comparable")
     report(rows, problems, args.out, summary, "scene")
 
 

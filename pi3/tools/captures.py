@@ -39,7 +39,7 @@ from .colmap import Capture, make_pose
 def count_missing(source: Path, usable: int, every: int, reason: str) -> None:
     """Say how many frames of a capture cannot be used."""
     if usable < every:
-        print(f"{source}: {every - usable} of {every} frames left out: {reason}")
+        print(f"{source}: skipped {every - usable} of {every} frames: {reason}")
 
 
 def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
@@ -64,9 +64,9 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
         sure = root / "confidence" / f"{path.stem}.png"
         if sure.exists():
             is_sure = read_png16(sure)[0] > 0
-            note_left_out("without confidence", depth > 0, is_sure)
+            note_left_out("with zero confidence", depth > 0, is_sure)
             depth = np.where(is_sure, depth, 0)
-        note_left_out("beyond 5 m, where the phone guesses", depth > 0, depth < 5)
+        note_left_out("beyond 5 m, where phone depth is unreliable", depth > 0, depth < 5)
         depth = fit_depth(np.where(depth < 5, depth, 0), photo.shape)
         inner = (slice(border, photo.shape[0] - border), slice(border, photo.shape[1] - border))
         is_inner = np.pad(np.ones_like(depth[inner], bool), border)
@@ -81,10 +81,10 @@ def record3d(source: Path) -> Capture:
     """An export as EXR and JPG. Its principal point counts only where it is near the middle."""
     about = read_json(source / "metadata.json")
     if not {"poses", "K"} <= about.keys():
-        raise ValueError(f"{source}/metadata.json: no poses and K: export it as EXR + JPG")
+        raise ValueError(f"{source}/metadata.json: poses and K not found: export it as EXR + JPG")
     poses = np.array(about["poses"], np.float64)  # qx qy qz qw tx ty tz
     if not np.ptp(poses, axis=0).any():
-        raise ValueError(f"{source}: no poses: the face camera records none")
+        raise ValueError(f"{source}: no poses: the front-facing camera does not record them")
     one = [about["K"][place] for place in (0, 4, 6, 7)]  # fx, fy, cx, cy
     cameras = about.get("perFrameIntrinsicCoeffs") or [one] * len(poses)  # they change with focus
     maps = [source / name for name in storage.walk(source)[0] if name.endswith(".exr")]
@@ -185,7 +185,7 @@ def tum(source: Path, depth_scale: float = 5000.0, camera: str | None = None) ->
         numbers, distortion = FREIBURG[published[1]]
         lens = Camera(pinhole(*numbers), np.array(distortion))
     else:
-        raise ValueError(f"{source}: no intrinsics.txt, the camera's 3x3 matrix, in it")
+        raise ValueError(f"{source}: intrinsics.txt (the 3x3 camera matrix) not found")
 
     def shot(frame: tuple[Path, Path, np.ndarray]) -> Frame:
         path, depth, row = frame

@@ -69,7 +69,7 @@ def find_projects(source: Path) -> list[Project]:
 
 def read_model(folder: Path) -> Model:
     """The model in a folder, of binary files or of text."""
-    with storage.blame(folder, "not a COLMAP model, or cut short"):
+    with storage.blame(folder, "not a COLMAP model, or truncated"):
         return (read_binary if (folder / "images.bin").is_file() else read_text)(folder)
 
 
@@ -130,20 +130,20 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     alike = [other for other in models if bool(other.depth_maps) == bool(project.depth_maps)]
     if len(alike) > 1:
         counts = ", ".join(str(size(other)) for other in alike)
-        print(f"{source}: {len(alike)} separate models of {counts} images; the largest is taken")
+        print(f"{source}: {len(alike)} separate models of {counts} images; using the largest")
     if not model.images:
         raise ValueError(f"{source}: no image is registered")
-    sparse = f"the points of {project.model}; there are no dense maps"
+    sparse = f"the sparse points of {project.model} (no dense depth maps found)"
     print(f"{source}: depth from {project.depth_maps or sparse}")
     folder = images or project.images
     if project.depth_maps:
         folder = project.images
         if images:
-            print(f"--images has no effect: the dense maps are those of {folder}")
+            print(f"--images has no effect: the dense maps belong to {folder}")
     elif not folder.is_dir() and not images:
         folder = source.parent / "images"  # as nerfstudio has them, beside colmap/
     if not folder.is_dir():
-        raise ValueError(f"{folder}: no such folder: name the image folder with --images")
+        raise ValueError(f"{folder}: no such folder: specify the image folder with --images")
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
     unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0  # else poses alone
 
@@ -157,7 +157,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
         points = depths_of(image, model.points)
         if not found:
             is_kept = np.array([number in model.points for number in image.points.tolist()], bool)
-            note_left_out("points with a large error or one view", image.points >= 0, is_kept)
+            note_left_out("points with high error or one view", image.points >= 0, is_kept)
         depth = read_dense(found[0]) if found else sparse_depth(points, K, photo.shape[:2])
         pose = np.linalg.inv(image.world_to_camera)
         pose[:3, 3] *= unit
@@ -174,8 +174,8 @@ def opencv_camera(model: str, width: int, height: int, parameters: Sequence[floa
     """A camera with pixel centres at whole numbers and OpenCV's coefficients of distortion."""
     if model not in UNDISTORTED:
         paths = "--image_path images --input_path sparse/0 --output_path plain"
-        remedy = f"make plain images first, colmap image_undistorter {paths}"
-        raise ValueError(f"a camera of the model {model}: {remedy}")
+        remedy = f"undistort the images first with colmap image_undistorter {paths}"
+        raise ValueError(f"unsupported camera model {model}: {remedy}")
     if model in ONE_FOCAL:
         parameters = [parameters[0], *parameters]
     fx, fy, cx, cy, *distortion = parameters
@@ -207,7 +207,7 @@ def sparse_depth(points: np.ndarray, K: np.ndarray, shape: tuple[int, int]) -> n
 def read_dense(path: Path) -> np.ndarray:
     """A dense depth map of COLMAP, 0 where there is none."""
     header = path.read_bytes()[:64].split(b"&")[:3]
-    with storage.blame(path, "not a depth map of COLMAP"):
+    with storage.blame(path, "not a COLMAP depth map"):
         width, height, channels = (int(word) for word in header)
         start = sum(len(word) + 1 for word in header)
         depth = np.fromfile(path, "<f4", offset=start).reshape(height, width, channels)[..., 0]

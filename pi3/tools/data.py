@@ -38,6 +38,7 @@ from common.files.png import write_png16
 from common.images import write_image
 from common.runtime import shell
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.folders import without_skew
 from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recordings
@@ -67,7 +68,7 @@ _FINDS = """\
   poses       inverted, left-handed, relative, of other frames, with other axes or quaternion
               order, or in another unit than the depth"""
 _REMEDIES = """\
-In `poses and depth fit, 96%`, the figure is the share of points that reproject to within 3 % of the
+In `reprojection inliers: 96%`, the figure is the share of points that reproject within 3 % of the
 image width: about 95 % in exact data, 85 to 95 % with a hand-held Kinect. Below 15 % it warns.
 
 Correct the files, or name their convention: --poses world_to_camera (COLMAP, OpenCV), --axes opengl
@@ -99,10 +100,10 @@ def find_readers(root: Path, form: dict) -> dict[str, Reader]:
     try:
         capture = next(iter(find_captures(Path(root)).values()))
     except ValueError:
-        known = "neither TartanAir, ScanNet, CO3Dv2, WAI nor VGGT-Omega, nor sequences with color/"
+        known = "not TartanAir, ScanNet, CO3Dv2, WAI, VGGT-Omega, or sequences with color/"
         raise FileNotFoundError(f"{root}: no such folder, or {known}, depth/ and pose/") from None
     command = shell.command("python", "pi3/tools/data.py", "convert", Path(root), "OUT")
-    raise FileNotFoundError(f"{capture} is a capture: {command} makes a sequence of it")
+    raise FileNotFoundError(f"{capture} is a raw capture: convert it with {command}")
 
 
 def _has_own_camera(reader: Reader) -> bool:
@@ -131,7 +132,7 @@ def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> 
         nearest, farthest = np.inf, 0.0
         frames = reader.numbers(item)
         if len(frames) < 2:
-            problems.append(f"{reader.sequences[item]}: {len(frames)} usable frames, 2 are needed")
+            problems.append(f"{reader.sequences[item]}: needs 2 usable frames, has {len(frames)}")
         for number in frames[::stride]:
             with noting(problems):
                 depth = samples.view(reader, item, number, SIZE, False, rng)["depth"]
@@ -150,7 +151,7 @@ def check(reader: Reader, stride: int = 1, scope: survey.Scope = survey.ALL) -> 
         more = f" and {len(off_centre) - 1} more" if len(off_centre) > 1 else ""
         print(f"WARNING: {off_centre[0]}{more}: {_OFF_CENTRE}")
     if farthest:
-        whole = f"whole numbers read as {unit(reader.depth_scale)}"
+        whole = f"integer values read as {unit(reader.depth_scale)}"
         print(f"{reader.root}: depth from {nearest:.3g} to {farthest:.3g} m, {whole}")
     return problems
 
@@ -173,13 +174,13 @@ def check_agreement(
             print(f"{reader.name(item)}: {finding.figures or UNSURE}")
     if fits:
         worst = min(fits, key=fits.get)
-        share = f"{np.median(list(fits.values())):.0%}, at least {fits[worst]:.0%}, in {worst},"
+        share = f"median {np.median(list(fits.values())):.0%}, worst {fits[worst]:.0%} ({worst})"
         compared = (item for item, finding in findings.items() if not finding.error)
-        labels = "poses and depth" if any(map(reader.has_depth, compared)) else "poses"
-        print(f"{labels}: {share} of the points land where another view shows them")
+        labels = "Reprojection" if any(map(reader.has_depth, compared)) else "Epipolar"
+        print(f"{labels} inliers: {share}")
     problems = survey.report(findings, {}, scope, reader.name)
     if len({it.setting for it in findings.values() if not np.isnan(it.fit)}) > 1:
-        problems.append("not all sequences follow one convention: `data.py convert` converts them")
+        problems.append("the sequences mix conventions: unify them with `data.py convert`")
     pictures = {item: it.picture for item, it in findings.items() if it.picture is not None}
     return problems, [check_picture.named(reader.name(item), it) for item, it in pictures.items()]
 
@@ -233,12 +234,12 @@ def find_captures(source: Path) -> dict[str, Path]:
         waiting = [folder / name for folder in others for name in storage.list_folders(folder)]
     if not found:
         raise ValueError(
-            f"{source}: no COLMAP project (sparse/0, images), export of Polycam (keyframes) or"
-            " Record3D (metadata.json, rgb), ARKitScenes, TUM's format (rgb, depth,"
-            " groundtruth.txt), nor color, depth and pose in it or in a folder of it"
+            f"{source}: no capture found here or in any subfolder; expected a COLMAP project "
+            "(sparse/0, images), a Polycam (keyframes) or Record3D (metadata.json, rgb) export, "
+            "ARKitScenes, TUM (rgb, depth, groundtruth.txt), or color, depth and pose"
         )
     if waiting:
-        print(f"{len(waiting)} folders five levels below were not searched, first {waiting[0]}")
+        print(f"not searched, 5 levels deep: {plural(len(waiting), 'folder')}, e.g. {waiting[0]}")
     counts = Counter(folder.resolve().name for folder in found)
     named = {}
     for folder in found:
@@ -357,9 +358,9 @@ def _convert_capture(
                 journal.add(frame, files, [float(figure) for figure in figures])
                 covered.append(figures)
         if len(covered) < 2:
-            reason = f"; the others: {faults[0]}" if faults else ""
-            usable = f"{len(covered)} frames with a pose, an image and depth"
-            raise ValueError(f"{name}: {usable}, 2 are needed{reason}")
+            reason = f"; first skipped frame: {faults[0]}" if faults else ""
+            usable = f"{plural(len(covered), 'frame')} with a pose, an image and depth"
+            raise ValueError(f"{name}: {usable}, at least 2 are needed{reason}")
         has_depth = any(share for share, _, _ in covered)
         is_split = capture.side == BOTH and len(covered) >= 8
         _finish_sequence(stage, has_depth, has_unit, journal.folder / "val" if is_split else None)
@@ -367,7 +368,7 @@ def _convert_capture(
     index.forget(target)
     (finding,) = examine_each(RGBDFolder(target), [0])
     print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
-    lines = [f"{folder}: {len(faults)} frames left out, the first: {it}" for it in faults[:1]]
+    lines = [f"{folder}: skipped {plural(len(faults), 'frame')} (first: {it})" for it in faults[:1]]
     return finding._replace(name=str(target), picture=None), lines
 
 
@@ -382,7 +383,7 @@ def _open_capture(folder: Path, options: dict) -> Capture:
     read = reader_of(folder)
     known = signature(RGBDFolder if read == captures.plain_folder else read).parameters
     for option in options.keys() - known:
-        raise ValueError(f"{folder}: --{option} has no effect on such a capture: leave it out")
+        raise ValueError(f"{folder}: --{option} has no effect on this type of capture: remove it")
     return read(folder, **options)
 
 
@@ -396,7 +397,7 @@ def _finish_sequence(target: Path, has_depth: bool, has_unit: bool, val: Path | 
             files = in_order((target / part).iterdir())
             for file in files[-(len(files) // 4) :]:
                 file.rename(val / target.name / part / file.name)
-        print(f"{unstaged(val)}: the last quarter of the frames")
+        print(f"{unstaged(val)}: held out the last quarter of the frames")
         if not has_unit:
             _note_no_unit(val / target.name)
 
@@ -409,11 +410,11 @@ def _note_no_unit(sequence: Path) -> None:
 def _describe(covered: list[tuple[float, float, float]], has_unit: bool, fit: float) -> str:
     """A line about a sequence. covered: what `write_frame` has returned for each frame."""
     share, nearest, farthest = np.transpose(covered)
-    other = "depth" if share.any() else "images"
-    agreement = "" if np.isnan(fit) else f"; poses and {other} fit, {fit:.0%}"
+    other = "reprojection" if share.any() else "epipolar"
+    agreement = "" if np.isnan(fit) else f"; {other} inliers: {fit:.0%}"
     if not share.any():
-        return f"{len(covered)} frames, no depth: it trains the cameras alone{agreement}"
-    reach = f"{nearest.min():.3g} to {farthest.max():.3g} m" if has_unit else "in a unit of its own"
+        return f"{len(covered)} frames, no depth (supervises only the cameras){agreement}"
+    reach = f"{nearest.min():.3g} to {farthest.max():.3g} m" if has_unit else "arbitrary scale"
     return f"{len(covered)} frames, depth on {share.mean():.0%} of the pixels, {reach}{agreement}"
 
 
@@ -547,7 +548,7 @@ def main() -> None:
 
     given = args.source if args.command == "convert" else args.root
     if args.command != "check" and is_class(given):
-        raise ValueError(f"{given}: {args.command} is for files; training reads a class as it is")
+        raise ValueError(f"{given}: {args.command} works only on files; pass a class to train.py")
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
         return
@@ -557,7 +558,7 @@ def main() -> None:
             index.keep(held_out)
         readers = find_readers(args.root, {})
         for name, reader in (readers | _find_held_out(Path(args.root), readers, {})).items():
-            print(f"{name}: {len(reader)} sequences")
+            print(f"{name}: {plural(len(reader), 'sequence')}")
         return
     form = folder_options(args)
     if args.command == "convert":
@@ -570,7 +571,7 @@ def main() -> None:
             sys.exit(1)
         return
     if args.invalid_list:
-        print("--invalid_list has no effect any more: frames without a pose are found and left out")
+        print("--invalid_list has no effect any more: frames without a pose are always skipped")
     if not is_class(args.root):
         index.forget(args.root)  # frames may have been added or repaired in their places
     if held_out := inside(str(args.root), "val"):
@@ -579,8 +580,10 @@ def main() -> None:
     readers |= _find_held_out(args.root, readers, form)
     with check_files.writing(args):
         problems = _check_all(readers.values(), args)
-    found = ", ".join(f"{name}: {len(reader)} sequences" for name, reader in readers.items())
-    print(f"{found}; {len(problems)} problems")
+    found = ", ".join(
+        f"{name}: {plural(len(reader), 'sequence')}" for name, reader in readers.items()
+    )
+    print(f"{found}; {plural(len(problems), 'problem')}")
     if problems:
         sys.exit(1)
 

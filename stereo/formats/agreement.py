@@ -29,19 +29,19 @@ USUAL[3] = [*COLOURS, "fsd*0.5", "fsd*2", "fsd*0.25", "fsd*4"]
 # {what is wrong: (whether the file's places are those of the right image, sign of the disparities)}
 VIEWS = {
     "": (False, 1),
-    "left and right images are exchanged": (True, -1),
-    "the disparities are those of the right image": (True, 1),
-    "the pair is mirrored, or left and right are exchanged, as are the disparities": (False, -1),
+    "left and right images are swapped": (True, -1),
+    "the disparities belong to the right image": (True, 1),
+    "the pair is mirrored, or left and right are swapped along with their disparities": (False, -1),
 }
 # {what is wrong: the directions of x and y in the file}
 TURNS = {
     "": (1, 1),
     "the disparities are stored upside down": (1, -1),
-    "the disparities are mirrored, the images are not": (-1, 1),
-    "the disparities are turned by 180 degrees": (-1, -1),
+    "the disparities are mirrored, but the images are not": (-1, 1),
+    "the disparities are rotated by 180 degrees": (-1, -1),
 }
 
-BESIDE = "the disparities lie beside the images"
+BESIDE = "the disparities are misaligned with the images"
 
 
 class Points(NamedTuple):
@@ -78,7 +78,7 @@ class Points(NamedTuple):
             return ""
         way = "counterclockwise" if np.median(down[vertical]) > 0 else "clockwise"
         rows = f"matches lie {np.median(y[vertical]):.0f} rows apart, as in a vertical pair"
-        return f"{rows}: turn both images by 90 degrees {way}"
+        return f"{rows}: rotate both images by 90 degrees {way}"
 
 
 class Result(NamedTuple):
@@ -163,7 +163,7 @@ def check(
     if turn := points.turn_needed():
         return Result(fault=f"the pair is not rectified: {turn}, and their disparities too")
     if abs(points.bend) > BENT:
-        return Result(fault="lens distortion is left in the images")
+        return Result(fault="the images still have lens distortion")
     if not points.are_rectified():
         return Result(fault=f"the pair is not rectified: matches lie {points.rows:.1f} rows apart")
     signs = both_signs(values, codec)
@@ -184,13 +184,13 @@ def check(
         proven = verdict.proves(own.share, best.share, min(own.points, best.points))
         if best.fault:
             return Result(own.share, best.fault, proven=proven)
-        fault = f"disparities fit as {best.codec}, not as {codec}"
+        fault = f"the disparities match the images as {best.codec}, not as {codec}"
         lowest, _ = points.reach()
         if lowest < 0:
             fault += f" (negative ones need x_offset: {2 - int(1.2 * lowest)})"
         return Result(own.share, fault, best.codec, proven=proven)
     if own.share < SHARE:
-        return Result(own.share, "few disparities fit the images, whatever the codec")
+        return Result(own.share, "few disparities match the images with any codec")
     return own
 
 

@@ -21,6 +21,7 @@ from common.files.calibration import named_size, numbered, sections_in
 from common.files.cameras import normalised, pinhole, scale_camera
 from common.files.cells import is_number, matrix_of, read_numbers
 from common.files.lenses import check_lens
+from common.runtime.words import plural
 
 # The matrices of the left and the right view: KITTI, OpenCV, Middlebury
 PAIRS = (("p2", "p3"), ("prect02", "prect03"), ("p0", "p1"), ("p1", "p2"), ("cam0", "cam1"))
@@ -60,7 +61,7 @@ def read_camera(
     unusual = [warning]
     if not K[:2, 2].any():
         K[:2, 2] = np.nan
-        unusual.append("cx and cy are 0, never set: the middle of the images is taken")
+        unusual.append("cx and cy are 0 (never set): using the image centre")
     if baseline is None:
         unusual.append(check_baseline(path, metres))
     made_for = made_for or calibrated
@@ -68,9 +69,9 @@ def read_camera(
         K = scale_camera(K, made_for, size)
         doffs *= size[0] / made_for[0]
         if abs(size[0] * made_for[1] / (size[1] * made_for[0]) - 1) >= 0.02:
-            sizes = f"images of {made_for[0]}x{made_for[1]}, and these have {size[0]}x{size[1]}"
+            sizes = f"images of {made_for[0]}x{made_for[1]}, but these are {size[0]}x{size[1]}"
             depth = "the depth is right if they were stretched, and wrong if they were cropped"
-            unusual.append(f"it is for {sizes}: {depth}")
+            unusual.append(f"the calibration is for {sizes}: {depth}")
     elif size and np.isfinite(K).all():
         unusual.append(check_centre(path, K, size))
     for line in filter(None, unusual):
@@ -108,34 +109,34 @@ def _read_entry(
     """entry: a key of a JSON file, or "" for the whole file. The others: see `read_camera`."""
     original, content = _read_file(path)
     text = original
-    with storage.blame(path, f"not a calibration; {FORMS}"):
+    with storage.blame(path, f"not a calibration file; {FORMS}"):
         if text.lstrip()[:1] == "{":
             content = content or json.loads(text, object_hook=without_words)  # raises the error
             text = json.dumps(content.get(entry, content), indent=0)
         sections = sections_in(text)
     with storage.blame(path):
         _check_lenses(original, entry, sections)
-    with storage.blame(path, f"not a calibration; {FORMS}"):
+    with storage.blame(path, f"not a calibration file; {FORMS}"):
         if not any(map(has_camera, sections)):
             sections.append(Section("", {"k": read_numbers(path, (5, 10)).tolist()}))
         cameras = choose(sections, size, camera)
     with storage.blame(path):
         warning = _check_lenses(original, entry, sections, cameras[0])
-    with storage.blame(path, f"not a calibration; {FORMS}"):
+    with storage.blame(path, f"not a calibration file; {FORMS}"):
         K, doffs = camera_of(cameras[0])
         focal_lengths = {round(camera_of(each)[0][0, 0], 2) for each in cameras}
         metres = baseline or next(filter(None, map(baseline_of, [cameras[0], *sections])), 0.0)
     if len(focal_lengths) > 1 and not is_left(cameras[0]):
         raise ValueError(f"{path}: {ambiguous(cameras)}")
     if not metres and any(any(section.fields.get("p", [])[7:8]) for section in sections):
-        remedy = "turn both images by 90 degrees, and give the calibration of the result"
+        remedy = "rotate both images by 90 degrees, and pass the calibration of the rotated images"
         raise ValueError(f"{path}: P has a vertical baseline: {remedy}")
     if not metres:
-        remedy = "write it behind K, in metres, or give --baseline"
+        remedy = "add it after K, in metres, or pass --baseline"
         raise ValueError(f"{path}: K without a baseline: {remedy}")
     if metres < 0 and any("p" in section.fields for section in sections):
-        rule = "of the right camera it must be -fx * baseline"
-        remedy = f"check that left and right are not exchanged, and give --baseline {-metres:g}"
+        rule = "for the right camera it must be -fx * baseline"
+        remedy = f"check that left and right are not swapped, and pass --baseline {-metres:g}"
         raise ValueError(f"{path}: the sign of P[0, 3] is positive, but {rule}: {remedy}")
     if not min(K[0, 0], K[1, 1], metres) > 0:
         raise ValueError(f"{path}: fx, fy and the baseline must be positive")
@@ -154,14 +155,14 @@ def choose(
     """The cameras for images of a size, the left one first. ValueError: all are for other sizes."""
     found = numbered([section for section in sections if has_camera(section)])
     if not found:
-        raise ValueError("neither K nor fx")
+        raise ValueError("neither K nor fx found")
     if name:
         found = by_name(found, name)
     fitting = [section for section in found if named_size(section) == size]
     sizes = dict.fromkeys(map(named_size, found))
     if len(sizes) > 1 and not fitting:
         known = ", ".join("{}x{}".format(*each) for each in sizes if each)
-        remedy = "name one of these by --intrinsics_size"
+        remedy = "choose one with --intrinsics_size"
         raise ValueError(f"it has cameras for images of {known}: {remedy}")
     return sorted(fitting or found, key=is_left, reverse=True)
 
@@ -240,10 +241,10 @@ def from_k(numbers: Sequence[float]) -> np.ndarray:
     if len(numbers) in (4, 5):
         return pinhole(*numbers[:4])
     if len(numbers) not in (9, 10, 12):
-        raise ValueError(f"{len(numbers)} numbers")
+        raise ValueError(f"found {plural(len(numbers), 'number')}")
     K = np.reshape(numbers, (3, 4))[:, :3] if len(numbers) == 12 else np.array(numbers[:9])
     is_k = lambda K: not K[2, :2].any() and K[2, 2] == 1
-    K = matrix_of(K.reshape(9), is_k, "the numbers of K")
+    K = matrix_of(K.reshape(9), is_k, "the values of K")
     if not is_k(K) or K[1, 0] or abs(K[0, 1]) > 0.01 * abs(K[0, 0]):
         raise ValueError("K must be fx 0 cx, 0 fy cy, 0 0 1")
     return K
@@ -256,25 +257,25 @@ def check_baseline(path: Path, baseline: float) -> str:
     """What is unusual; "": nothing. ValueError where it must be in another unit."""
     if not 0.001 <= baseline <= 10:
         meant = baseline / 1000 if baseline > 10 else baseline * 1000
-        remedy = f"give it in metres, --baseline {meant:g}"
-        remedy += f"; if it is in metres already, --baseline {baseline:g} confirms it"
+        remedy = f"pass it in metres: --baseline {meant:g}"
+        remedy += f"; if it is in metres already, confirm it with --baseline {baseline:g}"
         fault = f"the baseline would be {baseline:g} m, so it is probably in another unit"
         raise ValueError(f"{path}: {fault}: {remedy}")
     if baseline < 2:
         return ""
-    return f"a baseline of {baseline:g} m is unusual: --baseline {baseline:g} confirms it"
+    return f"a baseline of {baseline:g} m is unusual: confirm it with --baseline {baseline:g}"
 
 
 def check_centre(path: Path, K: np.ndarray, size: tuple[int, int]) -> str:
     """What is unusual about the principal point. ValueError where it lies outside of the images."""
     x, y = normalised(K, size[::-1])[:2, 2]
     point = f"the principal point ({K[0, 2]:.0f}, {K[1, 2]:.0f})"
-    option = "name the size that it was made for by --intrinsics_size WIDTH HEIGHT"
-    option += f"; for tiles or crops, --intrinsics_size {size[0]} {size[1]} confirms it"
+    option = "pass the calibration's image size as --intrinsics_size WIDTH HEIGHT"
+    option += f"; for tiles or crops, confirm it with --intrinsics_size {size[0]} {size[1]}"
     if not (0 < x < 1 and 0 < y < 1):
         raise ValueError(f"{path}: {point} lies outside the {size[0]}x{size[1]} images: {option}")
     if abs(x - y) < 0.1 * max(x, y) and not 0.35 < (x + y) / 2 < 0.65:
-        return f"{point} fits images of about {x + y:.2g} times this size: {option}"
+        return f"{point} suggests images of about {x + y:.2g} times this size: {option}"
     return ""
 
 

@@ -54,16 +54,16 @@ def decode_plain(values: np.ndarray, codec: str) -> np.ndarray:
     kind, _, number = codec.partition(":")
     if kind not in ("fsd", "sintel", "value", "pfm", "div", "over"):
         known = "fsd, sintel, value, pfm, div:256, over:386.2, match"
-        raise ValueError(f"unknown codec '{codec}': {known}")
+        raise ValueError(f"unknown codec '{codec}'; examples: {known}")
     if codec in COLOURS and values.ndim == 3:
         factors, divisor = COLOURS[codec]
         return values.astype(np.float32) @ np.float32(factors) / np.float32(divisor)
     if codec in COLOURS and values.dtype.kind == "u" and values.dtype != np.uint8:
         # 8 bits in one channel are whole pixels, and floats are pixels
-        fault = f"one channel of {values.dtype}, not the three of the code {codec}"
+        fault = f"the file has one {values.dtype} channel, but codec {codec} needs three"
         raise ValueError(f"{fault}: set `codec`, such as div:256 (KITTI)")
     if values.ndim != 2:
-        raise ValueError(f"an array of shape {values.shape}, but the code {codec} has one channel")
+        raise ValueError(f"the array has shape {values.shape}, but codec {codec} needs one channel")
     disparity = values.astype(np.float32)
     if kind == "pfm":
         return np.abs(disparity)
@@ -100,8 +100,8 @@ def disparity_of(values: np.ndarray, codec: str) -> np.ndarray:
     # From the width on, a match would lie outside of the other image
     inside = positive & (disparity < disparity.shape[1])
     if is_counting():
-        note_left_out("negative, which --x_offset keeps", known & (disparity != 0), positive)
-        note_left_out("as large as the images are wide, see --codec", positive, inside)
+        note_left_out("negative, see --x_offset", known & (disparity != 0), positive)
+        note_left_out("at least the image width, see --codec", positive, inside)
     return np.where(inside, disparity, 0).astype(np.float32, copy=False)
 
 
@@ -128,7 +128,7 @@ def read_values(path: Path) -> np.ndarray:
         return values[..., 0] if values.ndim == 3 and values.shape[2] == 1 else values
     values = read_png16(path, alpha=True)[0]
     if values.ndim == 3 and values.dtype != np.uint8:
-        raise ValueError(f"{path}: {values.dtype}, but colour codes have 8 bits a channel")
+        raise ValueError(f"{path}: RGB codecs need 8 bits per channel, got {values.dtype}")
     if values.ndim == 3 and values.shape[2] == 4:
         if (values[..., 3] != 255).any():  # TartanAir V2: the bytes of a float32 are B, G, R, A
             return np.ascontiguousarray(values[..., [2, 1, 0, 3]]).view("<f4")[..., 0]
@@ -155,7 +155,7 @@ def read_floats(path: Path) -> np.ndarray:
         with np.load(io.BytesIO(data), allow_pickle=False) as arrays:
             named = [name for name in arrays.files if "disp" in name.lower()]
             if len(arrays.files) > 1 and not named:
-                tell_once(f"{path.parent}: disparities from {arrays.files[0]} of .npz files")
+                tell_once(f"{path.parent}: using the array {arrays.files[0]} of the .npz files")
             return arrays[(named or arrays.files)[0]]
 
 

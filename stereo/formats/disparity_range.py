@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from common.config import Config
+from common.runtime.words import plural
 
 from ..readers import read_truth
 
@@ -34,7 +35,7 @@ def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) 
                 beyond += np.count_nonzero(truth >= limit)
                 largest = max(largest, float(truth.max()))
         if beyond:
-            shares.append(f"{100 * beyond / known:.3g} % of those in {len(pairs)} {name} pairs")
+            shares.append(f"{100 * beyond / known:.3g} % in {plural(len(pairs), name + ' pair')}")
     if not shares:
         return ""
     option = "data.max_disparity" if limit != cfg.model.max_disp else "model.max_disp"
@@ -42,8 +43,8 @@ def range_warning(trained: Sequence[Any], held_out: Sequence[Any], cfg: Config) 
     if cfg.init and option == "model.max_disp":  # a wider range makes trained weights worse
         option = f"{option} of the initial weights"
         factor = max(0.01, math.floor(100 * limit / largest) / 100)
-        remedy = f"resize the images to {factor:g} of their size, and scale the disparities alike"
-    fault = f"disparities go up to {largest:.0f} px, and labels from {limit:g} px on are ignored"
+        remedy = f"resize the images to {factor:g} of their size, and scale the disparities too"
+    fault = f"disparities go up to {largest:.0f} px, and labels of {limit:g} px or more are ignored"
     return f"WARNING: {fault} ({option}): {', '.join(shares)}. To use them, {remedy}"
 
 

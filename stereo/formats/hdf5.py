@@ -16,10 +16,10 @@ def decode_hdf5(data: bytes, name: str = "disparity") -> np.ndarray:
 
     with h5py.File(io.BytesIO(data), "r") as file:
         if name not in file:
-            raise ValueError(f"no array '{name}', but {', '.join(file)}")
+            raise ValueError(f"array '{name}' not found; available: {', '.join(file)}")
         array = file[name]
         if array.ndim != 2 or array.dtype.kind != "f":
-            raise ValueError(f"'{name}' holds {array.dtype} of shape {array.shape}, not (H, W)")
+            raise ValueError(f"'{name}' contains {array.dtype} of shape {array.shape}, not (H, W)")
         if array.size * array.dtype.itemsize > MAX_RATIO * len(data):
-            raise ValueError(f"cut short: {len(data)} bytes for an array {array.shape}")
+            raise ValueError(f"truncated: {len(data)} bytes for an array of shape {array.shape}")
         return array[()].astype(array.dtype.newbyteorder("="), copy=False)

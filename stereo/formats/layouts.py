@@ -184,8 +184,8 @@ def find_pairs(
     if len(counts) > 1:
         several = "several layouts, " + ", ".join(f"{kind}: {n}" for kind, n in counts.items())
         if codec:
-            raise ValueError(f"one `codec` for pairs of {several}: choose one with `format`")
-        print(f"pairs of {several}; all are read, `format` chooses one")
+            raise ValueError(f"one `codec` cannot cover {several}: choose one with `format`")
+        print(f"found {several}; reading all of them (choose one with `format`)")
     # A name such as disp_left is that of a left image, too
     used = {path for pair in [*pairs.values(), *lacking.values()] for path in pair[2:7]}
     used |= {pair.left for pair in pairs.values()}

@@ -167,7 +167,7 @@ def _check_twins(item: Item, maps: dict[str, np.ndarray]) -> None:
     for key, value in maps.items():
         twin = twin_of(key, maps)
         if twin and (maps[twin].shape, maps[twin].dtype) != (value.shape, value.dtype):
-            expected = f"{maps[twin].shape} {maps[twin].dtype} as '{twin}': a flip exchanges them"
+            expected = f"{maps[twin].shape} {maps[twin].dtype} like '{twin}': a flip swaps them"
             raise item.mistake(key, f"is {value.shape} {value.dtype}", expected)
 
 

@@ -18,7 +18,7 @@ def read_views(pair: Pair) -> tuple[np.ndarray, np.ndarray]:
         right = read_image(pair.right, beside=pair.left)
     if left.shape != right.shape:
         sizes = f"{size_of(right)}, but the left image is {size_of(left)}"
-        raise ValueError(f"{pair.right}: {sizes}: the views of a rectified pair have one size")
+        raise ValueError(f"{pair.right}: {sizes}: rectified images must have the same size")
     return left, move_left(right, pair.x_offset)
 
 

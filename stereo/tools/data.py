@@ -37,6 +37,7 @@ from common.files.outputs import Item, Outputs, add_overwrite, check_file, repla
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import report_split
 from common.sets.proof import Proof, compare, note_left_out
@@ -93,7 +94,7 @@ def check(
     shares = [finding.fit for finding in findings.values()]
     settings = [finding.setting for finding in findings.values()]
     fit = mean_fit(shares) + verdict.extent(len(findings), len(pairs))
-    print(f"{fit}, read as {codecs}; see {out}{differing(settings)}")
+    print(f"{fit} (codec {codecs}); see {out}{differing(settings)}")
     return survey.report(findings, unusable, scope, lambda item: pairs[item].name)
 
 
@@ -165,8 +166,8 @@ def _write_pairs(
             counts[side] = len(names)
             if side == 0 and not proof.kept and len(names) == proof.written:
                 unknown = proof.reasons() or "0, NaN and infinity mean unknown"
-                empty = f"{item.source}: no disparity is left ({unknown})"
-                empty = empty if rows else "all pairs are held out: pass another --val"
+                empty = f"{item.source}: no valid disparity remains ({unknown})"
+                empty = empty if rows else "all pairs are held out: pass a smaller --val"
                 raise ValueError(empty if proof.written or not bad else bad[0])
     return counts, bad
 
@@ -217,7 +218,7 @@ def recode(source: Path, target: Path, codec: str) -> None:
         proof.count(disparity > 0)
     if proof.reasons():
         remedy = "recode takes an offset as part of --codec, such as value+32"
-        print(f"WARNING: {source}: some disparities are left out ({proof.reasons()}): {remedy}")
+        print(f"WARNING: {source}: some disparities were dropped ({proof.reasons()}): {remedy}")
     with replacing(target) as new:
         if target.suffix == ".png":
             write_png16(new, encode_fsd(disparity))
@@ -296,8 +297,8 @@ def main() -> None:
     storage.add_command(command)
     args = parser.parse_args(commands(sys.argv[1:]))
     if args.command in ("convert", "index", "pack") and is_class(args.root):
-        remedy = "train on the class as it is"
-        raise ValueError(f"{args.root}: `{args.command}` is for folders of files: {remedy}")
+        remedy = "pass the class directly to train.py"
+        raise ValueError(f"{args.root}: `{args.command}` works only on files: {remedy}")
     if args.command == "pack":
         storage.pack(args.root, args.out, args.overwrite)
         return
@@ -307,7 +308,7 @@ def main() -> None:
             for number in progress_bar(range(args.pairs), "textures", unit="pair"):
                 left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
                 write_pair(target, f"{number:04d}", [left, right], [disparity])
-        print(f"{args.pairs} pairs in {args.out}")
+        print(f"{plural(args.pairs, 'pair')} in {args.out}")
         return
     if args.command == "recode":
         codec = args.codec or ("fsd" if args.source.suffix == ".png" else "value")
@@ -319,7 +320,7 @@ def main() -> None:
         index.forget(args.root)
     pairs = list_pairs(args.root, args.format, args.codec, x_offset=args.x_offset)
     if args.command == "index":
-        print(f"{len(pairs)} pairs")
+        print(plural(len(pairs), "pair"))
         return
     if args.command == "check":
         with check_files.writing(args):
@@ -329,7 +330,7 @@ def main() -> None:
     bad += pairs.incomplete()
     for line in bad:
         print(line)
-    print(f"{len(bad)} faults in {len(pairs) + len(pairs.lacking)} pairs")
+    print(f"{plural(len(bad), 'problem')} in {plural(len(pairs) + len(pairs.lacking), 'pair')}")
     sys.exit(int(bool(bad)))
 
 

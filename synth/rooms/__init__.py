@@ -69,8 +69,8 @@ def write(out: Path, args: argparse.Namespace) -> None:
         import bpy  # noqa: F401
     except ImportError as error:
         raise SystemExit(
-            f"rooms: Blender renders these scenes ({error}). Install it by `pip install -r"
-            " requirements-rooms.txt` in an environment with Python 3.11."
+            f"rooms: these scenes need Blender ({error}). Install it with `pip install -r "
+            "requirements-rooms.txt` in an environment with Python 3.11."
         ) from None
     if args.workers > 1:  # they inherit the path, on which bpy puts a folder with another bpy
         sys.path[:] = paths

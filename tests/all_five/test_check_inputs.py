@@ -3,6 +3,7 @@ samples in it.
 """
 
 import pickle
+import re
 import shutil
 from importlib import import_module
 
@@ -96,12 +97,12 @@ def test_lbm(converted_clips, check, classes, tmp_path, tmp_path_factory):
     clips = lbm_runs.clips(tmp_path_factory)
     script("lbm/tools/data.py", "prepare", clips / "movi_f", "--out", tmp_path / "prepared")
     for root in (clips / "movi_f", tmp_path / "prepared"):
-        assert check("lbm", root, *SHORT).endswith("0 faults in 3 sequences\n")
+        assert check("lbm", root, *SHORT).endswith("0 problems in 3 sequences\n")
     for root in (clips, *stored(converted_clips, tmp_path)):
         output = check("lbm", root, *SHORT)
-        assert output.endswith("0 faults in 3 sequences\n")
+        assert output.endswith("0 problems in 3 sequences\n")
         assert "2 of the 2 videos in tapvid_davis.pkl checked" in output
-    assert "faults in 2 sequences" in check("lbm", classes + "Clips", *SHORT)
+    assert re.search(r"problems? in 2 sequences", check("lbm", classes + "Clips", *SHORT))
 
 
 def test_lbm_finds_wrong_tracks_in_the_held_out_videos(converted_clips, check):
@@ -112,7 +113,7 @@ def test_lbm_finds_wrong_tracks_in_the_held_out_videos(converted_clips, check):
         video["points"] = video["points"][..., ::-1].copy()
     path.write_bytes(pickle.dumps(videos))
     output = check("lbm", converted_clips, *SHORT)
-    assert "1 faults in 3 sequences" in output and "x and y are exchanged" in output
+    assert "1 problem in 3 sequences" in output and "x and y are swapped" in output
 
 
 # ------------------------------------------------------------------------------ stereo
@@ -127,14 +128,14 @@ def pairs(tmp_path, tmp_path_factory):
 
 def test_stereo(pairs, check, classes, tmp_path):
     for root in stored(pairs, tmp_path):
-        assert check("stereo", root).endswith("0 faults in 6 pairs\n")
-    assert check("stereo", pairs / "train").endswith("0 faults in 4 pairs\n")
-    assert check("stereo", classes + "Pairs").endswith("0 faults in 2 pairs\n")
+        assert check("stereo", root).endswith("0 problems in 6 pairs\n")
+    assert check("stereo", pairs / "train").endswith("0 problems in 4 pairs\n")
+    assert check("stereo", classes + "Pairs").endswith("0 problems in 2 pairs\n")
     layouts = forms(*random_pair(0))
     for name in ("middlebury", "kitti", "sintel"):  # side by side
         for path, content in layouts[name][1].items():
             put(tmp_path / "public" / name / path, content)
-    assert "faults in 3 pairs" in check("stereo", tmp_path / "public")
+    assert re.search(r"problems? in 3 pairs", check("stereo", tmp_path / "public"))
 
 
 def test_stereo_trains_without_the_pairs_that_check_lists(pairs, check, tmp_path):
@@ -179,10 +180,10 @@ def frames():
 def test_pi3(frames, check, classes, tmp_path):
     for name in ("one", "val/two"):
         write_sequence(tmp_path / "own" / name, frames)
-    both = "folder train: 1 sequences, folder val: 1 sequences; 0 problems\n"
+    both = "folder train: 1 sequence, folder val: 1 sequence; 0 problems\n"
     for root in stored(tmp_path / "own", tmp_path):
         assert check("pi3", root, *FEW).endswith(both)
-    alone = "folder train: 1 sequences; 0 problems\n"
+    alone = "folder train: 1 sequence; 0 problems\n"
     assert check("pi3", tmp_path / "own" / "one", *FEW).endswith(alone)
     shutil.rmtree(tmp_path / "own" / "one" / "depth")
     assert check("pi3", tmp_path / "own" / "one", *FEW).endswith(alone)
@@ -196,11 +197,11 @@ def test_pi3_in_public_layouts(check, tmp_path, tmp_path_factory):
         write_wai(tmp_path / "wai" / name / "yard", views)
     write_omega(tmp_path / "omega" / "yard", views)
     found = {
-        small_scenes(tmp_path_factory): "tartanair train: 2 sequences, tartanair val: 1 sequences",
-        write_scannet(tmp_path / "scannet"): "scannet train: 1 sequences, scannet test: 1",
+        small_scenes(tmp_path_factory): "tartanair train: 2 sequences, tartanair val: 1 sequence",
+        write_scannet(tmp_path / "scannet"): "scannet train: 1 sequence, scannet test: 1",
         write_co3d(tmp_path / "co3d"): "co3d train: 2 sequences",
         tmp_path / "wai": "wai train: 2 sequences",
-        tmp_path / "omega": "vggt_omega train: 1 sequences",
+        tmp_path / "omega": "vggt_omega train: 1 sequence",
     }
     for root, line in found.items():
         assert line in check("pi3", root, *FEW)
@@ -208,7 +209,7 @@ def test_pi3_in_public_layouts(check, tmp_path, tmp_path_factory):
 
 def test_pi3_reads_own_sequences_with_the_names_of_scannet(frames, check, tmp_path):
     write_sequence(tmp_path / "own" / "scene0000_00", frames)
-    assert check("pi3", tmp_path / "own", *FEW).endswith("folder train: 1 sequences; 0 problems\n")
+    assert check("pi3", tmp_path / "own", *FEW).endswith("folder train: 1 sequence; 0 problems\n")
 
 
 # ------------------------------------------------------------------------------ mvdiff

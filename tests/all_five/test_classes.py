@@ -212,7 +212,7 @@ def test_sparse_depth_that_was_interpolated(size):
     ("key", "value", "said"),
     [
         ("right_disparity", 10, ""),
-        ("right_disparity", 40, "right_disparity does not fit the images: divide by 4"),
+        ("right_disparity", 40, "right_disparity does not match the images: divide by 4"),
         ("right_disparity", -10, "right_disparity has no positive value"),
         ("disparity", -10, "negate them"),
     ],

@@ -62,5 +62,5 @@ def test_the_commands_write_what_trainings_read(photos, tmp_path):
 @pytest.mark.parametrize("script", ["stereo/tools/collage.py", "lbm/tools/collage.py"])
 def test_a_folder_without_photographs_is_named(script, tmp_path):
     output = run(script, tmp_path / "out", "--photos", tmp_path / "holiday", code=2)
-    assert "error: " in output and "holiday: no images there" in output
+    assert "error: " in output and "holiday: no images found" in output
     assert "Traceback" not in output and not (tmp_path / "out").exists()

@@ -55,7 +55,7 @@ def files_of(folder):
 
 
 def share_left_out(output):
-    return float(re.search(r"([\d.]+)% of the labels are left out", output)[1]) / 100
+    return float(re.search(r"([\d.]+)% of the labels were dropped", output)[1]) / 100
 
 
 # ------------------------------------------------------------------------------ all four
@@ -91,7 +91,9 @@ def test_wrong_output_is_an_error_and_earlier_results_stay(system, tmp_path, mon
     tool, write, options = SOURCES[system]
     source = write(tmp_path / "in", SMALL, 2)
     assert call(tool.main, "convert", source, tmp_path / "out", *options) == 0
-    assert "read back: they match the source to 0.1%" in capsys.readouterr().out
+    assert re.search(
+        r"converted \w+: they match the source to within 0.1%", capsys.readouterr().out
+    )
     before = files_of(tmp_path / "out")
 
     spoil_writer(system, monkeypatch)
@@ -175,12 +177,12 @@ def test_moge_counts_each_reason(tmp_path, capsys):
     depth[:, 32:] = 9
     moge_tool.convert(sequence(tmp_path / "s", depth), tmp_path / "out", border=4, max_depth=5)
     reasons = "36.5% beyond --max_depth 5; 27.1% in the --border of 4 pixels"
-    assert f"WARNING: 63.5% of the labels are left out ({reasons})" in capsys.readouterr().out
+    assert f"WARNING: 63.5% of the labels were dropped ({reasons})" in capsys.readouterr().out
     before = files_of(tmp_path / "out")
-    with pytest.raises(ValueError, match=r"no depth is left \(100.0% beyond --max_depth 1\)"):
+    with pytest.raises(ValueError, match=r"no depth remains \(100.0% beyond --max_depth 1\)"):
         moge_tool.convert(tmp_path / "s", tmp_path / "out", overwrite=True, max_depth=1)
     assert files_of(tmp_path / "out") == before
-    with pytest.raises(ValueError, match=r"no depth is left \(0, negative values and NaN"):
+    with pytest.raises(ValueError, match=r"no depth remains \(0, negative values and NaN"):
         moge_tool.convert(sequence(tmp_path / "negative", -depth), tmp_path / "out")
 
 
@@ -230,7 +232,7 @@ def test_polycam_counts_what_the_phone_guesses(tmp_path, capsys):
         invariances.write_image(root / f"images/{number}.jpg", view.image)
         cv2.imwrite(str(root / f"depth/{number}.png"), millimetres)
     pi3_tool.convert(tmp_path / "in", tmp_path / "out", 800, 1, None, {})
-    assert "25.0% of the labels are left out (25.0% beyond 5 m" in capsys.readouterr().out
+    assert "25.0% of the labels were dropped (25.0% beyond 5 m" in capsys.readouterr().out
 
 
 # ------------------------------------------------------------------------------ stereo
@@ -252,7 +254,7 @@ def test_negative_disparities_are_counted_and_the_offset_keeps_them(mark, tmp_pa
     output = capsys.readouterr().out
     assert share_left_out(output) == pytest.approx(17 / 64, abs=1e-3) and "--x_offset" in output
     call(stereo_tool.main, "convert", source, tmp_path / "out", "--x_offset", 6)
-    assert "100% of the labels of these pairs are kept" in capsys.readouterr().out
+    assert "100% of the labels in these pairs were kept" in capsys.readouterr().out
     found = read_truth(list_pairs(tmp_path / "out")[0])
     np.testing.assert_allclose(found[8:], disparity[8:] + 6, rtol=1e-3)
     assert not found[:8].any()
@@ -267,8 +269,8 @@ def test_disparities_below_a_pixel_keep_their_precision(tmp_path):
 @pytest.mark.parametrize(
     ("disparity", "cause"),
     [
-        (-DEPTH, r"no disparity is left \(100.0% negative"),
-        (DEPTH * 256, r"no disparity is left \(100.0% as large as the images are wide"),
+        (-DEPTH, r"no valid disparity remains \(100.0% negative"),
+        (DEPTH * 256, r"no valid disparity remains \(100.0% at least the image width"),
         (DEPTH[::2, ::2], r"000.npy: 32x24, but the images are 64x48"),
     ],
 )
@@ -288,7 +290,7 @@ def test_a_damaged_validation_pair_does_not_cost_the_training_pairs(tmp_path):
 def test_recode_counts_negative_disparities(tmp_path, capsys):
     np.save(tmp_path / "a.npy", np.tile(np.float32([-2, -1, 1, 2]), (4, 2)))
     stereo_tool.recode(tmp_path / "a.npy", tmp_path / "a.png", "value")
-    assert "left out (50.0% negative" in capsys.readouterr().out
+    assert "dropped (50.0% negative" in capsys.readouterr().out
 
 
 def test_stereo_compares_the_labels_with_the_images(tmp_path, capsys):
@@ -296,7 +298,7 @@ def test_stereo_compares_the_labels_with_the_images(tmp_path, capsys):
     for path in (source / "disparity").iterdir():
         np.save(path, np.load(path) * 4)
     assert call(stereo_tool.main, "convert", source, tmp_path / "out") == 1
-    assert "set codec: div:4 (the files were written nevertheless" in capsys.readouterr().out
+    assert "set codec: div:4 (the files were written anyway" in capsys.readouterr().out
 
 
 # ------------------------------------------------------------------------------ lbm
@@ -321,14 +323,14 @@ def test_clips_begin_where_points_appear(tmp_path, capsys):
     assert clips == ["a_0001", "a_0013", "a_0025"] == list(list_sequences(out / "kubric"))
     _, (fault,) = lbm_tool.convert(video(tmp_path / "a", np.ones(24, bool), place=500), out)
     assert "a: all visible points lie outside the images" in fault
-    assert "WARNING: 100.0% of the labels are left out (100.0% outside" in capsys.readouterr().out
+    assert "WARNING: 100.0% of the labels were dropped (100.0% outside" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("first", "cause"),
     [
         (20, "the first point is visible in frame 20: convert with --frames 14"),
-        (34, "no point is visible in the frames to train on"),
+        (34, "no point is visible in the training frames"),
     ],
 )
 def test_a_video_without_a_clip_is_an_error(first, cause, tmp_path):

@@ -127,7 +127,7 @@ def test_a_removed_clip_is_reported_and_its_copy_stays(home):
     write_clips(root, "c")
     warning = said(list_sequences, out)
     assert "3 files added" in warning and "3 files removed" in warning
-    assert f"unless deleted: {out / 'a'}" in paste(warning)
+    assert f"unless you delete them: {out / 'a'}" in paste(warning)
     assert list(list_sequences(out)) == ["a", "b", "c"]
 
 
@@ -278,7 +278,7 @@ def test_latents_follow_their_objects_from_any_directory(home):
     shutil.rmtree(root / "a")
     write_objects(root, "c")
     moved = root.rename(home / "moved")
-    assert "1 entries written, 1 kept" in paste(said(open_cached, moved, cache))
+    assert "entries: 1 written, 1 kept" in paste(said(open_cached, moved, cache))
     assert said(open_cached, moved, cache) == ""
     dataset = open_cached(moved, cache)
     ids = [image_id(moved / name / "rgb_000_front.png") for name in "bc"]
@@ -300,7 +300,7 @@ def test_latents_of_other_objects_are_refused_only_on_proof(home, monkeypatch):
             assert said(open_cached, root, place) == ""
         open_cached(home / "renamed", place)
         for root in (lamps, namesakes):
-            with pytest.raises(ValueError, match="was made from other objects than those in"):
+            with pytest.raises(ValueError, match="was made from different objects than"):
                 open_cached(root, place)
 
     cached = open_cached(chairs, cache)

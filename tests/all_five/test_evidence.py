@@ -133,19 +133,21 @@ def test_the_choice_of_a_camera_is_printed_or_left_to_the_user(tmp_path, capsys)
     write_image(image, photo(640, 480))
     path.write_text(RIGS["depth first"][0])
     read_camera(path, image)
-    assert "of 2 cameras, 'color' is used" in capsys.readouterr().out
+    assert "using 'color', one of 2 cameras" in capsys.readouterr().out
     assert read_camera(path, image, "depth").K[0, 0] == 385
 
     path.write_text(KALIBR.format(0, 610, "radtan") + KALIBR.format(1, 620, "radtan"))
-    with pytest.raises(ValueError, match=r"2 cameras for such images, 'cam0.*', 'cam1.*--camera"):
+    with pytest.raises(
+        ValueError, match=r"2 cameras match these images: 'cam0.*', 'cam1.*--camera"
+    ):
         read_camera(path, image)
     assert read_camera(path, image, "cam1").K[0, 0] == 620
-    with pytest.raises(ValueError, match="no camera is called 'cam2', but 'cam0"):
+    with pytest.raises(ValueError, match="camera 'cam2' not found; available: 'cam0"):
         read_camera(path, image, "cam2")
 
     write_image(image, photo(1392, 512))  # KITTI before rectification
     path.write_text(kitti())
-    with pytest.raises(ValueError, match="4 cameras for such images, '00', '01', '02', '03'"):
+    with pytest.raises(ValueError, match="4 cameras match these images: '00', '01', '02', '03'"):
         read_camera(path, image)
     assert read_camera(path, image, "02").K[0, 0] == 982
 
@@ -187,8 +189,8 @@ def test_points_are_read_by_their_titles(kind, tmp_path):
 @pytest.mark.parametrize(
     ("header", "message"),
     [
-        ("index,axis-0,axis-1,axis-2", "columns are index, axis0, axis1, axis2, and none is frame"),
-        ("id,x,y,score", "none is frame"),
+        ("index,axis-0,axis-1,axis-2", r"no column frame: .* \(index, axis0, axis1, axis2\)"),
+        ("id,x,y,score", "no column frame"),
         ("frame,x,y,x", r"columns 2 \(x\) and 4 \(x\) have the same meaning"),
     ],
 )
@@ -343,7 +345,7 @@ def test_one_image_is_no_pair_and_a_video_no_image(tmp_path):
     image = ROOT / "demo" / "left.jpg"
     with pytest.raises(ValueError, match=r"left\.jpg is named twice"):
         stereo_infer.find_pairs(image, image)
-    with pytest.raises(ValueError, match=r"a\.mp4: a video, but this takes images: .*ffmpeg -i"):
+    with pytest.raises(ValueError, match=r"a\.mp4: expected images, got a video: .*ffmpeg -i"):
         read_image(tmp_path / "a.mp4")
 
 
@@ -365,7 +367,7 @@ def test_a_sequence_is_stretched_by_one_range(kind, low, high, tmp_path, capsys)
         expected = 255 * (RAMP[..., None] + i) / 2
         assert np.abs(read_image(tmp_path / f"{i}.tif") - expected).max() < 2.5
     output = capsys.readouterr()
-    assert output.out.count("are stretched to 0 to 255") == 1 and "#.tif" in output.out
+    assert output.out.count("are rescaled to 0..255") == 1 and "#.tif" in output.out
 
 
 def test_a_thermal_pair_has_one_range(tmp_path):

@@ -47,7 +47,7 @@ def fine_tune(rgbd, workspace, *more, code=0):
 
 def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path)
-    assert "own: the depth is metric" in output and "no loss has trained" not in output
+    assert "own: metric depth" in output and "no loss has trained" not in output
     row = metrics(tmp_path)[1]
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
     assert row["loss/mask"] > 0 and row["loss/preserve_normal"] == 0
@@ -58,7 +58,7 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
 
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
-    assert "own: the depth has no unit" in output and "metric_scale is preserved" in output
+    assert "own: relative depth" in output and "metric_scale is preserved" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
     assert "metric AbsRel" not in output
     assert "not available for this data or network: metric AbsRel" in log_of(tmp_path)

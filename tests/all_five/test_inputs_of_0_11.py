@@ -137,7 +137,7 @@ def test_disparities_just_below_the_width_are_converted(tmp_path):
         disparity = np.load(path)
         disparity[0, -1] = 127.9999
         np.save(path, disparity)
-    assert "0 faults in 2 pairs" in script(
+    assert "0 problems in 2 pairs" in script(
         "stereo/tools/data.py", "convert", tmp_path / "in", tmp_path / "out"
     )
 
@@ -150,4 +150,4 @@ def test_hidden_points_beyond_float32_are_converted(tmp_path):
     content["visible"][2, 0] = False
     np.savez(tmp_path / "in/tracks.npz", **content)
     options = [tmp_path / "in", tmp_path / "out", "--frames", 3]
-    assert "1 clips in" in script("lbm/tools/data.py", "convert", *options)
+    assert "1 clip in" in script("lbm/tools/data.py", "convert", *options)

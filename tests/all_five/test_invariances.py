@@ -107,7 +107,7 @@ def test_convert_keeps_the_labels_and_check_accepts_them(system, name, tmp_path,
     out = tmp_path / "out"
     convert(system, change, WRITERS[system](tmp_path / "s", change), out)
     output = capsys.readouterr().out
-    assert "read back" in output and "WARNING" not in output
+    assert "Verified " in output and "WARNING" not in output
     assert_converted(system, change, out)
 
     words = [out / "kubric", f"data.frames={FRAMES}"] if system == "lbm" else [out]

@@ -449,7 +449,7 @@ def test_stereo_warns_of_a_vertical_pair(turns, way, x_offset, tmp_path, capsys)
         invariances.write_image(tmp_path / side / "000.png", image)
     screen = infer_stereo(capsys, tmp_path, tmp_path / "out", "--iters", 1, "--x_offset", x_offset)
     (warning,) = re.findall("WARNING.*", screen)
-    assert warning.endswith(f"vertical pair: turn both images by 90 degrees {way}")
+    assert warning.endswith(f"vertical pair: rotate both images by 90 degrees {way}")
     assert f"90 degrees {way}" in check(*views, np.rot90(truth, turns)).fault
 
 

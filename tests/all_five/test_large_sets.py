@@ -142,7 +142,7 @@ def test_the_output_says_what_was_checked_and_likely_changes_are_seen(tmp_path, 
     age(tmp_path)
     frames = lambda item: open_reader("scannet", tmp_path).numbers(item)
     assert frames(100) == frames(100) == []
-    said = "all folders that hold scenes, and 64 of 200 paths inside the scenes"
+    said = "all parent folders of scenes and 64 of 200 paths inside the scenes"
     assert said in capsys.readouterr().out
     add_scenes(tmp_path, "scannet", [100])
     assert frames(100) == [0]
@@ -318,7 +318,7 @@ def test_a_check_of_some_pairs_says_how_many(tmp_path):
     for number in range(10):
         left, right, disparity = textured_pair(rng)
         write_pair(tmp_path, f"{number}", [left, right], [disparity])
-    assert "fit the images (8 of 10 checked)" in StereoSet(str(tmp_path)).check(100)
+    assert "agree with the ground truth (8 of 10 checked)" in StereoSet(str(tmp_path)).check(100)
     pairs = list_pairs(tmp_path, exclude=["3"])
     assert list(left_images(pairs)) == [pair.left for pair in pairs] and len(pairs) == 9
 

@@ -91,8 +91,8 @@ def stereo_from_small(tmp_path, disparities, *words: str, code: int = 0) -> str:
 def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8, 90], "val": [8, 70, 70, 70]})
     (warning,) = [line for line in output.splitlines() if "disparities go up to" in line]
-    assert "from 64 px on" in warning and "to 0.71 of their size" in warning
-    assert "50 % of those in 1 training pairs, 75 % of those in 1 validation pairs" in warning
+    assert "of 64 px or more" in warning and "to 0.71 of their size" in warning
+    assert "50 % in 1 training pair, 75 % in 1 validation pair." in warning
     stereo_from_small(tmp_path / "other", {"train": [8, 70], "val": [8]})
     losses = [runs.metrics(it / "run")[1]["loss/loss"] for it in (tmp_path, tmp_path / "other")]
     assert losses[0] == pytest.approx(losses[1])
@@ -100,7 +100,7 @@ def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
 
 def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
-    assert "100 % of those in 1 validation pairs" in output
+    assert "100 % in 1 validation pair." in output
     assert "error: the validation has no score" in output and "step 1/" not in output
 
 

@@ -185,7 +185,7 @@ def test_old_commands_of_the_installed_package(tmp_path):
     commands.append(["-m", "trainers3d.stereo.dataset", "check", str(pairs)])
     output = use(python, tmp_path / "place", commands)
     assert output.count("usage: python -m trainers3d.") == len(modules)
-    assert "0 faults in 2 pairs" in output
+    assert "0 problems in 2 pairs" in output
 
 
 GENERATE = """

@@ -112,9 +112,9 @@ def test_wai_frames_without_pose_or_depth_are_left_out_and_counted(root, views):
     reader = WAI(root / "wai")
     assert [reader.name(item) for item in range(len(reader))] == ["yard"]
     assert reader.numbers(0) == [0, 3]
-    assert "2 of 4 frames and 1 whole sequences left out" in reader.left_out
+    assert "skipped 2 of 4 frames and 1 whole sequence (" in reader.left_out
     assert error_of_points(reader, views) < 1e-3  # the others keep their numbers
-    with pytest.raises(ValueError, match="1 whole sequences left out, the first: it has no frames"):
+    with pytest.raises(ValueError, match=r"1 whole sequence \(first: it has no frames"):
         WAI(root / "wai" / "empty")
 
 
@@ -134,7 +134,7 @@ def test_wai_cameras_are_looked_up_key_by_key(root, views):
         ("camera_model", "OPENCV_FISHEYE", "run map-anything's undistort stage first"),
         ("k1", 0.1, "run map-anything's undistort stage first"),
         ("fl_y", None, "scene_meta.json: "),
-        ("frames", 3, "does not follow the format"),
+        ("frames", 3, "invalid file format"),
     ):
         write_wai(folder, views, **{key: value})
         with pytest.raises(ValueError, match=message):
@@ -201,7 +201,7 @@ def test_wai_paths_stay_in_the_scene(root, views):
     assert np.array_equal(image("/data/of/converter/yard/images/0000.jpg"), right)
     assert np.array_equal(image("of/converter/yard/images/0000.jpg"), right)
     for path in ("../yard/images/0000.jpg", "images/../images/0000.jpg", "/etc/passwd"):
-        with pytest.raises(ValueError, match=r"scene_meta\.json: path .* leaves the scene"):
+        with pytest.raises(ValueError, match=r"scene_meta\.json: path .* is outside the scene"):
             image(path)
     os.symlink("/data/of/converter/0000.jpg", folder / "images/link.jpg")
     with pytest.raises(FileNotFoundError, match=r"link\.jpg: its link to /data/of.* is broken"):
@@ -324,10 +324,10 @@ def test_frames_follow_covisibility(root):
         rng = np.random.default_rng(seed)
         assert sorted(reader.draw(rng, 0, [0, 1, 2, 3], 3)) == [0, 1, 2]
         assert set(reader.draw(rng, 0, [0, 1, 2, 3], 6)) == {0, 1, 2}  # again, for want of others
-    with pytest.raises(ValueError, match="no two frames of the scene see the same"):
+    with pytest.raises(ValueError, match="no two frames of the scene overlap"):
         reader.draw(rng, 0, [0, 2, 3], 2)
     np.save(folder / "covisibility/v0/pairwise_covisibility--4x4.npy", share[:3])
-    with pytest.raises(ValueError, match=r"4x4\.npy: of shape \(3, 4\), the scene has 4 frames"):
+    with pytest.raises(ValueError, match=r"4x4\.npy: shape \(3, 4\) does not match 4 frames"):
         reader.neighbours(0)
 
 
@@ -389,7 +389,7 @@ def test_moge_converts_what_pi3_reads(tmp_path, capsys):
     (objects / "apple/1_2_3/images/frame000001.jpg").write_bytes(b"cut")
     apples = convert(objects, tmp_path / "b", code=1)
     output = capsys.readouterr().out
-    assert len(apples) == 9 and "left out: " in output and "frame000001.jpg" in output
+    assert len(apples) == 9 and "skipped: " in output and "frame000001.jpg" in output
     assert "depth_unit" not in output and "finite_depth_mask: only_known}" in output
     assert np.allclose(apples[0]["intrinsics"][0], [1, 0, 0.5])
     with pytest.raises(ValueError, match="--depth_scale has no effect on data in this layout"):

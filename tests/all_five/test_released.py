@@ -203,7 +203,7 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
     runs.script(script, *words, f"data.cache={home}/cache", "max_steps=3")
     check_third_step(home)
     output = runs.script("mvdiff/tools/data.py", "cache", home / "cache", *words)
-    assert "0 entries written, 2 kept" in output
+    assert "entries: 0 written, 2 kept" in output
     assert len(list((home / "cache").iterdir())) == 1
 
 

@@ -36,7 +36,7 @@ def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)
     output = python(PROGRAMS / "subclass.py", name, *words)
     assert runs.metrics(tmp_path)[2]["train/bad_samples"] == 0, output
-    assert "not in all training samples" not in output
+    assert "missing in some training samples" not in output
 
 
 SCRIPTED = ["scripted.py"] if hasattr(torch.jit, "script") else []  # removed in PyTorch 2.16

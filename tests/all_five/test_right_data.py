@@ -321,7 +321,7 @@ def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
 def test_stereo_names_and_excludes_a_bad_pair_and_stops_for_a_bad_set(tmp_path):
     left, right, truth = stereo_pair(0)
     root = write_stereo(tmp_path / "set", [(left, right, truth), (right, left, truth)])
-    assert "s1.png: left and right images are exchanged" in StereoSet(str(root)).check(1000)
+    assert "s1.png: left and right images are swapped" in StereoSet(str(root)).check(1000)
     source = StereoSet(str(root), exclude=listed(stereo_tools, root))
     assert [pair.name for pair in source.pairs] == ["s0"]
     pairs = [(left, right, 2 * truth) for left, right, truth in map(stereo_pair, range(3))]
@@ -336,7 +336,7 @@ def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
         (tmp_path / folder).mkdir()
         cv2.imwrite(str(tmp_path / folder / "000000_10.png"), content)
     words = ("--data", tmp_path, "--checkpoint", "small", "--iters", 1)
-    with pytest.raises(ValueError, match=r"exchanged \(.*--no_check"):
+    with pytest.raises(ValueError, match=r"swapped \(.*--no_check"):
         call(stereo_eval.main, *words)
     assert call(stereo_eval.main, *words, "--dataset", "kitti15") == 0
     assert "WARNING: 1 of 1 checked may be wrong" in capsys.readouterr().out
@@ -363,9 +363,9 @@ def test_mvdiff_names_and_excludes_a_bad_object_and_stops_for_a_bad_set(tmp_path
     exchanged = views | {"left": views["right"], "right": views["left"]}
     root = write_mvdiff(tmp_path / "set", [views, exchanged, views])
     line = MultiViewDataset(str(root), resolution=48).check()
-    assert "1 of 3 checked may be wrong" in line and "s1: views are exchanged" in line
+    assert "1 of 3 checked may be wrong" in line and "s1: views are swapped" in line
     invalid = listed(mvdiff_tools, root, "--resolution", 48)
     assert list(list_objects(root, None, invalid)) == ["s0", "s2"]
     shutil.copytree(root / "s1", root / "s3")
-    with pytest.raises(ValueError, match=r"views are exchanged.*found in 2 of 2"):
+    with pytest.raises(ValueError, match=r"views are swapped.*found in 2 of 2"):
         MultiViewDataset(str(root), ["s1", "s3"], resolution=48).check()

@@ -114,7 +114,7 @@ def test_a_mere_mention_of_a_fisheye_is_a_warning(word, content, tmp_path, capsy
     path.write_text(json.dumps(content))
     assert read_camera(path).K.ravel().tolist() == K
     assert calibration.read_camera(path, baseline=0.1)["fx"] == 200
-    assert capsys.readouterr().out.count(f"WARNING: {path}: it mentions '{word}'") == 2
+    assert capsys.readouterr().out.count(f"WARNING: {path}: mentions '{word}'") == 2
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_the_cameras_of_many_frames_give_one_warning(tmp_path, capsys):
     [
         ("Pinhole 349 436 315 239 0\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
         ("349 436 315 239 0.93\n640 480\ncrop\n640 480\n", "are not distortion coefficients"),
-        ("RadTan 458 457 367 248 -0.28 0.07 0 0\n752 480\ncrop\n640 480\n", "no camera matrix"),
+        ("RadTan 458 457 367 248 -0.28 0.07 0 0\n752 480\ncrop\n640 480\n", "not a camera matrix"),
         ("400 30 440 9  20 500 230 5  -0.3 0.1 0.9 2", "not upper triangular"),  # K [R | t]
     ],
 )
@@ -194,14 +194,14 @@ def test_a_rig_with_a_fisheye_gives_its_other_cameras(tmp_path):
 @pytest.mark.parametrize("metres", [45, 0.0008])
 def test_an_unusual_baseline_can_be_confirmed(metres, tmp_path):
     (tmp_path / "K.txt").write_text(f"4000 0 320 0 4000 240 0 0 1\n{metres}\n")
-    with pytest.raises(ValueError, match=f"--baseline {metres} confirms it"):
+    with pytest.raises(ValueError, match=f"confirm it with --baseline {metres}"):
         calibration.read_camera(tmp_path / "K.txt")
     assert calibration.read_camera(tmp_path / "K.txt", baseline=metres)["baseline"] == metres
 
 
 def test_a_vertical_baseline_is_named(tmp_path):
     (tmp_path / "right.yaml").write_text("P: [150, 0, 320, 0, 0, 150, 240, -15, 0, 0, 1, 0]\n")
-    with pytest.raises(ValueError, match="vertical baseline: turn both images by 90 degrees"):
+    with pytest.raises(ValueError, match="vertical baseline: rotate both images by 90 degrees"):
         calibration.read_camera(tmp_path / "right.yaml")
 
 
@@ -227,7 +227,7 @@ def test_an_unusual_unit_can_be_confirmed(unit, scale, tmp_path, capsys):
         message = capsys.readouterr().out
     except ValueError as error:
         message = str(error)
-    assert unit == 1 or re.search(rf"--depth_scale {scale} (confirms metres|millimetres)", message)
+    assert unit == 1 or re.search(rf"--depth_scale {scale} for (metres|millimetres)", message)
     found = converts_and_passes(tmp_path, capsys, "--depth_scale", scale)["depth"]
     np.testing.assert_allclose(found, invariances.view(change, 0.0).depth / scale, rtol=1e-3)
 
@@ -236,7 +236,7 @@ def test_whole_metres_can_be_confirmed(tmp_path, capsys):
     invariances.write_sequence(tmp_path / "s", SMALL._replace(unit=1000), 2)
     for path in (tmp_path / "s/depth").iterdir():
         np.save(path, np.load(path).round().astype(np.uint16))
-    with pytest.raises(ValueError, match=r"--max_depth \d+ confirms it") as refusal:
+    with pytest.raises(ValueError, match=r"right, pass --max_depth \d+") as refusal:
         moge_tool.convert(tmp_path / "s", tmp_path / "out", depth_scale=1)
     options = re.search(r"--max_depth \d+", str(refusal.value))[0].split()
     assert converts_and_passes(tmp_path, capsys, "--depth_scale", 1, *options)["depth"].min() > 1500
@@ -252,7 +252,7 @@ def test_depth_without_a_unit_may_have_any_size(tmp_path, capsys):
 def test_a_tile_can_be_confirmed(centre, tmp_path, capsys):
     change = SMALL._replace(focal=(220.0, 220.0), centre=centre)
     invariances.write_sequence(tmp_path / "s", change, 2)
-    with pytest.raises(ValueError, match="tiles or crops, --camera_size 128 96 confirms"):
+    with pytest.raises(ValueError, match=r"crops, confirm .* with --camera_size 128 96"):
         moge_tool.convert(tmp_path / "s", tmp_path / "out")
     found = converts_and_passes(tmp_path, capsys, "--camera_size", 128, 96)["intrinsics"]
     np.testing.assert_allclose(found[:2, 2], centre, atol=1e-6)

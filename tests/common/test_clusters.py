@@ -407,7 +407,7 @@ def test_files_are_read_where_they_cannot_be_mapped(tmp_path, monkeypatch, capsy
     lines = Lines(tmp_path / "lines.txt")
     assert lines[1] == "two" and list(lines) == ["one", "two"]
     output = capsys.readouterr().out
-    assert output.count("cannot map files") == 1 and "damaged" not in output
+    assert output.count("lacks mmap") == 1 and "damaged" not in output
 
 
 def test_a_workspace_that_cannot_be_appended_to_is_named(words, tmp_path, monkeypatch):

@@ -29,7 +29,7 @@ def test_the_channel_is_chosen_by_its_name(tmp_path):
     path = tmp_path / "a.exr"
     path.write_bytes(exr_bytes({"R": values, "A": 0 * values}))
     assert np.array_equal(read_exr(path, channels=("R",)), values)
-    with pytest.raises(ValueError, match=r"a\.exr: .*channels A, R, expected one, or Y"):
+    with pytest.raises(ValueError, match=r"a\.exr: .*channels A, R, expected only one, or Y"):
         read_exr(path)
 
 
@@ -71,8 +71,11 @@ BROKEN = {
     "a header without an end": (SOUND[: TABLE - 9], ""),
     "cut": (SOUND[:-9], ""),
     "pixels": (SOUND[:-300] + bytes(40) + SOUND[-260:], ""),
-    "huge": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 99999, 99999)), "at most 100 million"),
-    "large": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 9999, 9999)), "cut short"),
+    "huge": (
+        SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 99999, 99999)),
+        "the limit is 100 million",
+    ),
+    "large": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 0, 9999, 9999)), "truncated"),
     "a part": (SOUND.replace(WINDOW, struct.pack("<4i", 0, 1, 14, 40), 1), "a part of an image"),
 }
 

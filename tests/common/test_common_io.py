@@ -374,7 +374,7 @@ def test_colorize():
     "bad", ["../x", "a/../../x", "/etc/passwd", "a/b/../../..", "..", "x\0y", "a/../../root2/x"]
 )
 def test_paths_that_leave_the_root_are_refused(tmp_path, bad):
-    with pytest.raises(ValueError, match="leaves its root"):
+    with pytest.raises(ValueError, match="is outside its root"):
         io.safe_join(tmp_path / "root", bad)
 
 

@@ -79,21 +79,21 @@ def test_what_is_no_table_or_matrix_is_named(tmp_path):
     path.write_text("x y z\n0 1O0 2\n0 1 2\n")
     with pytest.raises(ValueError, match=r"a\.txt, line 2: .*'1O0'.* is not 3 numbers"):
         tables.read_table(path, 3)  # a typing error is no header
-    faults = {"#DIV/0!;1;2": "'#DIV/0!'", "3;1": "2 cells, the others", ";1;2": "'', '1'"}
+    faults = {"#DIV/0!;1;2": "'#DIV/0!'", "3;1": "expected 3 cells, got 2", ";1;2": "'', '1'"}
     for row, fault in faults.items():
         path.write_text(f"frame;x;y\n0;1;2\n{row}\n1;1;2\n")
         with pytest.raises(ValueError, match=f"line 3.*{fault}"):
             tables.read_table(path, 3)
     for text in ("frame;x;y\n0;60\n1;1;2\n2;1;2", "\n0;60\n1;1;2\n2;1;2"):  # no title
         path.write_text(text)
-        with pytest.raises(ValueError, match="line 2: 2 cells, the others have 3"):
+        with pytest.raises(ValueError, match="line 2: expected 3 cells, got 2"):
             tables.read_table(path, 3)
     path.write_text("0 1 2\n0 x 2\n")
-    with pytest.raises(ValueError, match=r"a\.txt, line 2: .*'x'.* is not 3 numbers"):
+    with pytest.raises(ValueError, match=r"a\.txt, line 2: expected 3 numbers, got .*'x'"):
         tables.read_table(path, 3)
-    with pytest.raises(ValueError, match=r"a\.txt: 5 numbers, expected a camera matrix"):
+    with pytest.raises(ValueError, match=r"a\.txt: expected 3 x 3 .* as intrinsics, got 5"):
         tables.read_camera(path)
-    with pytest.raises(ValueError, match=r"a\.txt: 5 numbers, but a pose has"):
+    with pytest.raises(ValueError, match=r"a\.txt: a pose needs .*, got 5"):
         tables.read_pose(path)
     path.write_text("500 0 0 0 500 0 0 0 1")
     with pytest.raises(ValueError, match=r"a\.txt: cx and cy are 0, .* the centre of the image"):
@@ -144,7 +144,7 @@ def test_of_two_depth_maps_the_one_that_holds_depth_is_taken(tmp_path, capsys):
         np.save(tmp_path / f"{number}.npy", METRES)
         io.write_png16(tmp_path / f"{number}.png", np.uint16(METRES * 1000))
     assert depth.list_depths(tmp_path)["2"].name == "2.png"
-    assert "those in .png files are taken" in capsys.readouterr().out
+    assert "using the .png files" in capsys.readouterr().out
     for number in "12":
         io.write_png16(tmp_path / f"{number}.png", np.uint8(METRES))
     assert depth.list_depths(tmp_path)["2"].name == "2.npy"
@@ -152,7 +152,7 @@ def test_of_two_depth_maps_the_one_that_holds_depth_is_taken(tmp_path, capsys):
 
 def test_what_is_no_depth_is_named(tmp_path):
     (tmp_path / "a.png").write_bytes(cv2.imencode(".png", np.ones((4, 5), np.uint8))[1].tobytes())
-    with pytest.raises(ValueError, match=r"a\.png: uint8 .* 16 bits or more"):
+    with pytest.raises(ValueError, match=r"a\.png: uint8 .* at least 16 bits"):
         depth.read_depth(tmp_path / "a.png")
     (tmp_path / "a.png").write_bytes(b"nothing")
     with pytest.raises(ValueError, match=r"a\.png: not a readable image"):
@@ -166,7 +166,7 @@ def test_frames_stand_in_the_order_of_their_numbers(tmp_path):
     assert [path.name for path in frames.list_frames(tmp_path)] == ["1.png", "2.jpg", "10.JPG"]
     assert frames.unread(tmp_path) == ""
     (tmp_path / "IMG_1.CR2").touch()
-    assert "1 images left out, first IMG_1.CR2: save" in frames.unread(tmp_path)
+    assert "skipped 1 image (first: IMG_1.CR2): save" in frames.unread(tmp_path)
     stamps = ["1734679700.1", "1734679700.066667", "1734679699.9", "1734679700.0"]
     assert frames.in_order([f"{stamp}.jpg" for stamp in stamps]) == [
         f"{stamps[i]}.jpg" for i in (2, 3, 1, 0)
@@ -202,7 +202,7 @@ def test_masks_and_maps_beside_the_pictures_are_none_of_them(tmp_path, capsys, p
     (tmp_path / other.format(2)).unlink()
     found = [path.name for path in io.list_photographs(tmp_path)]
     assert found == [picture.format(number) for number in (1, 2, 10)]
-    assert f"2 masks or depth maps left out, such as {other.format(1)}" in capsys.readouterr().out
+    assert f"skipped 2 masks or depth maps, such as {other.format(1)}" in capsys.readouterr().out
     assert io.list_photographs(tmp_path, once=False) == io.list_photographs(tmp_path)
     io.write_image(tmp_path / "1.webp", texture())
     assert tmp_path / "1.webp" in io.list_photographs(tmp_path, once=False)

@@ -191,5 +191,5 @@ def test_val_keep_null_means_off(tmp_path):
 
 def test_replay_from_null_is_refused():
     sets = RunData(config.Config({"data": {"replay": 0.5, "replay_from": None}}))
-    with pytest.raises(ValueError, match=r"'data.replay_from' is empty: name a data set"):
+    with pytest.raises(ValueError, match=r"'data.replay_from' is empty: specify a data set"):
         sets.train_on("data", print, lambda _: [], ("moge", OPTIONS, lambda *_: "opened"))

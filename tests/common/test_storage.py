@@ -127,7 +127,7 @@ def test_what_the_stores_own_client_gives_up_is_tried_again(monkeypatch):
     monkeypatch.setattr(fsspec.core, "url_to_fs", lambda address: (client, address))
     monkeypatch.setattr(shards, "WAITS", (0.01, 0.01))
     assert shards.fetch("s3://set/a.png", 0, 3) == b"one"
-    with pytest.raises(OSError, match=r"a\.png: 3 tries failed, the last with Conn.*reset"):
+    with pytest.raises(OSError, match=r"a\.png: 3 attempts failed, the last with Conn.*reset"):
         shards.fetch("s3://set/a.png", 0, 3)
     assert answers == []
 
@@ -143,7 +143,7 @@ def test_what_is_missing_is_named(address, store, tmp_path):
         storage.open_root(f"s3://{BUCKET}/nothing")
     shard = tmp_path / "packed" / "00000.tar"
     shard.write_bytes(shard.read_bytes()[:700])
-    with pytest.raises(OSError, match=r"00000\.tar is cut short"):
+    with pytest.raises(OSError, match=r"00000\.tar is truncated"):
         storage.read_bytes(storage.open_root(tmp_path / "packed") / "a" / "b" / "3.png")
 
 
@@ -167,7 +167,7 @@ def test_a_server_without_byte_ranges_is_named_at_once(tmp_path):
     handler = partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        with pytest.raises(OSError, match="sends whole files where parts are asked for"):
+        with pytest.raises(OSError, match="does not support HTTP range requests"):
             storage.open_root(f"http://127.0.0.1:{server.server_port}/packed")
         server.shutdown()
 

@@ -81,7 +81,7 @@ def test_every_kind_of_name(tmp_path, name):
         ("def Set():\n    yield {}", "is an iterable data set"),
         ("def Set(): return 3", "gives a int, expected a map-style data set"),
         ("def Set(): return {'train': []}", "with the keys 'train'"),
-        ("def Set(): return []", "has the length 0"),
+        ("def Set(): return []", "has length 0"),
         ("def Set(root): pass", "missing 1 required positional argument: 'root'"),
         ("def Set(root, n=1): pass", "`def my_set(): return Set(root=...)`"),
         ("from common import mine", "`common` is this repository's package"),
@@ -111,7 +111,7 @@ def test_a_forgotten_name_and_a_missing_file(tmp_path):
 def test_an_unreadable_item_is_left_to_the_training_but_a_mistake_is_not(tmp_path):
     source = opened(tmp_path, with_item("return {'x': [1 / i] * (3 if i == 3 else 2)}"))
     assert source.probe(lambda i: source.item(i).array("x", ("N",), float)[0]) == [1, 0.5, 1 / 3]
-    with pytest.raises(Mistake, match=r"Set\[3\]: 'x' has the shape \(3,\), expected \(2\)"):
+    with pytest.raises(Mistake, match=r"Set\[3\]: 'x' has shape \(3,\), expected \(2\)"):
         source.probe(lambda i: source.item(i).array("x", (2,), float))
 
 
@@ -297,13 +297,13 @@ def test_grey_images_videos_and_maps():
     ("changed", "said"),
     [
         ({"image": None}, "'image' is missing (it has depth), expected (H, W, 3) in 0..255"),
-        ({"image": RGB.transpose(2, 0, 1)}, "'image' has its channels first, (3, 6, 8)"),
+        ({"image": RGB.transpose(2, 0, 1)}, "'image' is channels-first, (3, 6, 8)"),
         ({"image": RGB / 255}, "'image' has values in 0..0.976"),
         ({"image": RGB - 128.0}, "'image' has values in -"),
         ({"image": "a.jpg"}, "'image' is a str"),
         ({"depth": np.ones((8, 6))}, "(8, 6), expected (H, W) = (6, 8) as in 'image'"),
-        ({"flow": np.ones((2, 6, 8))}, "'flow' has its channels first, (2, 6, 8), expected (H, W"),
-        ({"normal": 1}, "'normal' is a name that the batch uses itself"),
+        ({"flow": np.ones((2, 6, 8))}, "'flow' is channels-first, (2, 6, 8), expected (H, W"),
+        ({"normal": 1}, "'normal' is a reserved batch key"),
     ],
 )
 def test_arrays_that_are_wrong(changed, said):

@@ -179,7 +179,7 @@ def test_frames_after_a_damaged_one_keep_their_times(tmp_path, capsys):
     content[packet.pos : packet.pos + packet.size] = bytes(packet.size)
     path.write_bytes(content)
     assert times_of(path) == pytest.approx(np.delete(np.arange(12), 5) / 25)
-    assert "11 of 12 frames could be read: it is damaged" in capsys.readouterr().out
+    assert "11 of 12 frames could be read: the video is damaged" in capsys.readouterr().out
 
 
 def test_files_that_are_no_videos_are_named(tmp_path):
@@ -189,7 +189,7 @@ def test_files_that_are_no_videos_are_named(tmp_path):
     (tmp_path / "notes.txt").write_text("a line of text\n" * 500)
     for name, reason in (
         ("cut.mp4", "damaged"),
-        ("empty.mp4", "damaged or cut short"),
+        ("empty.mp4", "damaged or truncated"),
         ("notes.txt", "no video stream"),
         ("missing.mp4", "No such file"),
     ):

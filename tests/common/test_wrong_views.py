@@ -58,19 +58,19 @@ def each(**changes):
 
 MIRROR = np.diag([1, -1, 1, 1])
 SIGHT = {  # what is wrong with depth and cameras, and how it is named
-    "the maps hold distances from the camera": along,
-    "the maps hold disparities or inverse depth": each(depth=fit.inverse),
+    "the maps contain distances from the camera": along,
+    "the maps contain disparities or inverse depth": each(depth=fit.inverse),
     "depth is mirrored": each(depth=np.fliplr),
-    "the focal length is about 1.3 times too long": each(
+    "the focal length is about 1.3x the true value": each(
         intrinsics=lambda K: K * [[1.3, 1, 1], [1, 1.3, 1], [1, 1, 1]]
     ),
-    "cx and cy are exchanged": each(intrinsics=lambda K: K[[1, 0, 2]][:, [1, 0, 2]]),
+    "cx and cy are swapped": each(intrinsics=lambda K: K[[1, 0, 2]][:, [1, 0, 2]]),
 }
 POSES = {
     "the poses are world-to-camera": each(pose=np.linalg.inv),
     "the quaternions have w first": each(pose=quaternion_first),
     "the axes are left-handed, with y mirrored": each(pose=lambda pose: MIRROR @ pose @ MIRROR),
-    "the poses are those of 2 frames later": later("pose", 2),
+    "the poses are from 2 frames later": later("pose", 2),
 }
 
 
@@ -146,14 +146,14 @@ def instances(depth) -> list[dict]:
     "depth, fault",
     [
         (lambda depth: depth, ""),
-        (lambda depth: np.floor(depth / 0.3) * 0.3, "depth goes in steps of 8 bits"),
+        (lambda depth: np.floor(depth / 0.3) * 0.3, "depth is quantised to 8 bits"),
         (lambda depth: np.where(RAYS[..., 0] % 16 < 3, 60, depth), "the largest depth seems to m"),
     ],
 )
 def test_what_the_maps_alone_show(depth, fault):
     found = moge.check(instances(depth))
     assert found.fault.startswith(fault) and bool(found.fault) == bool(fault)
-    assert fault or "pairs of neighbours compared" in found.figures
+    assert fault or "neighbouring pairs compared" in found.figures
 
 
 def test_depth_resized_with_interpolation():

@@ -435,7 +435,7 @@ BREAKS = {
     "short png": (FRAME, 0.5, "003.png"),
     "no png": (FRAME, b"not a picture", "003.png"),
     "missing frame": ("frames/007.png", None, "7 frames.*8"),
-    "frame size": (FRAME, np.zeros((SIDE, SIDE - 8, 3), np.uint8), "another size"),
+    "frame size": (FRAME, np.zeros((SIDE, SIDE - 8, 3), np.uint8), "differs in size"),
     "foreign class": ("0001.npy", {"coords": Intruder("marker")}, "0001.npy.*system"),
     "short npy": ("0001.npy", 0.9, "0001.npy"),
     "npz": ("0001.npz", b"PK\3\4 and no more", "0001.npz"),
@@ -482,7 +482,7 @@ def test_broken_sequences_are_named_and_replaced(
 
 def test_too_few_frames(tmp_path):
     write_sequence(tmp_path / "short", 0, frames=23)
-    with pytest.raises(ValueError, match=r"short: 23 frames, data\.frames needs 24"):
+    with pytest.raises(ValueError, match=r"short: data\.frames is 24, but it has only 23"):
         KubricDataset(tmp_path, **OPTIONS | {"frames": 24}).read(0)
 
 
@@ -574,7 +574,7 @@ def test_convert_names_the_file_that_does_not_fit(tmp_path):
             np.full((5, 20), 0.97),
             "tracks.npz: visible must be flags",
         ),
-        ("frames", objects, "tracks.npz: frames holds Python objects"),
+        ("frames", objects, "tracks.npz: frames contains Python objects"),
     ):
         np.savez(folder / "tracks.npz", **good | {key: value})
         with pytest.raises(ValueError, match=re.escape(message)):
@@ -693,7 +693,7 @@ def test_commands_as_they_once_were(kubric, tmp_path):
     assert words == ["prepare", "R", "--out", "o"]
     assert config.commands(["--convert", "S", "O"]) == ["convert", "S", "O"]
     words = (kubric, "--out", tmp_path / "sheet.png", "--T", "8", "--input_size", "[96,128]")
-    assert "0 faults in 5 sequences" in script("lbm/dataset.py", "--check", *words)
+    assert "0 problems in 5 sequences" in script("lbm/dataset.py", "--check", *words)
 
 
 # ------------------------------------------------------------------------------ agreement
@@ -714,24 +714,24 @@ def moving():
 
 # {what the check says: the clip in which that is wrong}
 WRONG = {
-    "x and y are exchanged": lambda f, t, v: (f, t[..., ::-1], v),
-    "y is counted from below": lambda f, t, v: (f, t * (1, -1) + (0, 120), v),
-    "parts of the width and height": lambda f, t, v: (f, t / (200, 120), v),
+    "x and y are swapped": lambda f, t, v: (f, t[..., ::-1], v),
+    "y is measured from the bottom": lambda f, t, v: (f, t * (1, -1) + (0, 120), v),
+    "fractions of the width and height": lambda f, t, v: (f, t / (200, 120), v),
     "frames of 256 x 256": lambda f, t, v: (f, t * (256 / 200, 256 / 120), v),
     "the frames run backwards": lambda f, t, v: (f[::-1], t, v),
-    "the order of text": lambda f, t, v: (f[sorted(range(20), key=str)], t, v),
+    "sorted alphabetically": lambda f, t, v: (f[sorted(range(20), key=str)], t, v),
     "a frame late": lambda f, t, v: (f[1:], t[:-1], v[:-1]),
     "4 frames early": lambda f, t, v: (f[:-4], t[4:], v[4:]),
     "0.5 times the frame rate": lambda f, t, v: (f[:10], t[:20:2], v[:20:2]),
-    "visible and hidden are exchanged": lambda f, t, v: (f, t, ~v),
+    "visible and hidden are swapped": lambda f, t, v: (f, t, ~v),
     "frames of 2 times the size": lambda f, t, v: (f, t * 2, v),
     "frames of 0.5 times the size": lambda f, t, v: (f, t / 2, v),
-    "in per cent": lambda f, t, v: (f, t * (100 / 200, 100 / 120), v),
-    "were these cut or resized": lambda f, t, v: (f, t - (16, 9.6), v),
+    "are percentages": lambda f, t, v: (f, t * (100 / 200, 100 / 120), v),
+    "were the frames cropped or resized": lambda f, t, v: (f, t - (16, 9.6), v),
     "relative to the first frame": lambda f, t, v: (f, t - t[:1], v),
-    "numbered anew": lambda f, t, v: (f, *shuffled(t, v)),
+    "renumbered": lambda f, t, v: (f, *shuffled(t, v)),
     "visible points lie at (0, 0)": lambda f, t, v: (f, t * v[..., None] + 0.5, v | True),
-    "hidden points seem to stay": lambda f, t, v: (f, held(t, v)[:, v[0]], v[:, v[0]] | True),
+    "hidden points seem to be frozen": lambda f, t, v: (f, held(t, v)[:, v[0]], v[:, v[0]] | True),
 }
 
 
@@ -782,14 +782,14 @@ def test_blurred_frames_and_rough_labels_are_no_fault(moving):
     blurred = np.stack([frames[max(t - 2, 0) : t + 3].mean(0) for t in range(len(frames))])
     rough = tracks + rng.normal(0, 4, tracks.shape)
     finding = agreement.check(blurred.astype(np.uint8), rough, visible)
-    assert "hardly follow" in finding.fault and not finding.proven
+    assert "barely follow" in finding.fault and not finding.proven
 
 
 def test_tracks_that_fit_in_no_reading_are_a_guess(moving):
     frames, tracks, visible = moving
     anywhere = np.random.default_rng(0).uniform(0, 120, tracks.shape)
     finding = agreement.check(frames, anywhere, visible)
-    assert finding.fault == "the tracks hardly follow the image" and not finding.proven
+    assert finding.fault == "the tracks barely follow the image" and not finding.proven
 
 
 def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
@@ -801,7 +801,7 @@ def test_places_of_hidden_points_are_kept(moving, tmp_path, capsys):
     names = [f"{t}.png" for t in range(len(frames))]
     np.savez(tmp_path / "in/tracks.npz", frames=names, tracks=tracks, visible=~visible)
     assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--frames", 20) == 1
-    assert "visible and hidden are exchanged" in capsys.readouterr().out
+    assert "visible and hidden are swapped" in capsys.readouterr().out
     coords, hidden, _ = load_tracks(tmp_path / "out/kubric/in_0000")
     assert np.array_equal(hidden.T, visible)
     assert np.allclose(coords.swapaxes(0, 1), tracks + 0.5, atol=0.01)
@@ -817,10 +817,10 @@ def test_no_scores_by_wrong_tracks(moving, tmp_path):
         (tmp_path / "my_davis.pkl").write_bytes(pickle.dumps({"pan": video}))
         return check(tmp_path, "davis", "--unchecked scores them anyway")
 
-    assert "patches correlate at 0." in checked(tracks / (200, 120))
-    with pytest.raises(ValueError, match=r"'pan': .*: x and y are exchanged \(--unchecked"):
+    assert "patch correlation along tracks: 0." in checked(tracks / (200, 120))
+    with pytest.raises(ValueError, match=r"'pan': .*: x and y are swapped \(--unchecked"):
         checked((tracks / (200, 120))[..., ::-1])
-    with pytest.raises(ValueError, match=r"'pan' .* points are pixels"):
+    with pytest.raises(ValueError, match=r"'pan' .* points are in pixels"):
         checked(tracks)
 
 
@@ -830,8 +830,8 @@ def test_a_training_does_not_start_on_wrong_tracks(moving, tmp_path):
         known = np.ones_like(visible)
         tools.write_sequence(tmp_path / name / "0", frames, given, visible, known)
     told = str(KubricDataset(tmp_path / "good", check=True))
-    assert told.startswith("1 sequences") and "patches correlate at 0.8" in told
-    with pytest.raises(ValueError, match=r"wrong/0: .*: x and y are exchanged \(.*data.check"):
+    assert told.startswith("1 sequence in") and "patch correlation along tracks: 0.8" in told
+    with pytest.raises(ValueError, match=r"wrong/0: .*: x and y are swapped \(.*data.check"):
         KubricDataset(tmp_path / "wrong", check=True)
 
 
@@ -930,7 +930,7 @@ def test_tapvid_bad_input(tmp_path):
         ({"cat": make_element(0) | {"points": np.zeros((6, 11))}}, "'cat'"),
         ({"cat": {"video": 1}}, "'cat'"),
         ({"cat": make_element(0) | {"video": [b"no picture"] * 11}}, "'cat'"),
-        (7, "holds a int"),
+        (7, "contains a int"),
     ):
         file.write_bytes(pickle.dumps(value))
         with pytest.raises(ValueError, match=rf"tapvid_davis\.pkl.*{text}"):

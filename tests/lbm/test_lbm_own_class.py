@@ -152,7 +152,7 @@ def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
     (root / "0/frames/001.png").unlink()
     command = "lbm/eval.py", "--checkpoint", "small", "--data", root, "--no_check", "--limit"
     output = script(*command, 2)
-    assert "clip 0 is not scored: " in output and "1 videos (0 without" in output
+    assert "skipped clip 0: " in output and "1 videos (0 without" in output
     assert "no video could be scored" in script(*command, 1, code=2)
 
 
@@ -221,7 +221,7 @@ def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_
     options |= {"val__root": f"{mine}:Clips", "val__videos": 1, "val__drawn": 0}
     options |= {"val__keep": f"{mine}:Labelled", "val__first": "true"}
     output = script(*words(mine.with_name("files"), tmp_path, **options))
-    assert f"'number' of {mine}:Labelled is not in all training samples" in output
+    assert f"'number' of {mine}:Labelled is missing in some training samples" in output
     assert "AJ, 4 reference" in output
     sets = [name for batch in batches for name in batch["set"]]
     assert set(sets) == {"own", "replay"}
@@ -240,13 +240,13 @@ def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_
     ("name", "fault"),
     [
         ("Missing", r"\[0\]: 'visible' is missing"),
-        ("ChannelsFirst", r"\[0\]: 'video' has its channels first"),
+        ("ChannelsFirst", r"\[0\]: 'video' is channels-first"),
         ("Unit", r"\[0\]: 'video' has values in .*, expected \(T, H, W, 3\) in 0..255"),
-        ("Short", r"\[0\]: 'tracks' has the shape \(2, 3, 2\), expected .* as in 'video'"),
+        ("Short", r"\[0\]: 'tracks' has shape \(2, 3, 2\), expected .* as in 'video'"),
         ("Fractions", r"\[0\]: 'tracks' has fractions of the width and height, expected pixels"),
-        ("Likelihood", r"\[0\]: 'visible' has other values than 0, 1 and 2"),
-        ("Queries", r"\[0\]: 'queries' is a name that the batch uses itself"),
-        ("OneOff", r"\[2\]: 'part' has the shape \(12,\), expected .* \(N\) = \(11,\)"),
+        ("Likelihood", r"\[0\]: 'visible' has values other than 0, 1 and 2"),
+        ("Queries", r"\[0\]: 'queries' is a reserved batch key"),
+        ("OneOff", r"\[2\]: 'part' has shape \(12,\), expected .* \(N\) = \(11,\)"),
     ],
 )
 def test_mistakes_end_in_one_line_before_the_first_step(mine, tmp_path, name, fault):
@@ -267,12 +267,12 @@ def test_the_data_tool_checks_a_class_and_refuses_what_is_for_files(mine, tmp_pa
     options = ["--out", tmp_path / "check.png", "--workers", 1, "data.frames=4"]
     options += ["model.input_size=[64,64]", "--exclude", tmp_path / "bad.txt"]
     output = script("lbm/tools/data.py", "check", f"{mine}:Clips", *options, code=1)
-    assert f"{mine}:Clips[0]: 3 frames, data.frames needs 4" in output
-    assert "1 faults in 4 sequences" in output and (tmp_path / "check.png").exists()
+    assert f"{mine}:Clips[0]: data.frames is 4, but it has only 3" in output
+    assert "1 problem in 4 sequences" in output and (tmp_path / "check.png").exists()
     assert list(KubricDataset(f"{mine}:Clips", exclude=tmp_path / "bad.txt").names) == list("123")
     for command in (["prepare"], ["index"], ["pack", tmp_path], ["convert", tmp_path]):
         output = script("lbm/tools/data.py", command[0], f"{mine}:Clips", *command[1:], code=2)
-        assert f"{command[0]} is for files" in output
+        assert f"{command[0]} works only on files" in output
 
 
 def test_a_million_clips_open_at_once(mine):
@@ -293,7 +293,7 @@ def test_a_fourth_channel(mine, tmp_path):
     stem = checkpoint(tmp_path / "run", 2)["model"]["backbone.layer1.0.weight"]
     assert stem.shape[1] == 4 and logged(tmp_path / "run", "val/error")[0] > 0
     output = script(*words(mine.with_name("files"), tmp_path / "files", **options), code=2)
-    assert "folders hold RGB, but in_channels is 4" in output
+    assert "folders are RGB, but in_channels is 4" in output
 
     # Weights for RGB compute the same at first
     frame = torch.randint(256, (4, 32, 32), dtype=torch.uint8)

@@ -85,8 +85,8 @@ def test_whole_scenes_are_held_out_where_there_are_several(capsys):
     names = ["a/0", "a/1", "b/0", "b/1", "c/0"]
     assert split(names, 2) == (names[:2], names[2:]) and not capsys.readouterr().out
     assert split(names[:2], 1) == (["a/0"], ["a/1"])
-    assert "no whole folder can be held out" in capsys.readouterr().out
-    with pytest.raises(ValueError, match="--val 5: there are only 5 samples"):
+    assert "training and validation share a folder" in capsys.readouterr().out
+    with pytest.raises(ValueError, match="--val 5 leaves nothing to train on: try --val 2"):
         split(names, 5)
 
 

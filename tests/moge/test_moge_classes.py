@@ -194,7 +194,7 @@ def test_further_keys_reach_loss_network_validation_and_drawing(
     words += [held_out(f"{file}:held_out_labelled"), "vis_every=2", "num_vis_images=1"]
     words += ["data.replay=0.5", f"data.replay_from={images}"]
     output = train(tmp_path / "run", f"{file}:Labelled", *words)
-    assert f"WARNING: 'part' of {file}:Labelled is not in all training samples" in output
+    assert f"WARNING: 'part' of {file}:Labelled is missing in some training samples" in output
     assert inputs == 2 * [(True, True)] + 3 * [(False, True)]  # 1 drawn and 2 held-out images
     has_part = torch.cat([batch["has_part"] for batch in batches]).tolist()
     assert has_part == [text is not None for batch in batches for text in batch["text"]]
@@ -269,12 +269,12 @@ def test_what_needs_files_is_refused(file, tmp_path):
     "change, message",
     [
         ("dict(depth=None)", "'depth' is missing"),
-        ("dict(image=item['image'].transpose(2, 0, 1))", "'image' has its channels first"),
+        ("dict(image=item['image'].transpose(2, 0, 1))", "'image' is channels-first"),
         ("dict(image=item['image'] / 255)", "'image' has values in 0"),
-        ("dict(depth=item['depth'][1:])", r"'depth' has the shape \(63, 80\)"),
+        ("dict(depth=item['depth'][1:])", r"'depth' has shape \(63, 80\)"),
         ("dict(intrinsics=item['intrinsics'] / [[80], [64], [1]])", "'intrinsics' is normalised"),
         ("dict(intrinsics=item['intrinsics'].T)", r"'intrinsics' is \[\["),
-        ("dict(points=item['image'])", "'points' is a name that the batch uses itself"),
+        ("dict(points=item['image'])", "'points' is a reserved batch key"),
     ],
 )
 def test_a_mistake_is_found_when_the_class_is_opened(write, change, message):

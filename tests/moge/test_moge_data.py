@@ -110,7 +110,7 @@ DAMAGE = {
     "no JSON": (lambda f: (f / "meta.json").write_text("{"), "meta.json: "),
     "pixels": (lambda f: put_meta(f, PIXELS), "meta.json: .*not normalised.*divide the first row"),
     "2 x 3": (lambda f: put_meta(f, PIXELS[:2]), "meta.json: .*3 x 3 finite numbers"),
-    "mirrored": (lambda f: put_meta(f, [[-1, 0, 0], [0, 1, 0], [0, 0, 1]]), "must read"),
+    "mirrored": (lambda f: put_meta(f, [[-1, 0, 0], [0, 1, 0], [0, 0, 1]]), r"must be \[\[fx"),
     "corrupt JPEG": (lambda f: (f / "image.jpg").write_bytes(b"\xff\xd8 no image"), "image.jpg"),
 }
 
@@ -133,13 +133,13 @@ def test_bad_instances_are_named_and_replaced(root, tmp_path, kind):
 def test_indices(root, tmp_path):
     (tmp_path / ".mine.txt").write_bytes(b"\xef\xbb\xbf\n\r\na\r\n./a\nb..c\n\n")
     assert readers.read_index(tmp_path, ".mine.txt") == ["a", "./a", "b..c"]
-    with pytest.raises(FileNotFoundError, match="no such index of instance folders"):
+    with pytest.raises(FileNotFoundError, match="index file not found"):
         readers.read_index(tmp_path)
     (tmp_path / ".index.txt").write_text("\n \n")
     with pytest.raises(ValueError, match="the index is empty"):
         readers.read_index(tmp_path)
     (tmp_path / ".index.txt").write_text("../../etc\n")
-    with pytest.raises(ValueError, match="leaves its root"):
+    with pytest.raises(ValueError, match="is outside its root"):
         dataset(tmp_path).read((0, 48, 40))
 
 
@@ -190,8 +190,8 @@ def test_each_data_set_overrides_what_it_names(root):
     [
         ({"lable_type": "x"}, "unknown key 'lable_type', did you mean 'label_type'"),
         ({"label_type": None}, "needs a label_type"),
-        ({"path": "nowhere"}, "nowhere/.index.txt: no such index"),
-        ({"image_augmentation": ["x"]}, "unknown image_augmentation 'x': there are jittering"),
+        ({"path": "nowhere"}, "nowhere/.index.txt: index file not found"),
+        ({"image_augmentation": ["x"]}, "unknown image_augmentation 'x'; available: jittering"),
         ({"weight": 0}, "no data set, or none with a weight above 0"),
     ],
 )
@@ -211,7 +211,7 @@ def test_instances_without_depth_are_replaced_or_end_the_run(root, tmp_path):
     assert {sample["name"] for sample in samples} == {"set/0001"}
     assert sum(len(sample["bad"]) for sample in samples) <= 1  # no fault of the files
     readers.write_depth(tmp_path / "set" / "0001" / "depth.png", nothing)
-    with pytest.raises(RuntimeError, match="five views in a row show no depth"):
+    with pytest.raises(RuntimeError, match="five views in a row have no depth"):
         data.Guarded(dataset(tmp_path / "set").read)[0, 48, 40]
 
 
@@ -276,7 +276,7 @@ def read_ply(path):
 def test_vis_data_writes_points_of_the_true_scene(root, truth, tmp_path, capsys):
     v = truth[3]
     call(vis_data.main, root / "train" / "0003", "--ply", "--depth_vis", "-o", tmp_path / "one")
-    assert "degrees wide" in capsys.readouterr().out
+    assert "horizontal FOV" in capsys.readouterr().out
     known = np.isfinite(v["depth_known"])
     points = read_ply(tmp_path / "one" / "0003" / "pointcloud.ply")
     camera = points["xyz"].astype(np.float64) * [1, -1, -1]  # from y up and z backward
@@ -340,9 +340,9 @@ def test_converted_frames_lie_on_the_true_surfaces(tmp_path, truth, form, capsys
 HALF = [[1, 0, 0.5], [0, 1, 0.5], [0, 0, 1]]
 RGBD_FAULTS = {
     "nothing in it": (lambda f: shutil.rmtree(f / "color"), "neither color/NAME.jpg"),
-    "no depth": (lambda f: (f / "depth" / "a.png").unlink(), "no depth map for a.png, nor for any"),
-    "no matrix": (lambda f: (f / "intrinsics.txt").write_text("fx\n"), "expected a camera matrix"),
-    "normalised": (lambda f: np.savetxt(f / "intrinsics.txt", HALF), "no camera matrix in pix"),
+    "no depth": (lambda f: (f / "depth" / "a.png").unlink(), "no depth map for a.png or any other"),
+    "no matrix": (lambda f: (f / "intrinsics.txt").write_text("fx\n"), "fx fy cx cy as intrinsics"),
+    "normalised": (lambda f: np.savetxt(f / "intrinsics.txt", HALF), "not a camera matrix in pix"),
     "8 bits": (lambda f: cv2.imwrite(str(f / "depth/a.png"), np.ones(SIZE, np.uint8)), "16 bits"),
 }
 
@@ -371,15 +371,19 @@ def test_a_wrong_unit_of_depth_is_found_out(tmp_path, truth):
     def convert(*words):
         call(tools.main, "convert", tmp_path / "in", tmp_path / "out", *words)
 
-    with pytest.raises(ValueError, match=r"Kinect with 5... units a metre, not 1000: .*scale 5000"):
+    with pytest.raises(
+        ValueError, match=r"Kinect with 5... units per metre, not 1000: .*scale 5000"
+    ):
         convert()
     convert("--depth_scale", "5000")
     write_rgbd(tmp_path / "in", "folders", truth[0])
-    with pytest.raises(ValueError, match=r"half of the depth lies beyond .* m, or .*_scale 1000\b"):
+    with pytest.raises(ValueError, match=r"the median depth is .* m, or .*_scale 1000\b"):
         convert("--depth_scale", "1")
     shutil.rmtree(tmp_path / "in")
     write_rgbd(tmp_path / "in", "flat", truth[0])
-    with pytest.raises(ValueError, match="json says 500 units a metre and --depth_scale 1000"):
+    with pytest.raises(
+        ValueError, match="json says 500 units per metre, but --depth_scale is 1000"
+    ):
         convert("--depth_scale", "1000")
 
 
@@ -421,10 +425,10 @@ def test_depth_of_another_kind_is_found_out(root):
     def distance(it):
         return np.linalg.norm(unproject(it["depth"], it["intrinsics"]), axis=-1)
 
-    assert "the maps hold distances from the camera" in fault(depth=distance)
+    assert "the maps contain distances from the camera" in fault(depth=distance)
     assert "disparities or inverse depth" in fault(depth=lambda it: 1 / it["depth"])
     assert "metres: depth_unit may be wrong" in fault(depth=lambda it: 1000 * it["depth"])
-    assert "the normals are in other axes" in fault(normal=lambda it: it["normal"] * [1, -1, -1])
+    assert "the normals use other axes" in fault(normal=lambda it: it["normal"] * [1, -1, -1])
     distances = distance(instances[0])
     back = folders.to_z(distances, instances[0]["intrinsics"])
     known = np.isfinite(back)

@@ -70,10 +70,10 @@ def test_depth_that_was_stretched_in_every_map_is_refused(tmp_path, top):
     name, values = ("a.npy", share) if top == 1 else ("a.png", share.astype(np.uint16))
     values[:5, :5] = 0
     source = room(tmp_path / "room", name, values)
-    with pytest.raises(ValueError, match=r"the whole range .* each was stretched .*--depth_scale"):
+    with pytest.raises(ValueError, match=r"the full range .* normalised separately.*--depth_scale"):
         call(tools.main, "convert", source, tmp_path / "out")
     instances = [{"depth": np.where(values, values, np.nan) / top, "intrinsics": HALF}] * 2
-    assert "the farthest depth of every map is 1" in agreement.check(instances, None).fault
+    assert "the maximum of every depth map is 1" in agreement.check(instances, None).fault
     camera = np.where(METRES, METRES * 1000, 65535).astype(np.uint16)  # 0 and 65535 are marks
     camera[:, 5] = 0
     assert not is_stretched(camera)
@@ -100,7 +100,7 @@ def test_one_bad_frame_does_not_stop_the_others(tmp_path, capsys):
     assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out") == 1
     assert readers.read_index(tmp_path / "out") == ["one/a", "three/a", "three/b"]
     output = capsys.readouterr().out
-    assert output.count("left out: ") == 2 and "one/color/b.png: not a readable" in output
+    assert output.count("skipped: ") == 2 and "one/color/b.png: not a readable" in output
     assert "two/intrinsics.txt: cx and cy are 0" in output
 
 
@@ -132,7 +132,7 @@ def test_a_camera_that_looks_straight_down_is_no_mistake():
     depth = np.where(box, 1.2, np.where(x < -0.4, slope, 1.5)).astype(np.float32)
     K = np.float32([[100 / 160, 0, 0.5], [0, 100 / 120, 0.5], [0, 0, 1]])
     distance = depth * np.sqrt(1 + x**2 + y**2).astype(np.float32)
-    for values, fault in ((depth, ""), (distance, "the maps hold distances from the camera")):
+    for values, fault in ((depth, ""), (distance, "the maps contain distances from the camera")):
         found = agreement.check([{"depth": values, "intrinsics": K}] * 4).fault
         assert found.startswith(fault) and bool(found) == bool(fault)
 
@@ -150,7 +150,7 @@ def test_the_depth_that_infer_writes_trains(tmp_path):
     readers.write_instance(tmp_path, PICTURE, METRES, camera)
     np.save(tmp_path / "depth.npy", np.where(METRES, METRES, np.inf))
     (tmp_path / "depth.png").unlink()
-    with pytest.raises(FileNotFoundError, match=r"no depth\.png, but depth\.npy: name it by"):
+    with pytest.raises(FileNotFoundError, match=r"no depth\.png; set `depth` to use depth\.npy"):
         readers.read_instance(tmp_path)
     depth = readers.read_instance(tmp_path, "depth.npy")["depth"]
     np.testing.assert_array_equal(depth, np.where(METRES, METRES, np.nan))
@@ -175,7 +175,9 @@ def test_a_camera_for_another_size_is_named_and_scaled(tmp_path):
     source = room(tmp_path / "room")
     half = K / [[2], [2], [1]] - [[0, 0, 0.25], [0, 0, 0.25], [0, 0, 0]]
     np.savetxt(source / "intrinsics.txt", half)
-    with pytest.raises(ValueError, match=r"32 x 24 and not 64 x 48: if so, --camera_size 32 24"):
+    with pytest.raises(
+        ValueError, match=r"32 x 24 and not 64 x 48: if so, pass --camera_size 32 24"
+    ):
         call(tools.main, "convert", source, tmp_path / "out")
     call(tools.main, "convert", source, tmp_path / "out", "--camera_size", 32, 24)
     check_room(readers.read_instance(tmp_path / "out/room/a"))
@@ -235,7 +237,7 @@ def test_depth_of_an_endoscope_and_of_a_drone(tmp_path, capsys):
     ):
         source = room(tmp_path / name, "a.npy", values)
         call(tools.main, "convert", source, tmp_path / "out", "--depth_scale", scale)
-    with pytest.raises(ValueError, match=r"half of the depth lies beyond 7.* --depth_scale"):
+    with pytest.raises(ValueError, match=r"the median depth is 7.* --depth_scale"):
         call(tools.main, "convert", source, tmp_path / "out2")
     output = capsys.readouterr().out
     assert "depth in 1/655350 m: 0.04 to 0.08 m" in output
@@ -276,7 +278,7 @@ def test_scenes_without_a_scale_are_not_called_metric(tmp_path, capsys):
     source = room(tmp_path / "room")
     (source / "scene.json").write_text('{"metric": false}')
     call(tools.main, "convert", source, tmp_path / "out")
-    assert "right up to scale: no depth_unit" in capsys.readouterr().out
+    assert "(unknown scale): leave depth_unit unset" in capsys.readouterr().out
 
 
 def test_a_data_set_grows_and_keeps_its_split(tmp_path, capsys):
@@ -306,7 +308,7 @@ def test_frames_come_in_order_and_without_what_a_mac_leaves(tmp_path, capsys):
     (source / "depth/10.png").unlink()
     call(tools.main, "convert", source, tmp_path / "out")
     assert readers.read_index(tmp_path / "out") == ["room/1", "room/2", "room/a"]
-    assert "1 images without a depth map left out, first 10" in capsys.readouterr().out
+    assert "skipped 1 image without depth, e.g. 10" in capsys.readouterr().out
 
 
 def test_panoramas_keep_their_metres():

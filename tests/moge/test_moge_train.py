@@ -187,7 +187,7 @@ def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
 
 
 WRONG = [
-    ("--data.datasets.0.path no/such/folder", "no/such/folder/.index.txt: no such index"),
+    ("--data.datasets.0.path no/such/folder", "no/such/folder/.index.txt: index file not found"),
     ("--data.datasets []", "there is no data set"),
     ("--data.datasets.0.wieght 2", "did you mean 'weight'"),
     ("--data.datasets.0.label_type depth", "label type 'depth' has no losses"),
@@ -221,7 +221,7 @@ WRONG = [
     ("--checkpoint 77", "00000077.pt is missing"),
     ("--init no/such.pt", "no/such.pt: no such file"),
     ("--init STRAIGHT --model.dim_proj 64", "head.projects.0.bias is (32,), not (64,)"),
-    ('--val.datasets [{"path":"nowhere"}]', "nowhere/.index.txt: no such index"),
+    ('--val.datasets [{"path":"nowhere"}]', "nowhere/.index.txt: index file not found"),
     ('--val.datasets [{"path":"x","splits":".val.txt"}]', "unknown key 'splits'"),
     ('--val.datasets [{"split":".val.txt"}]', "needs a path"),
 ]

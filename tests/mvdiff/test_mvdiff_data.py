@@ -253,7 +253,7 @@ def test_the_last_objects_are_for_validation(root):
     assert split("--val.objects=2") == [["aaa0", "bbb1", "ccc2"], ["ddd3", "eee4"]]
     assert split("--val.objects=0", "--data.max_objects=1") == [["aaa0"], []]
     assert split(f"--val.root={root}", "--val.objects=1") == [list(list_objects(root)), ["aaa0"]]
-    message = r"leave none to train on: lower val.objects \(num_validation_samples\)"
+    message = r"objects would be held out: lower val.objects \(num_validation_samples\)"
     with pytest.raises(ValueError, match=message):
         split()
 
@@ -274,16 +274,21 @@ WRONG = {
     "z points away": lambda normals: normals * (1, 1, -1),
     "y points down and z points away": lambda normals: normals * (1, -1, -1),
     "red and blue": lambda normals: normals[..., ::-1],
-    "axes of the front view": lambda normals: np.einsum(
+    "coordinates of the front view": lambda normals: np.einsum(
         "vij,vhwj->vhwi", normal_rotations("front"), normals
     ),
-    "axes of a scene with z up": lambda normals: np.einsum(  # and the front camera at its right
-        "ij,vjk,vhwk->vhwi", [[0, 0, 1], [1, 0, 0], [0, 1, 0]], normal_rotations("front"), normals
+    "coordinates of a scene with z up": lambda normals: (
+        np.einsum(  # and the front camera at its right
+            "ij,vjk,vhwk->vhwi",
+            [[0, 0, 1], [1, 0, 0], [0, 1, 0]],
+            normal_rotations("front"),
+            normals,
+        )
     ),
-    "saved through a colour profile": lambda normals: 2 * ((normals + 1) / 2) ** (1 / 2.2) - 1,
+    "saved with a colour profile": lambda normals: 2 * ((normals + 1) / 2) ** (1 / 2.2) - 1,
     "from sRGB to linear": lambda normals: 2 * ((normals + 1) / 2) ** 2.2 - 1,
     "absolute values": lambda normals: 2 * np.abs(normals) - 1,
-    "values below 0 were cut off": lambda normals: 2 * normals.clip(0) - 1,
+    "values below 0 were clipped": lambda normals: 2 * normals.clip(0) - 1,
     "are they normals": lambda normals: normals / 2,
 }
 
@@ -309,11 +314,14 @@ def chair():
 NEXT, BACK = [1, 2, 3, 4, 5, 0], [0, 5, 4, 3, 2, 1]
 PICTURES = {
     "": lambda color, normal: (color, normal),
-    "the views run the other way round": lambda color, normal: (color[BACK], normal[BACK]),
+    "the views circle the object in the wrong direction": lambda color, normal: (
+        color[BACK],
+        normal[BACK],
+    ),
     "front shows front_right, ": lambda color, normal: (color[NEXT], normal[NEXT]),
-    "they are of another view": lambda color, normal: (color, normal[NEXT]),
+    "they belong to another view": lambda color, normal: (color, normal[NEXT]),
     "the normals are mirrored": lambda color, normal: (color, normal[:, :, ::-1]),
-    "they lie beside each other": lambda color, normal: (color, np.roll(normal, 5, 2)),
+    "they are misaligned": lambda color, normal: (color, np.roll(normal, 5, 2)),
     "or the images are upside down": lambda color, normal: (color[:, ::-1], normal[:, ::-1]),
     "or the images are mirrored": lambda color, normal: (color[:, :, ::-1], normal[:, :, ::-1]),
     "are they inverted": lambda color, normal: (color ^ np.uint8([0, 0, 0, 255]), normal),
@@ -336,7 +344,7 @@ def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home)
     assert (
-        "5 objects, normals fit the outlines at 0.80, the order of the views cannot"
+        "5 objects, normal/silhouette agreement: 0.80; the objects are too round"
         in make(home, resolution=48).check()
     )
     assert "WARNING: renderings of 48 pixels are" in make(home, resolution=64).check()
@@ -375,8 +383,8 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     words = ("convert", tmp_path / "photos", tmp_path / "out", "--resolution", SIZE, "--clockwise")
     assert call(tools.main, *words) == 0
     output = capfd.readouterr().out
-    assert "ball: 12 masks or depth maps left out, such as 0" in output
-    assert "ball: 1 images left out, first 12.dng" in output
+    assert "ball: skipped masks or depth maps: 12, such as 0" in output
+    assert "ball: skipped 1 image (first: 12.dng" in output
     for view in ("front", "right", "back", "left"):
         got = np.asarray(Image.open(tmp_path / "out/bal/ball" / f"rgb_000_{view}.png")).astype(int)
         assert got[SIZE // 2, SIZE // 2, 3] == 255 and got[0, 0, 3] == 0
@@ -392,8 +400,8 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     for number in range(8):
         Image.fromarray(sphere(0)["mask"]).save(masks / f"{number}.png")
     bad = tools.convert(tmp_path / "photos", tmp_path / "few", 32, clockwise=True)
-    assert "ball: 7 images, at least 8" in bad[0]
-    assert "stencil/0.png: only black and white: a mask" in bad[1]
+    assert "ball: need at least 8 images of one full turn, found 7" in bad[0]
+    assert "stencil/0.png: the image is only black and white, so it looks like a mask" in bad[1]
 
 
 def test_photographs_stand_upright(tmp_path):
@@ -443,7 +451,9 @@ def test_bad_files_are_named(root, tmp_path):
     shutil.rmtree(home / "bbb")
     for picture in home.glob("*/*/rgb_000_front.png"):
         picture.unlink()
-    with pytest.raises(FileNotFoundError, match=r"no rgb_000_front.png.* 'aaa0', nor of 3 others"):
+    with pytest.raises(
+        FileNotFoundError, match=r"no rgb_000_front.png.* 'aaa0' or any other \(3 more"
+    ):
         make(home)
 
 
@@ -680,7 +690,7 @@ def test_the_cache_goes_by_weights_settings_and_pictures(root, tmp_path):
     for wrong in ("--augment_data", "--bg_color=random", "--crop=random"):
         with pytest.raises(ValueError, match="a cache stores one version of each object"):
             open_data(settings(home, f"--latent_cache_dir={store}", wrong), frozen)
-    with pytest.raises(FileNotFoundError, match=r"aaa0_0.5.npz: no such entry, nor .* 4 others"):
+    with pytest.raises(FileNotFoundError, match=r"aaa0_0.5.npz: cache entry not found \(4 more"):
         open_data(settings(home, f"--latent_cache_dir={store}"), frozen)  # three colours
     with torch.no_grad():
         next(frozen.vae.encoder.parameters()).add_(1)

@@ -260,8 +260,8 @@ def test_the_truth_of_a_rendered_object(rendered, tmp_path):
 @pytest.mark.parametrize(
     "options, words",
     [
-        ("--out {}/mesh.stl", "ends in one of .ply, .glb, .obj"),
-        ("--turntable {}/a.txt", "name a .png or .jpg"),
+        ("--out {}/mesh.stl", "must end in one of .ply, .glb, .obj"),
+        ("--turntable {}/a.txt", "specify a .png or .jpg"),
         ("--truth_up y", "add --truth"),
         ("--truth {}/none.ply", "no such mesh file"),
         ("--truth {}/damaged.ply", "cannot be read as a mesh"),

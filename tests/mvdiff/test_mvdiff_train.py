@@ -130,7 +130,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     changes["data__clip_resize"] = "tensor_noaa"
     output = go(*small(renders, two, "joint", **changes), ranks=2)
     assert "tensors of *_joint_mid.*" in output and "val 2/2  normal error" in output
-    assert "for validation: " in output and "2 objects, normals fit the outlines" in output
+    assert "for validation: " in output and "2 objects, normal/silhouette agreement" in output
     before, after = (weights.read_part(run / "pipeline", "unet") for run in (one, two))
     assert all(torch.equal(before[name], after[name]) for name in before)
     new = after.keys() - before.keys()
@@ -191,7 +191,7 @@ def test_training_from_the_cache(renders, trained, tmp_path, go, script):
     home, cache = tmp_path / "data", tmp_path / "cache"
     shutil.copytree(renders, home)
     make = ["cache", cache, *small(home, "none", **FRESH)[1:]]
-    assert "5 entries written, 0 kept" in go("mvdiff/tools/data.py", *make, ranks=2)
+    assert "entries: 5 written, 0 kept" in go("mvdiff/tools/data.py", *make, ranks=2)
     go(*small(tmp_path / "nowhere", tmp_path / "cached", latent_cache_dir=cache, **FRESH))
     live, cached = metrics(trained), metrics(tmp_path / "cached")
     for step in (1, 2):
@@ -201,7 +201,7 @@ def test_training_from_the_cache(renders, trained, tmp_path, go, script):
             assert cached[step][name] == pytest.approx(live[step][name], rel=1e-4)
     changed = home / "000" / "00002" / "rgb_000_right.png"
     Image.open(changed).rotate(90).save(changed)
-    assert "1 entries written, 4 kept" in script(tools.main, *make)
+    assert "entries: 1 written, 4 kept" in script(tools.main, *make)
 
 
 def test_the_users_document_in_debug_mode(tmp_path, go):
@@ -413,9 +413,9 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
         ("--lr_scheduler cos", "lr_scheduler is 'cos', it must be one of constant"),
         ("--bg_color mauve", "background 'mauve' is not white"),
         ("--pred_type mix", "set data.pred_type joint, which is mix"),
-        ("--condition_view front_left", "'front_left' is none of the views"),
+        ("--condition_view front_left", "'front_left' is not one of the views"),
         ("--trainable_modules joint_middle", "no module's name ends with 'joint_middle'"),
-        ("--val.objects 5", "5 objects leave none to train on: lower val.objects"),
+        ("--val.objects 5", "all 5 objects would be held out: lower val.objects"),
         ("--init nowhere", "nowhere: no such weights folder, with"),
         ("--init null", "no weights for unet: give --init FOLDER"),
         ("--data.root no/such/data", "no/such/data: no such folder of renderings"),
@@ -436,7 +436,7 @@ def test_a_mistake_gives_one_line_and_leaves_nothing(
 @pytest.mark.parametrize(
     "arguments, message",
     [
-        ("--condition_view front_left", "'front_left' is none of the views"),
+        ("--condition_view front_left", "'front_left' is not one of the views"),
         ("--steps 1001", "1001 sampling steps"),
         ("--domain color", "cross-domain attention joins normals and colours"),
         ("--unet RUN/checkpoint/00000002_optimizer.pt", "00000002_optimizer.pt"),

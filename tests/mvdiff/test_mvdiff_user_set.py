@@ -140,7 +140,7 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
     script(*small(renders, tmp_path / "files", **options))
     home = tmp_path / "class"
     output = script(*small(f"{mine}:Objects", home, max_steps=1, **options))
-    assert "my_data.py:Objects: 3 objects, normals fit the outlines" in output
+    assert "my_data.py:Objects: 3 objects, normal/silhouette agreement" in output
     script(*small(f"{mine}:Objects", home, workers=2, **options))
     expected, found = scores(tmp_path / "files"), scores(home)
     assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
@@ -216,13 +216,13 @@ def test_further_keys_in_a_loop_of_ones_own(mine):
     [
         ("NoColours", "[0]: 'color' is missing (it has normal, mask)"),
         ("Colours", "[0]: 'normal' is missing, expected (V, H, W, 3), or pred_type color"),
-        ("First", "[0]: 'color' has its channels first"),
+        ("First", "[0]: 'color' is channels-first"),
         ("Unit", "[0]: 'color' has values in 0..1"),
-        ("Smaller", "[0]: 'normal' has the shape (6, 16, 16,"),
+        ("Smaller", "[0]: 'normal' has shape (6, 16, 16,"),
         ("Three", "[0]: 'color' has 3 views, expected 4: front, right, back, left"),
         ("Wide", "[0]: 'color' is 32 x 28, expected square views, or crop center"),
         ("Opaque", "[0]: 'color' has no transparent pixel"),
-        ("Reserved", "[0]: 'camera' is a name that the batch uses itself"),
+        ("Reserved", "[0]: 'camera' is a reserved batch key"),
         ("Failing", "ZeroDivisionError"),
     ],
 )
@@ -256,8 +256,8 @@ def test_a_cache_of_a_class_trains_alike_and_says_what_it_lacks(mine, tmp_path):
     root = f"{mine}:Labelled"
     make = ["mvdiff/tools/data.py", "cache", tmp_path / "cache", *small(root, "none")[1:]]
     output = script(*make)
-    assert "5 entries written" in output and "training from it lacks label, text" in output
-    assert "0 entries written, 5 kept" in script(*make)
+    assert "entries: 5 written" in output and "training from it lacks label, text" in output
+    assert "entries: 0 written, 5 kept" in script(*make)
     script(*small(root, tmp_path / "live", steps=1))
     script(*small(root, tmp_path / "cached", steps=1, data__cache=tmp_path / "cache"))
     live, cached = (metrics(tmp_path / name)[1]["loss/loss"] for name in ("live", "cached"))
@@ -268,7 +268,7 @@ def test_a_cache_of_a_class_trains_alike_and_says_what_it_lacks(mine, tmp_path):
 def test_commands_for_files_refuse_a_class(mine, tmp_path, words):
     words = words.replace("ROOT", f"{mine}:Objects").replace("OUT", str(tmp_path / "out"))
     output = script(ROOT / "mvdiff/tools/data.py", *words.split(), code=2)
-    assert "is a data set class" in output and not (tmp_path / "out").exists()
+    assert "is a class, but" in output and not (tmp_path / "out").exists()
 
 
 @pytest.mark.slow

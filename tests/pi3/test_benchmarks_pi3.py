@@ -119,7 +119,7 @@ def test_re10k_without_its_list(evaluate, download, tmp_path):
     (data / "re10k_test_1719.txt").unlink()
     result = evaluate("re10k", data=data)
     assert list(result.sequences) == ["a", "c", "d"]
-    assert "re10k_test_1719.txt, so all sequences are taken" in result.benchmark["deviations"][1]
+    assert "re10k_test_1719.txt, so all sequences are used" in result.benchmark["deviations"][1]
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_trajectories(name, frames, degrees, evaluate):
     assert perfect.scores["rpe_rot_deg"] < 0.05  # arccos of float32 rotations
     if name == "scannet":
         assert "incomplete download: 2 of 100 sequences" in perfect.screen
-        assert "Skipped for a missing pose, as officially: scene0708_00." in perfect.screen
+        assert "Skipped for a missing pose (official rule): scene0708_00." in perfect.screen
 
     def zigzag(numbers, poses, local):
         poses[::2, 2, 3] += 3
@@ -241,7 +241,7 @@ def test_missing_and_damaged_files_are_reported(evaluate, download, tmp_path):
     deviations = ["incomplete download: 2 of 22 sequences", "1 of 2 sequences could not be scored"]
     assert result.benchmark["deviations"][1:] == deviations
     assert "scan4/depths/00000005.npy: no such file" in result.screen
-    assert "00000005_cam.txt: not a camera of MVSNet" in result.screen
+    assert "00000005_cam.txt: not an MVSNet camera file" in result.screen
     assert "DTU: 1 of 22 sequences" in result.screen and "(second hand)" in result.screen
     shutil.copy(data / "scan1/depths/00000005.npy", data / "scan4/depths")  # the download goes on
     assert "DTU: 2 of 22 sequences" in evaluate("dtu", data=data, code=1).screen
@@ -257,11 +257,11 @@ def test_all_sequences_but_too_few_frames(evaluate, download, tmp_path):
 @pytest.mark.parametrize(
     "name, data, words, message",
     [
-        ("bonn", "bonn", "--metrics pose", "has only --metrics depth"),
-        ("bonn", "bonn", "--pictures here", "has no cameras: leave out --pictures"),
+        ("bonn", "bonn", "--metrics pose", "supports only --metrics depth"),
+        ("bonn", "bonn", "--pictures here", "has no cameras: remove --pictures"),
         ("tum", "tum", "--kind scannet", "has its own reader"),
         ("tum", "tum", "--depth_scale 5000", "--depth_scale has no effect"),
-        ("nrgbd", "dtu", "", "no NRGBD scene with images/img0.png in it"),
+        ("nrgbd", "dtu", "", "no NRGBD scene with images/img0.png found"),
         ("co3d", "co3d", "--min_frames 60", "no complete sequence of co3d"),
     ],
 )

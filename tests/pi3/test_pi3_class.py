@@ -211,7 +211,7 @@ def test_frames_of_two_sizes_are_trained_on_checked_and_scored(home, tmp_path):
     name = f"{home}/mine.py:two_sizes"
     assert Mixture(name).read((0, 4, 56, 42))["images"].shape == (4, 42, 56, 3)
     output = script("pi3/tools/data.py", "check", name, "--out", tmp_path / "check.png")
-    assert "land where another view shows them" in output and "0 problems" in output
+    assert "Reprojection inliers: median" in output and "0 problems" in output
     words = ["--data", name, "--no_check", "--metrics", "depth", "--align", "median"]
     script("pi3/eval.py", "--checkpoint", "small", *words, "--out", tmp_path / "scores.json")
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
@@ -237,10 +237,10 @@ def test_optional_keys_and_options(home, tmp_path):
     section = {"root": f"{home}/mine.py:OneBroken", "exclude": tmp_path / "bad.txt"}
     reader = open_split("co3d", section | {"mask_bg": "rand"}, "train")
     assert [reader.name(item) for item in range(len(reader))] == ["0", "2"]
-    with pytest.raises(ValueError, match="`camera` is for files"):
+    with pytest.raises(ValueError, match="`camera` applies to files"):
         read(f"{home}/mine.py:same", camera="left")
     refusal = script("pi3/tools/data.py", "pack", f"{home}/mine.py:same", tmp_path / "a", code=2)
-    assert "pack is for files" in refusal
+    assert "pack works only on files" in refusal
 
 
 def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
@@ -256,7 +256,7 @@ def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
 def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
     name = f"{home}/mine.py:lost"
     (line,) = agreement.check([find_reader(name)])
-    assert "poses and depth fit" in line and "cannot tell" not in line
+    assert "reprojection inliers" in line and "cannot tell" not in line
     words = ["--data", name, "--no_check", "--metrics", "pose", "--width", 56]
     assert "1 sequences" in script("pi3/eval.py", "--checkpoint", "small", *words)
 
@@ -268,12 +268,12 @@ def test_float_millimetres_are_not_blamed_on_the_poses(home):
 
 MISTAKES = {
     "no_depth": "'depth' is missing",
-    "channels_first": "'image' has its channels first",
+    "channels_first": "'image' is channels-first",
     "unit_range": "'image' has values in",
-    "small_depth": "'depth' has the shape",
+    "small_depth": "'depth' has shape",
     "normalised": "'intrinsics' has the principal point",
     "transposed": "'pose' has the last row",
-    "reserved": "'local_points' is a name",
+    "reserved": "'local_points' is a reserved batch key",
     "some_frames": "'part' is only in some frames",
     "no_sequence": "expected a sequence of frames",
 }

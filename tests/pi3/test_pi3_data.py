@@ -212,14 +212,14 @@ def test_batches_follow_from_seed_and_step():
 
 
 def test_wrong_ranges_are_named():
-    with pytest.raises(ValueError, match="fit into batch_size, 3 images"):
+    with pytest.raises(ValueError, match=r"at most batch_size \(3 images"):
         keys_of({"data.image_num_range": [4, 24], "batch_size": 3}, 0, 1)
     with pytest.raises(ValueError, match="at least 2 views"):
         keys_of({"data.image_num_range": [1, 4]}, 0, 1)
     none = {"data.resolution": None, "data.pixel_count_range": [10, 20]}
     with pytest.raises(ValueError, match=r"no image size .*pixel_count_range"):
         keys_of(none, 0, 1)
-    with pytest.raises(ValueError, match="num_resolution 9: there are only"):
+    with pytest.raises(ValueError, match="num_resolution 9: the size ranges allow only"):
         sampling.random_sizes(0, 9, (100_000, 101_000), (1.0, 1.01))
 
 
@@ -298,7 +298,7 @@ def test_broken_frames_are_named(tmp_path: Path):
     for depth, message in (
         (np.full((48, 48), 2000, np.uint16), r"image \(96, 128\) and depth \(48, 48\) differ"),
         (np.zeros((96, 128), np.uint16), "no depth in the view"),
-        (np.full((96, 128), 200, np.uint8), r"001\.png: uint8 .* 16 bits or more"),
+        (np.full((96, 128), 200, np.uint8), r"001\.png: uint8 .* at least 16 bits"),
         (np.full((96, 128), 2000, np.uint16), r"001\.jpg"),
     ):
         write(folder / "depth/001.png", depth)
@@ -329,10 +329,10 @@ def test_a_sequence_with_too_few_frames_is_replaced(tmp_path: Path):
     samples = [guarded[(position, 2, *SIZE)] for position in range(12)]
     assert {sample["sequence"] for sample in samples} == {"scene0001_00"}
     reasons = {reason for sample in samples for reason in sample["bad"]}
-    assert reasons == {f"{root}/scene0002_00: 1 usable frames, at least 2 are needed"}
+    assert reasons == {f"{root}/scene0002_00: 1 usable frame, at least 2 are needed"}
     shutil.rmtree(root / "scene0001_00")  # nothing else to take
     guarded = data.Guarded(Mixture([ScanNet(root)], [1.0]).read)
-    with pytest.raises(RuntimeError, match="1 usable frames"):
+    with pytest.raises(RuntimeError, match="1 usable frame,"):
         guarded[(0, 2, *SIZE)]
 
 
@@ -348,7 +348,7 @@ def test_scannet(tmp_path: Path):
     (root / "scene0001_00/pose/4.txt").unlink()
     assert ScanNet(root).numbers(0) == [0, 1, 3, 6, 7]  # looked for anew
     output = run("pi3/tools/data.py", "index", root)
-    assert "scannet train: 1 sequences" in output and "scannet test: 1 sequences" in output
+    assert "scannet train: 1 sequence\n" in output and "scannet test: 1 sequence\n" in output
     with pytest.raises(FileNotFoundError, match="no ScanNet scene"):
         ScanNet(root / "scene0001_00")
 
@@ -396,7 +396,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
         Mixture([reader], [1.0]).view(reader, 0, 1, SIZE, False, np.random.default_rng(0))
     path = tmp_path / "poses.txt"
     path.write_text("0 0 0 1\n")
-    with pytest.raises(ValueError, match=r"poses\.txt, line 1: .* is not 7 numbers"):
+    with pytest.raises(ValueError, match=r"poses\.txt, line 1: expected 7 numbers, got"):
         load_tartanair_poses(path)
     load_tartanair_poses.cache_clear()
     write(folder / "pose_left.txt", np.tile([0, np.nan, 0, 0, 0, 0, 1.0], (3, 1)))
@@ -420,7 +420,7 @@ def test_check_covers_every_split_and_goes_on_after_a_bad_scene(tmp_path: Path):
     shutil.rmtree(rooms / "scene0001_00/color")
     output = check(rooms)
     assert "scene0700_00/depth/3.png" in output and "scene0001_00: 0 usable frames" in output
-    assert "scannet train: 2 sequences, scannet test: 1 sequences; 2 problems" in output
+    assert "scannet train: 2 sequences, scannet test: 1 sequence; 2 problems" in output
     own = tmp_path / "own"
     for name in ("a", "b"):
         write_folder(own / name)

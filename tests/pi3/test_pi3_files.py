@@ -128,12 +128,12 @@ def test_frames_that_cannot_be_used_are_counted(tmp_path, capsys):
         (tmp_path / f"pose/{name}.txt").unlink()
     (tmp_path / "depth/4.png").unlink()
     reader = RGBDFolder(tmp_path)
-    assert "3 of 8 frames left out, the first: " in reader.left_out
+    assert "skipped 3 of 8 frames (first: " in reader.left_out
     assert "pose/2.txt" in reader.left_out and reader.left_out in agreement.check([reader])[0]
     call(tools.main, "check", tmp_path, "--out", tmp_path / "check.png")
     output = capsys.readouterr().out
     assert reader.left_out in output
-    assert "depth from 1 to 1.19 m, whole numbers read as millimetres" in output
+    assert "depth from 1 to 1.19 m, integer values read as millimetres" in output
 
 
 def test_intrinsics_for_images_of_another_size(frames, tmp_path):
@@ -163,7 +163,7 @@ def test_scannet_as_downloaded_and_its_frames_25k(tmp_path):
         (tmp_path / "all" / place).mkdir(parents=True)
         (tmp_path / "flat" / scene).rename(tmp_path / "all" / place / scene)
     reader = ScanNet(tmp_path / "all")
-    assert "2 of 8 frames left out, the first: " in reader.left_out
+    assert "skipped 2 of 8 frames (first: " in reader.left_out
     before = reader.read(0, 3)
     assert ScanNet(tmp_path / "all", "test").name(0) == "scans_test/scene0700_00"
     folder = tmp_path / "all/scans/scene0001_00"
@@ -179,7 +179,7 @@ def test_scannet_as_downloaded_and_its_frames_25k(tmp_path):
 def test_scannet_before_its_export(tmp_path):
     (tmp_path / "scans/scene0000_00").mkdir(parents=True)
     (tmp_path / "scans/scene0000_00/scene0000_00.sens").write_bytes(b"")
-    assert "no color/, which ScanNet's SensReader makes" in ScanNet(tmp_path).left_out
+    assert "no color/: extract the .sens file with" in ScanNet(tmp_path).left_out
 
 
 def test_co3d_as_downloaded_and_with_opencv_cameras(tmp_path):
@@ -210,7 +210,7 @@ def test_co3d_as_downloaded_and_with_opencv_cameras(tmp_path):
         after = reader.read(1, 2)
         assert np.allclose(after.pose, before.pose) and np.array_equal(after.depth, before.depth)
         assert np.allclose(after.intrinsics, before.intrinsics)
-    with pytest.raises(FileNotFoundError, match="no CO3Dv2 annotations"):
+    with pytest.raises(FileNotFoundError, match="CO3Dv2 annotations not found"):
         CO3D(root, "test")
     (root / "apple/set_lists").mkdir()
     split = {"train": [["1_2_3", 0, ""]], "test": [["4_5_6", 0, ""], ["4_5_6", 1, ""]]}
@@ -258,7 +258,9 @@ def test_a_camera_of_larger_images(tmp_path):
     camera = {"fx": 40, "fy": 42, "cx": 15.5, "cy": 11.5, "width": 32, "height": 24}
     (tmp_path / "camera.json").write_text(json.dumps(camera | {"depth_scale": 5000}))
     assert np.allclose(RGBDFolder(tmp_path, depth_scale=5000).read(0, 0).intrinsics, K)
-    with pytest.raises(ValueError, match=r"camera\.json has another unit .* depth_scale to 5000"):
+    with pytest.raises(
+        ValueError, match=r"camera\.json specifies a different depth unit: .* depth_scale to 5000"
+    ):
         RGBDFolder(tmp_path).read(0, 0)
 
 
@@ -276,7 +278,7 @@ def test_a_camera_with_distortion(tmp_path):
 def test_poses_column_by_column(tmp_path, capsys):
     write_small(tmp_path, ["a", "b"], matrix=lambda path, pose: np.savetxt(path, pose.T))
     assert np.allclose(RGBDFolder(tmp_path).read(0, 1).pose, pose_of(1))
-    assert "written column by column" in capsys.readouterr().out
+    assert "read in column-major order" in capsys.readouterr().out
 
 
 def read_all(capture) -> list:
@@ -320,7 +322,7 @@ def test_trajectories_of_other_programs(frames, tmp_path, kind):
 
 def test_options_that_a_capture_does_not_take_are_refused(frames, tmp_path):
     write_record3d(tmp_path / "in", frames[:3], "")
-    with pytest.raises(ValueError, match="--depth_scale has no effect on such a capture"):
+    with pytest.raises(ValueError, match="--depth_scale has no effect on this type of capture"):
         call(tools.main, "convert", tmp_path / "in", tmp_path / "out", "--depth_scale", 1000)
     write_scannet(tmp_path / "scans")
     with pytest.raises(ValueError, match="--axes has no effect on data in the format scannet"):
@@ -346,18 +348,20 @@ def test_dense_maps_and_the_largest_model_of_colmap(frames, tmp_path, capsys):
     """In dense/, as COLMAP's tutorial has them, and in dense/N, where N is not the best."""
     sparse = write_colmap(tmp_path / "one", frames[:3], "txt")
     before = first_shot(sparse)
-    assert (before.depth > 0).mean() < 0.5 and "there are no dense maps" in capsys.readouterr().out
+    assert (
+        before.depth > 0
+    ).mean() < 0.5 and "no dense depth maps found" in capsys.readouterr().out
     write_colmap(tmp_path / "one", frames[:3], "dense", "dense")
     after = first_shot(sparse)
     assert (after.depth > 0).mean() > 0.8 and "dense/stereo/depth_maps" in capsys.readouterr().out
     shutil.rmtree(tmp_path / "one/dense/stereo")  # undistorted images alone
     assert np.array_equal(first_shot(sparse).depth, before.depth)
     output = capsys.readouterr().out
-    assert "there are no dense maps" in output and "separate models" not in output
+    assert "no dense depth maps found" in output and "separate models" not in output
     write_colmap(tmp_path / "two", frames[:2], "dense", "dense/0")
     write_colmap(tmp_path / "two", frames[2:5], "dense", "dense/1")
     assert np.array_equal(first_shot(tmp_path / "two").image, frames[2][0])
-    assert "2 separate models of 2, 3 images; the largest" in capsys.readouterr().out
+    assert "2 separate models of 2, 3 images; using the largest" in capsys.readouterr().out
 
 
 def test_photographs_beside_the_model(frames, tmp_path):
@@ -366,7 +370,7 @@ def test_photographs_beside_the_model(frames, tmp_path):
     (source / "images").rename(tmp_path / "images")
     assert np.array_equal(first_shot(source).image, frames[0][0])
     (tmp_path / "images").rename(tmp_path / "photos")
-    with pytest.raises(ValueError, match="name the image folder with --images"):
+    with pytest.raises(ValueError, match="specify the image folder with --images"):
         first_shot(source)
     assert np.array_equal(first_shot(source, images=tmp_path / "photos").image, frames[0][0])
 
@@ -407,8 +411,11 @@ def test_one_bad_frame_or_capture_does_not_stop_the_others(frames, tmp_path, cap
         path.write_text("{}")
     assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out") == 1
     output = capsys.readouterr().out
-    assert "1 frames left out, the first: " in output and "a/keyframes/images/1.jpg" in output
-    assert "b: 0 frames with a pose, an image and depth, 2 are needed; the others: " in output
+    assert "skipped 1 frame (first: " in output and "a/keyframes/images/1.jpg" in output
+    assert (
+        "b: 0 frames with a pose, an image and depth, at least 2 are needed; first skipped frame: "
+        in output
+    )
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [".written", "a", "c"]
     assert len(RGBDFolder(tmp_path / "out").numbers(0)) == 3
 
@@ -441,7 +448,7 @@ def test_frames_that_polycam_has_not_corrected_are_counted(frames, tmp_path, cap
         for path in sorted((tmp_path / f"keyframes/{part}").iterdir())[:3]:
             (tmp_path / f"keyframes/corrected_{part}" / path.name).write_bytes(path.read_bytes())
     assert len(captures.polycam(tmp_path)[1]) == 3
-    assert "5 of 8 frames left out: Polycam has no corrected camera" in capsys.readouterr().out
+    assert "skipped 5 of 8 frames: Polycam has no corrected camera" in capsys.readouterr().out
 
 
 def test_captures_are_found_in_folders_of_folders(frames, tmp_path):
@@ -457,9 +464,11 @@ def test_captures_are_found_in_folders_of_folders(frames, tmp_path):
 
 def test_check_says_what_to_do_with_other_folders(frames, tmp_path):
     write_arkitscenes(tmp_path / "my videos/41", frames[:1], "")
-    with pytest.raises(FileNotFoundError, match=r"41 is a capture: .*convert '.*my videos' OUT"):
+    with pytest.raises(
+        FileNotFoundError, match=r"41 is a raw capture: .*convert '.*my videos' OUT"
+    ):
         call(tools.main, "check", tmp_path / "my videos")
-    with pytest.raises(FileNotFoundError, match="nor sequences with color/"):
+    with pytest.raises(FileNotFoundError, match="or sequences with color/"):
         call(tools.main, "check", tmp_path / "my videos/41/lowres_wide")
 
 
@@ -525,4 +534,4 @@ def test_former_tool_commands(tmp_path, monkeypatch, capsys):
     picture = tmp_path / "check.png"
     script("dataset.py", "--check", tmp_path / "data", "--out", picture, "--invalid_list", "x")
     output = capsys.readouterr().out
-    assert "folder train: 1 sequences" in output and "--invalid_list has no effect" in output
+    assert "folder train: 1 sequence" in output and "--invalid_list has no effect" in output

@@ -102,7 +102,9 @@ def test_every_mistake_is_named_with_its_remedy(frames, tmp_path, kind):
     folder = write_sequence(tmp_path, frames, **written)
     words = " ".join(f"data.folder.{name}={value}" for name, value in keys.items())
     if kind == "half a pixel":  # the labels fit well either way
-        assert agreement.check([RGBDFolder(folder)])[0].endswith(f"it fits better with {words}")
+        assert agreement.check([RGBDFolder(folder)])[0].endswith(
+            f"the labels agree better with {words}"
+        )
     else:
         with pytest.raises(ValueError, match=f"set {words} "):
             agreement.check([RGBDFolder(folder)])
@@ -117,7 +119,7 @@ def test_depth_that_was_stretched_in_every_map_gets_a_warning(frames, tmp_path):
         share = (depth - depth.min()) / np.ptp(depth)
         write_png16(folder / "depth" / f"{number:03d}.png", np.uint16(share * 65535))
     (line,) = agreement.check([RGBDFolder(folder)])
-    assert line.startswith("WARNING") and "whole range of its type in every map" in line
+    assert line.startswith("WARNING") and "every depth map spans the full range" in line
 
 
 def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys):
@@ -125,12 +127,15 @@ def test_check_finds_the_inverted_sequence_among_others(frames, tmp_path, capsys
     write_sequence(tmp_path / "set/b", frames, direction="world_to_camera")
     assert call(tools.main, "check", tmp_path / "set", "--out", tmp_path / "check.png") == 1
     output = capsys.readouterr().out
-    assert "sequence b: the poses are world-to-camera; it fits better with data.folder" in output
-    assert "not all sequences follow one convention" in output and "2 problems" in output
+    assert (
+        "sequence b: the poses are world-to-camera; the labels agree better with data.folder"
+        in output
+    )
+    assert "the sequences mix conventions" in output and "2 problems" in output
     mixed = [(*shot[:2], other[2]) for shot, other in zip(frames, frames[::-1], strict=True)]
     write_sequence(tmp_path / "mixed/c", mixed)  # with the poses of other frames
     assert call(tools.main, "check", tmp_path / "mixed", "--out", tmp_path / "check.png") == 1
-    assert "c: the poses are those in reverse order" in capsys.readouterr().out
+    assert "c: the poses are in reverse order" in capsys.readouterr().out
 
 
 def test_the_end_of_a_single_capture_is_held_out(frames, tmp_path):
@@ -157,7 +162,7 @@ def test_the_third_stage_trains_without_a_sky_network(frames, tmp_path, monkeypa
     words += [f"init={tmp_path / 'model.pt'}", "model.train_conf=true"]
     run_script(monkeypatch, train, *TRAIN, *words)
     output = capsys.readouterr().out
-    assert "poses and depth fit" in output and "the confidence head is new" in output
+    assert "reprojection inliers" in output and "the confidence head is new" in output
     assert (tmp_path / "run" / "checkpoint" / "00000001.pt").exists()
 
 
@@ -344,7 +349,7 @@ def test_captures_become_sequences_that_fit(frames, tmp_path, capsys, write, for
     write(tmp_path / "in", frames, form)
     call(tools.main, "convert", tmp_path / "in", tmp_path / "out")
     output = capsys.readouterr().out
-    fit = re.search(r"8 frames, depth on \d+% of the pixels, .*; poses and .* fit, (\d+)%", output)
+    fit = re.search(r"8 frames, depth on \d+% of the pixels, .*; \w+ inliers: (\d+)%", output)
     assert int(fit[1]) > 60 and "WARNING" not in output
     reader = RGBDFolder(tmp_path / "out")
     scale = None

@@ -91,9 +91,9 @@ def test_the_commands_of_the_manual(posed, tmp_path):
         words += SHORT.split() if name == "pi3/train.py" else []
         outputs.append(script(name, *words))
     converted, checked, trained, scored = outputs
-    assert "no depth: it trains the cameras alone" in converted and "0 problems" in checked
+    assert "no depth (supervises only the cameras)" in converted and "0 problems" in checked
     assert not list((tmp_path / "data").rglob("depth"))
-    assert "1 of 1 sequences have no depth" in trained and "poses and images fit" in trained
+    assert "1 of 1 sequences have no depth" in trained and "epipolar inliers" in trained
     assert "no loss has trained point_decoder, point_head" in trained
     row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
@@ -126,7 +126,7 @@ def test_poses_of_another_convention_are_found(form, setting, posed, tmp_path):
 def test_a_depth_folder_without_the_frames_is_still_a_fault(posed, tmp_path):
     folder = shutil.copytree(posed, tmp_path / "other")
     (folder / "depth").mkdir()
-    assert "8 of 8 frames left out" in RGBDFolder(folder).left_out
+    assert "skipped 8 of 8 frames" in RGBDFolder(folder).left_out
 
 
 def test_a_colmap_model_without_points_has_poses_alone(tmp_path, monkeypatch):

@@ -396,28 +396,28 @@ def bend(image):
 
 # {what the check has to say: the left and right image and the disparities, made wrong}
 MISTAKES = {
-    "left and right images are exchanged": lambda s: (s["right"], s["left"], s["truth"]),
-    "the disparities are those of the right": lambda s: (s["left"], s["right"], s["right_truth"]),
+    "left and right images are swapped": lambda s: (s["right"], s["left"], s["truth"]),
+    "the disparities belong to the right": lambda s: (s["left"], s["right"], s["right_truth"]),
     "the pair is mirrored": lambda s: [s[key][:, ::-1] for key in ("left", "right", "truth")],
     "the disparities are stored upside down": lambda s: (s["left"], s["right"], s["truth"][::-1]),
     "the disparities are mirrored": lambda s: (s["left"], s["right"], s["truth"][:, ::-1]),
-    r"beside the images, [6-9] px to the": lambda s: (
+    r"misaligned with the images, [6-9] px to the": lambda s: (
         s["left"],
         s["right"],
         np.roll(s["truth"], 8, 1),
     ),
     "the pair is not rectified": lambda s: (s["left"], turn(s["right"], 1.5), s["truth"]),
-    "lens distortion is left in the images": lambda s: (
+    "the images still have lens distortion": lambda s: (
         bend(s["left"]),
         bend(s["right"]),
         s["truth"],
     ),
     "one of the images is mirrored": lambda s: (s["left"], s["right"][::-1], s["truth"]),
     "do not show the same scene": lambda s: (s["left"], s["other"], s["truth"]),
-    "whatever the codec": lambda s: (s["left"], s["right"], s["noise"]),
+    "with any codec": lambda s: (s["left"], s["right"], s["noise"]),
 }
 # These stop a training. With the others half of the points still agree, or no reading fits.
-PROVEN = ("left and right images are exchanged", "the pair is mirrored")
+PROVEN = ("left and right images are swapped", "the pair is mirrored")
 
 
 @pytest.mark.parametrize("what", MISTAKES)
@@ -456,8 +456,8 @@ def test_each_pair_of_a_folder_may_have_a_code_of_its_own(scene, tmp_path):
     (source,) = open_set(tmp_path)
     assert str(source).endswith("2 pairs, disparities as div:2 or div:4")
     told = source.check(64)
-    assert "of the disparities fit the images" in told and "WARNING" not in told
-    assert "and those from 8 px on are ignored" in source.check(8)
+    assert "of feature matches agree with the ground truth" in told and "WARNING" not in told
+    assert "and values of 8 px or more are ignored" in source.check(8)
 
 
 def test_files_repaired_in_their_places_are_looked_at_anew(scene, tmp_path, capsys):
@@ -466,7 +466,7 @@ def test_files_repaired_in_their_places_are_looked_at_anew(scene, tmp_path, caps
     for codec in ("div:2", "div:4"):
         put(tmp_path / "disp_left.png", CODES[codec](scene["truth"]))
         assert call(tools.main, "index", tmp_path) == 0
-        assert "1 pairs" in capsys.readouterr().out
+        assert "1 pair\n" in capsys.readouterr().out
         assert list_pairs(tmp_path)[0].codec == codec
 
 
@@ -475,7 +475,7 @@ def test_folders_inside_the_path_are_named(pairs):
     (source,) = open_set(pairs, stereo_augmentation=["flipping"])
     assert str(source).endswith("6 pairs in train, val, disparities as fsd")
     source.pairs = [pair._replace(right_disparity="") for pair in source.pairs]
-    assert "no flips of those without any of the right view" in str(source)
+    assert "pairs without right disparity are not flipped" in str(source)
 
 
 def test_the_test_part_is_for_evaluation(tmp_path):
@@ -487,7 +487,7 @@ def test_the_test_part_is_for_evaluation(tmp_path):
         assert names == [f"{split.upper()}/A/0006"]
     assert len(list_pairs(tmp_path)) == 2
     assert [pair.name for pair in open_set(tmp_path)[0].pairs] == ["TRAIN/A/0006"]
-    with pytest.raises(ValueError, match="none of 2 pairs is left"):
+    with pytest.raises(ValueError, match="no pairs remain out of 2"):
         open_set(tmp_path, exclude=["TRAIN"])
 
 
@@ -543,9 +543,9 @@ def test_images_without_a_partner_are_faults(good, capsys):
         output = capsys.readouterr().out
         assert "left/rgb/0001.png: no right image for it" in output
         assert "left/rgb/0002.png: no disparities for it" in output
-        assert "faults in 3 pairs" in output
+        assert re.search(r"problems? in 3 pairs", output)
     (source,) = open_set(good)
-    assert "1 pairs" in str(source) and "WARNING: 2 left out, first " in str(source)
+    assert ": 1 pair" in str(source) and "WARNING: skipped 2 (first: " in str(source)
     (source,) = open_set(good, exclude=["0001", "0002"])
     assert "WARNING" not in str(source)
 
@@ -559,7 +559,7 @@ def test_convert_recode_and_check(tmp_path, capsys):
     put(tmp_path / "in" / "broken" / "im1.png", b"")
     assert call(tools.main, "convert", tmp_path / "in", tmp_path / "out") == 1
     output = capsys.readouterr().out
-    assert "broken/im1.png" in output and "1 faults in 2 pairs" in output
+    assert "broken/im1.png" in output and "1 problem in 2 pairs" in output
     assert (tmp_path / "out" / "names.txt").read_text() == "000001 whole\n"
     (pair,) = list_pairs(tmp_path / "out", "folder")
     assert np.abs(read_truth(pair) - d).max() < 0.0006 and np.array_equal(read_views(pair)[0], left)
@@ -574,7 +574,10 @@ def test_convert_recode_and_check(tmp_path, capsys):
     assert cv2.imread(str(sheet)) is not None
     wrong = ("check", tmp_path / "in/whole", "--codec", "div:2", "--out", sheet)
     assert call(tools.main, *wrong) == 1
-    assert "disparities fit as value, not as div:2: set codec: value" in capsys.readouterr().out
+    assert (
+        "disparities match the images as value, not as div:2: set codec: value"
+        in capsys.readouterr().out
+    )
 
 
 def test_random_textures_match_everywhere():
@@ -632,8 +635,8 @@ FAULTS = {  # {what is wrong: (file, what it holds, what its message must say)}
     "truncated": (VIEW, None, VIEW),
     "size of the truth": (TRUTH, BLACK[:40], "0001.png: 100x40, but the images are 100x80"),
     "no truth": (TRUTH, BLACK, "0001.png: too few disparities|hardly any pixel"),
-    "one channel": (TRUTH, BLACK[..., 0] + np.uint16(2560), "one channel of uint16.*set `codec`"),
-    "16 bits": (TRUTH, BLACK.astype(np.uint16), "8 bits a channel"),
+    "one channel": (TRUTH, BLACK[..., 0] + np.uint16(2560), "one uint16 channel.*set `codec`"),
+    "16 bits": (TRUTH, BLACK.astype(np.uint16), "8 bits per channel"),
 }
 
 
@@ -668,7 +671,7 @@ def test_a_bad_pair_is_named_replaced_and_counted(good, what):
 @pytest.mark.parametrize("gone", ["left/disparity", "right/rgb", ""])
 def test_a_folder_without_pairs_is_refused_at_once(good, gone):
     shutil.rmtree(good / gone)
-    message = "no stereo pair in the form of 'folder'" if gone else "no such folder"
+    message = "no stereo pair found in format 'folder'" if gone else "no such folder"
     with pytest.raises((ValueError, FileNotFoundError), match=message):
         open_set(good, format="folder")
 

@@ -126,7 +126,7 @@ def test_the_camera_of_the_images_size_is_taken(tmp_path):
     with pytest.raises(ValueError, match=r"images of 2208x1242, 1280x720: name one .*_size"):
         read_camera(path, size=(640, 360))
     path.write_text("[A]\nwidth=320\nheight=240\nfx=285\n[B]\nwidth=320\nheight=240\nfx=300\n")
-    with pytest.raises(ValueError, match=r"has 2 cameras for such images, 'A', 'B': .*--camera"):
+    with pytest.raises(ValueError, match=r"2 cameras match these images: 'A', 'B': .*--camera"):
         read_camera(path, size=(320, 240), baseline=0.1)
     assert read_camera(path, size=(320, 240), baseline=0.1, camera="B")["fx"] == 300
 
@@ -164,7 +164,7 @@ def test_unusual_calibrations_are_told_and_confirmed(tmp_path):
     told = []
     path.write_text(f"{K} 3.5")
     read_camera(path, size=(320, 240), say=told.append)
-    assert len(told) == 1 and "--baseline 3.5 confirms it" in told[0]
+    assert len(told) == 1 and "confirm it with --baseline 3.5" in told[0]
     assert read_camera(path, size=(320, 240), baseline=3.5, say=told.append)["baseline"] == 3.5
     path.write_text(f"{K} 0.063")
     read_camera(path, size=(640, 480), say=told.append)
@@ -257,7 +257,7 @@ def test_lists_of_pairs(three, tmp_path, text):
     (source,) = open_sets([{"path": str(three), "index": str(tmp_path / "list.txt")}])
     assert [pair.name for pair in source.pairs] == ["0001"]
     (tmp_path / "list.txt").write_text("0001\n0007\n")
-    with pytest.raises(ValueError, match=r"list.txt: no pair and no folder is called 0007"):
+    with pytest.raises(ValueError, match=r"list.txt: no pair or folder is named 0007"):
         open_sets([options])
 
 

@@ -313,7 +313,7 @@ def test_check_of_a_class(file, tmp_path):
         return script("stereo/tools/data.py", "check", f"{file}:{name}", *words, code=code)
 
     output = check("Damaged", 1)
-    assert "1 faults in 4 pairs" in output and "my_data.py:" in output and "Damaged[1]" in output
+    assert "1 problem in 4 pairs" in output and "my_data.py:" in output and "Damaged[1]" in output
     kept = list_pairs(f"{file}:Damaged", exclude=str(tmp_path / "Damaged.txt"))
     assert [pair.name for pair in kept] == ["0", "2", "3"]
     assert (read_truth(kept[1]) == np.where(read_truth(kept[1]) > 10, 14, 5)).all()
@@ -325,11 +325,11 @@ def test_check_of_a_class(file, tmp_path):
     "name, message",
     [
         ("Missing", "'right_image' is missing"),
-        ("First", "'left_image' has its channels first"),
+        ("First", "'left_image' is channels-first"),
         ("Unit", "'right_image' has values in 0..1"),
-        ("Smaller", r"'disparity' has the shape \(36, 52\)"),
+        ("Smaller", r"'disparity' has shape \(36, 52\)"),
         ("Coded", "'disparity' has a median of 768, expected pixels"),
-        ("Reserved", "'label' is a name that the batch uses"),
+        ("Reserved", "'label' is a reserved batch key"),
         ("Twins", "'a' is .* float32, expected .* bool as 'right_a'"),
     ],
 )
@@ -341,10 +341,10 @@ def test_mistakes_show_when_the_set_is_opened(name, message, file):
 @pytest.mark.parametrize(
     "command, message",
     [
-        ("tools/data.py convert {} {out}", "`convert` is for folders"),
-        ("tools/data.py pack {} {out}", "`pack` is for folders"),
-        ("tools/data.py index {}", "`index` is for folders"),
-        ("tools/data.py check {} --codec div:2", "`codec` is for files"),
+        ("tools/data.py convert {} {out}", "`convert` works only on files"),
+        ("tools/data.py pack {} {out}", "`pack` works only on files"),
+        ("tools/data.py index {}", "`index` works only on files"),
+        ("tools/data.py check {} --codec div:2", "`codec` applies only to files"),
         ("eval.py --data {} --benchmark eth3d", "--benchmark reads a data set's own files"),
     ],
 )

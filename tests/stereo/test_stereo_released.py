@@ -65,7 +65,7 @@ def test_weights_keep_the_arguments_of_their_network(tmp_path):
 def test_tools_run_under_their_old_names(tmp_path):
     assert "2 pairs" in run("stereo/textures.py", tmp_path / "set", "--pairs", "2")
     words = ("--format", "folder", "--check", tmp_path / "set", "--out", tmp_path / "sheet.png")
-    assert "0 faults in 2 pairs" in run("stereo/dataset.py", *words)
+    assert "0 problems in 2 pairs" in run("stereo/dataset.py", *words)
     run("stereo/dataset.py", "--convert", tmp_path / "set", tmp_path / "copy")
     assert len(list_pairs(tmp_path / "copy")) == 2
     (tmp_path / "a.pfm").write_bytes(encode_pfm(np.full((4, 8), 2.5, np.float32)))

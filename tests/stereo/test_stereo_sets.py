@@ -228,7 +228,7 @@ def test_the_published_mix_finds_its_sets_and_holds_out_scenes(tmp_path, monkeyp
     assert names_of(sets["unrealstereo4k"].pairs) == ["00000/00001"]
     (held_out,) = open_sets(mix.val.datasets, split="test")
     assert "train/0041/frame_left" in held_out.pairs[0].left
-    with pytest.raises(ValueError, match="no folder is called 33"):  # YAML's 0041 without quotes
+    with pytest.raises(ValueError, match="folder is named 33"):  # YAML's 0041 without quotes
         open_sets([{"path": "data/spring", "exclude": [0o41]}])
 
 
@@ -259,5 +259,5 @@ def test_hdf5_files_are_checked_before_memory_is_taken(tmp_path):
         decode_hdf5(data[:-1])
     with h5py.File(tmp_path / "empty.dsp5", "w") as file:
         file.create_dataset("disparity", (2**20, 2**20), "f4", chunks=(64, 64))
-    with pytest.raises(ValueError, match=r"cut short: .* for an array"):
+    with pytest.raises(ValueError, match=r"truncated: .* for an array"):
         decode_hdf5((tmp_path / "empty.dsp5").read_bytes())

@@ -196,7 +196,7 @@ WRONG = [
     ("--data.area_range [9000,9999]", "has an effect only if data.image_sizes is null"),
     ("--optimizer.lr 1", "has no effect, as every group has its own: set optimizer.params.0.lr"),
     ("--data.datasets.0.label_type depth", "label_type 'depth'"),
-    ("--data.image_augmentation [blur]", "no augmentation {'blur'}"),
+    ("--data.image_augmentation [blur]", "unknown augmentation {'blur'}"),
     ("--loss.stereo.sequence.function l7", "loss.stereo.sequence: KeyError('l7')"),
     ("--loss.stereo.sequence.params.gama 1", "'gama'"),
     ("--lr_scheduler.type Magic", "lr_scheduler.type is 'Magic'"),

@@ -585,7 +585,7 @@ def test_bad_meshes(tmp_path, box_obj, capsys):
         raster.read_obj(tmp_path / "wild.obj")
     (tmp_path / "four colours.png").unlink()
     assert raster.read_obj(box_obj).textures[0].tolist() == [[[1, 1, 1]]]
-    assert "the texture four colours.png is left out, it is missing" in capsys.readouterr().out
+    assert "skipped the texture four colours.png (it is missing)" in capsys.readouterr().out
 
 
 def test_mvdiff_views_are_consistent():
