@@ -1,8 +1,8 @@
-"""Look at instances of a data set: images of depth and normals, and point clouds.
+"""Visualize instances of a data set: depth maps, normal maps and point clouds.
 
 python moge/vis_data.py data/my_set --ply -o look
 
-Every folder with a meta.json below the given ones is plotted into OUT, or beside the data:
+Every folder with a meta.json under the given paths is plotted into OUT, or next to the data:
 depth_vis.png (near is red, far is blue, sky white, unknown black), normal_vis.png, and with --ply
 pointcloud.ply (x right, y up, z backward).
 """
@@ -73,12 +73,12 @@ def _draw(folder: Path, to: Path, args: argparse.Namespace) -> str:
 def main() -> None:
     parser = config.parser(__doc__)
     add = parser.add_argument
-    add("paths", nargs="+", type=Path, help="instance folders, or folders that contain some")
-    add("-o", "--output", type=Path, help="output folder; default: beside the data")
+    add("paths", nargs="+", type=Path, help="instance folders, or their parent folders")
+    add("-o", "--output", type=Path, help="output folder; default: next to the data")
     add("--ply", action="store_true", help="write point clouds")
-    add("--max_depth", type=float, default=math.inf, help="points: at most this times the nearest")
+    add("--max_depth", type=float, default=math.inf, help="point cloud: limit on depth / min depth")
     add("--inf", action="store_true", help="point cloud: place the sky at twice the largest depth")
-    add("--depth", default="depth.png", help="name of the depth maps")
+    add("--depth", default="depth.png", help="file name of the depth maps")
     for flag in ("--depth_vis", "--fov", "--version", "--show"):  # of the official command
         add(flag, action="store_true", help=argparse.SUPPRESS)
     add_overwrite(parser)

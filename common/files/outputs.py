@@ -474,7 +474,7 @@ class Outputs:
 
 
 def add_overwrite(parser: ArgumentParser) -> None:
-    words = "also replace files that this command did not write; never an input"
+    words = "also overwrite files that this command did not create (inputs are never overwritten)"
     parser.add_argument("--overwrite", action="store_true", help=words)
 
 

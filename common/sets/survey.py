@@ -45,11 +45,11 @@ ALL = Scope(all=True)
 def add_options(command: argparse.ArgumentParser, key: str, is_all: bool = False) -> None:
     """The options of `Scope`. key: the config key that takes the list. is_all: --all is implied."""
     add = command.add_argument
-    words = "compare labels and images in every scene" + (" (the default)" if is_all else "")
+    words = "check labels against images in every scene" + (" (the default)" if is_all else "")
     add("--all", action="store_true", default=is_all, help=words)
     words = f"write the names of bad scenes to FILE, for `{key}` in training; implies --all"
     add("--exclude", type=Path, metavar="FILE", help=words)
-    words = "processes that read and compare, on Linux; default: all cores"
+    words = "number of worker processes (Linux only); default: all cores"
     add("--workers", type=config.number(int, 1), help=words)
 
 

@@ -1,13 +1,13 @@
 """Point-tracking data: check it, convert your own, make it load faster.
 
-python lbm/tools/data.py check ROOT            list unusable sequences, plot others
+python lbm/tools/data.py check ROOT            list bad sequences and plot good ones
 python lbm/tools/data.py convert SOURCE OUT    convert your own frames and tracks
 python lbm/tools/data.py prepare ROOT          write copies that load several times faster
 python lbm/tools/data.py pack ROOT OUT         pack into a few large files, to train from
 python lbm/tools/data.py index ROOT            rebuild the index of sequences
 
-`check` reads the data as a training does, and accepts its options: --config FILE, key=value. Its
-ROOT is whatever `train.py --data` takes.
+`check` reads the data as train.py does, and accepts its options: --config FILE, key=value. ROOT can
+be anything that `train.py --data` takes.
 """
 
 import io
@@ -57,15 +57,15 @@ from . import _clips, _prepared
 from ._frames import Frames, open_frames
 
 _CHECK_HELP = """\
-It compares the patch around a point in all frames. A correlation of 0.90 is typical of exact
-tracks, 0.47 of annotated mouse paws. Of the held-out videos in the output of `convert`, it tests a
-sample.
+Compares the patch around each point across frames. A correlation of 0.90 is typical of exact
+tracks, 0.47 of annotated mouse paws. In the output of `convert`, a sample of the held-out videos is
+checked too.
 
-Finds: x and y swapped; mirrored or rotated frames; coordinates as fractions, relative to the first
-frame, or for another size or crop; frames out of order, shifted or at another frame rate;
-renumbered points (from 10 points on); inverted or wrong visibility.
+Finds: x and y swapped; mirrored or rotated frames; coordinates that are normalised, relative to the
+first frame, or for another size or crop; frames out of order, shifted or at another frame rate;
+renumbered points (with at least 10 points); inverted or wrong visibility.
 
-Misses: shifts of a few per cent where the camera only turns, or of one frame where motion is
+Misses: shifts of a few per cent if the camera only rotates, or of one frame if motion is
 uniform.
 """
 
@@ -512,31 +512,31 @@ def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     positive = config.number(int, 1)
-    checking = commands.add_parser("check", help="list bad sequences, plot others")
+    checking = commands.add_parser("check", help="list bad sequences and plot good ones")
     help_texts.describe(checking, _CHECK_HELP)
     survey.add_options(checking, "data.exclude")
     add_overwrite(checking)
     add = checking.add_argument
-    add("root", help="output of `convert` or a folder of sequences, also packed; or FILE.py:NAME")
+    add("root", help="output of `convert` or a folder of sequences, packed or not, or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("prepare", help="write copies that load faster")
     add_overwrite(command)
     add = command.add_argument
     add("root")
-    add("--out", help="output folder; default: beside the originals")
-    add("--quality", type=config.number(int, 0, 100), default=0, help="of JPEGs; 0: lossless")
+    add("--out", help="output folder; default: next to the originals")
+    add("--quality", type=config.number(int, 0, 100), default=0, help="JPEG quality; 0: lossless")
     add("--workers", type=positive, default=1, help="threads")
     command = commands.add_parser("convert", help="convert your own frames and tracks")
     add_overwrite(command)
     add = command.add_argument
     add("source")
     add("out")
-    add("--frames", type=positive, default=24, help="frames in a training clip")
-    add("--stride", type=positive, default=12, help="frames between the starts of two clips")
-    words = "hold out the last N videos for validation; of a single video its last third"
+    add("--frames", type=positive, default=24, help="frames per training clip")
+    add("--stride", type=positive, default=12, help="frames between clip starts")
+    words = "hold out the last N videos for validation (with one video: its last third)"
     add("--val", type=config.number(int, 0), default=0, help=words)
     storage.add_command(commands.add_parser)
-    commands.add_parser("index", help="list the sequences again").add_argument("root")
+    commands.add_parser("index", help="rebuild the index of sequences").add_argument("root")
     args, rest = parser.parse_known_args(config.commands(sys.argv[1:], pack="prepare"))
     if rest and args.command != "check":
         parser.error(f"unrecognized arguments: {' '.join(rest)}")

@@ -1,4 +1,4 @@
-"""The converter of earlier versions. `data.py convert` does its work.
+"""The converter from earlier versions, superseded by `data.py convert`.
 
 python moge/tools/convert_rgbd.py SOURCE ... -o OUT
 """

@@ -1,6 +1,6 @@
 """Data for MoGe: check a data set, convert your own.
 
-python moge/tools/data.py check ROOT             list unusable instances, plot others
+python moge/tools/data.py check ROOT             list bad instances and plot good ones
 python moge/tools/data.py convert SOURCE OUT     convert RGB-D frames to the MoGe format
 python moge/tools/data.py index ROOT             find the instances, and write .index.txt
 python moge/tools/data.py pack ROOT OUT          pack into a few large files, to train from
@@ -11,13 +11,13 @@ folder (or a folder of folders) with:
     color/NAME.*, depth/NAME.*, intrinsics.txt (3 x 3, or fx fy cx cy) or intrinsics/NAME.txt
     NAME.rgb.*, NAME.depth.*, camera.json {"fx", "fy", "cx", "cy", "width", "height", "depth_scale"}
 
-Depth is z depth, aligned with the colour image, as PNG of 16 bits, TIFF, npy, npz, EXR or PFM.
-Whole numbers are millimetres, others metres, unless --depth_scale or camera.json says otherwise;
-0, 65535 and NaN mean unknown. Intrinsics are in pixels of the colour image, whose centres are whole
-numbers; where coefficients of distortion follow fx fy cx cy, as OpenCV orders them, images are
-undistorted. A wrong scale is detected by the sizes of rooms and streets, and by the steps between
-the values of a Kinect. If OUT contains a data set already, the frames are added to it.
-Run it again after any change: folders keep their names and their side of the split.
+Depth is z depth, aligned with the colour image, as 16-bit PNG, TIFF, npy, npz, EXR or PFM.
+Integers are read as millimetres and floats as metres, unless --depth_scale or camera.json says
+otherwise; 0, 65535 and NaN mean unknown. Intrinsics are in pixels of the colour image, with pixel
+centres at integer coordinates. If distortion coefficients (in OpenCV's order) follow fx fy cx cy,
+the images are undistorted. A wrong depth scale is detected from implausible scene sizes and from
+Kinect quantisation steps. If OUT contains a data set already, the frames are added to it. It is
+safe to rerun after a change: folders keep their names and stay in the same split.
 """
 
 import argparse
@@ -55,7 +55,7 @@ from .scenes import convert_scenes, open_scenes
 _FINDS = """\
   files       8-bit depth; holes that are not 0; implausible sizes
 
-Poses are estimated, where consecutive images overlap."""
+Poses are estimated where consecutive images overlap."""
 _REMEDIES = """\
 Correct the files, or convert again with --depth_scale (TUM: 5000), --camera_size or --distance.
 """
@@ -201,16 +201,16 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
     number = config.number(int, 0)
     one = config.number(int, 1)
     add("--intrinsics", type=Path, help="camera file for all frames")
-    add("--camera", metavar="NAME", help="which camera of that file, if it describes several")
-    words = "image size that the intrinsics are for; default: that of the images"
+    add("--camera", metavar="NAME", help="camera name, if that file describes several")
+    words = "image size that the intrinsics refer to; default: the actual image size"
     add("--camera_size", type=one, nargs=2, metavar=("W", "H"), help=words)
-    words = "depth units per metre; default: that of camera.json, or 1000 for whole numbers"
+    words = "depth units per metre; default: from camera.json, or 1000 for integer depth"
     add("--depth_scale", type=float, help=words)
-    add("--distance", action="store_true", help="depth is measured from the camera, not along z")
+    add("--distance", action="store_true", help="depth is distance along the ray, not z")
     add("--half_pixel", action="store_true", help="the intrinsics have pixel centres at +0.5")
-    add("--border", type=number, default=0, help="pixels at the border without depth (NYU: 8)")
-    add("--max_depth", type=float, default=math.inf, help="metres; more counts as unknown")
-    words = "hold out this many frames in .val.txt, as whole folders from the end"
+    add("--border", type=number, default=0, help="ignore depth in a border this wide (NYU: 8)")
+    add("--max_depth", type=float, default=math.inf, help="ignore depth beyond this many metres")
+    words = "hold out this many frames in .val.txt, taking whole folders from the end"
     add("--val", type=number, default=0, help=words)
     add_overwrite(command)
 
@@ -218,18 +218,18 @@ def add_convert_options(command: argparse.ArgumentParser) -> None:
 def main() -> None:
     parser = config.parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    command = commands.add_parser("check", help="list unusable instances and plot others")
+    command = commands.add_parser("check", help="list bad instances and plot good ones")
     help_texts.describe(command, help_texts.RGBD_CHECK.format(finds=_FINDS), _REMEDIES)
     survey.add_options(command, "exclude")
     add_overwrite(command)
     add = command.add_argument
     add(
         "root",
-        help="a folder, also packed, or FILE.py:NAME, a class of yours: see docs/changing.md",
+        help="a folder (packed or not), or your own class as FILE.py:NAME; see docs/changing.md",
     )
     add("--index", default=".index.txt", help="index file of the data set")
-    add("--depth", default="depth.png", help="name of the depth maps")
-    words = "metres in which depth is stored; default: unknown, it is right up to scale"
+    add("--depth", default="depth.png", help="file name of the depth maps")
+    words = "metres per depth unit; default: unknown scale"
     add("--depth_unit", type=float, default=0.0, help=words)
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("convert", help="convert RGB-D frames to this format")
@@ -238,9 +238,9 @@ def main() -> None:
     add("source", type=Path)
     add("out", type=Path)
     add_convert_options(command)
-    add("--stride", type=config.number(int, 1), default=1, help="every n-th frame; videos: 5 to 20")
-    add("--scenes", type=Path, help="WAI, VGGT-Omega: file with the scenes to use, one a line")
-    words = "masks of valid depth: names of WAI's modalities, or of a folder in VGGT-Omega's scenes"
+    add("--stride", type=config.number(int, 1), default=1, help="frame stride; videos: 5 to 20")
+    add("--scenes", type=Path, help="WAI, VGGT-Omega: file of scenes to use, one per line")
+    words = "valid-depth masks: WAI modality names, or a folder name in each VGGT-Omega scene"
     add("--masks", nargs="*", help=words)
     command = commands.add_parser("index", help="find the instances and write .index.txt")
     command.add_argument("root", type=Path)

@@ -1,14 +1,14 @@
 """Rendered objects: check them, convert your own, make them load faster.
 
-python mvdiff/tools/data.py check ROOT                     list unusable objects, plot some others
+python mvdiff/tools/data.py check ROOT                     list bad objects and plot good ones
 python mvdiff/tools/data.py convert PHOTOS OUT             convert turntable images
-python mvdiff/tools/data.py prepare ROOT --out PREPARED    one file an object: loads faster
+python mvdiff/tools/data.py prepare ROOT --out PREPARED    one file per object: loads faster
 python mvdiff/tools/data.py cache CACHE --config FILE ...  store the encoders' output to train on
 python mvdiff/tools/data.py pack ROOT OUT                  pack into a few large files
 python mvdiff/tools/data.py index ROOT                     rebuild the index of objects
 
-`cache` accepts the options of train.py, and runs under torchrun too. It and `check` also take a
-data set of your own, FILE.py:NAME, in place of a folder.
+`cache` accepts the options of train.py, and runs under torchrun too. `cache` and `check` also take
+your own data set class, FILE.py:NAME, in place of a folder.
 """
 
 import argparse
@@ -63,9 +63,9 @@ from ..weights import load_frozen, weights_folders
 
 _RENDERINGS = ("[!.]*/rgb_*", "[!.]*/[!.]*/rgb_*")  # hidden folders are no data
 _CHECK_HELP = """\
-It compares the surfaces and silhouettes that views share, and tests the length, direction and
-coverage of the normals. A folder without normals is checked in colour, and a prepared one at its
-own resolution and views.
+Compares surfaces and silhouettes across views, and tests the length, direction and
+coverage of the normals. Without normals, only colours are checked. A prepared folder is checked at
+its stored resolution and views.
 
 Finds: normals in other axes, with a wrong sign or channel order, with a colour profile, clipped, or
 of another view; views in another order; flipped images; inverted masks.
@@ -370,29 +370,29 @@ def main() -> None:
     form.add_argument("--crop", choices=["center"], help="crop files that are not square")
     parser = config.parser(__doc__)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    checking = command("check", parents=[form], help="list bad objects, plot others")
+    checking = command("check", parents=[form], help="list bad objects and plot good ones")
     help_texts.describe(checking, _CHECK_HELP)
     survey.add_options(checking, "data.invalid_list", is_all=True)
     add_overwrite(checking)
     add = checking.add_argument
-    add("root", help="folder of renderings, also prepared or packed; or FILE.py:NAME")
+    add("root", help="folder of renderings (raw, prepared or packed), or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
-    add("--pred_type", choices=PRED_TYPES, default="joint", help="color: there are no normals")
+    add("--pred_type", choices=PRED_TYPES, default="joint", help="color: for data without normals")
     converting = command("convert", help="convert turntable images")
     add_overwrite(converting)
     add = converting.add_argument
-    add("source", type=Path, help="folder with a folder for each object")
+    add("source", type=Path, help="folder with one subfolder per object")
     add("out", type=Path)
     add("--resolution", type=positive, default=256)
     add("--clockwise", action="store_true", help="the table turns clockwise, seen from above")
-    preparing = command("prepare", parents=[form], help="write a file for each object")
+    preparing = command("prepare", parents=[form], help="write one file per object, to load faster")
     add_overwrite(preparing)
     add = preparing.add_argument
     add("root")
     add("--out", required=True, help="output folder")
-    add = command("cache", help="store the output of the frozen encoders").add_argument
-    add("root", help="folder of the cache")
-    add("options", nargs=argparse.REMAINDER, help="options of train.py")
+    add = command("cache", help="cache the frozen encoders' outputs").add_argument
+    add("root", help="cache folder")
+    add("options", nargs=argparse.REMAINDER, help="train.py options")
     storage.add_command(command)
     command("index", help="rebuild the index of objects, in ROOT/.index").add_argument("root")
     words = config.commands(sys.argv[1:], pack="prepare")

@@ -1,12 +1,12 @@
-"""Make a weights folder to start from, such as mvdiff/tiny, without any download.
+"""Create a folder of initial weights, such as mvdiff/tiny, without any download.
 
 python -m synth mvdiff data/tiny/vae --scenes 96 --size 64x64 --seed 100
 python mvdiff/tools/make_tiny.py --data data/tiny/vae --out weights/tiny --minutes 10
 
-The autoencoder has the published architecture, small. Its encoder is a fixed linear map, written
-into the weights: means of 2 x 2 pixels, and the principal components of each 4 x 4 of these. Its
-decoder is trained to invert the map on rendered objects on white. The image encoder is random. The
-UNet has no weights here: it starts from scratch.
+The autoencoder is a small version of the published architecture. Its encoder is a fixed linear map,
+written into the weights: 2 x 2 average pooling, then PCA of each 4 x 4 block. Its decoder is
+trained to invert the map on rendered objects on white. The image encoder is random. The UNet has no
+weights here: it starts from scratch.
 """
 
 import math

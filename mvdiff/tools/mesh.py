@@ -8,10 +8,10 @@ The folder is one that infer.py wrote, with or without --published, or a rendere
 The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at the
 centre of the images, which are 1.35 units wide. It needs requirements-meshes.txt.
 
---truth prints two scores. Chamfer distance: the average of the two mean distances, not squared,
+--truth prints two metrics. Chamfer distance: the average of the two mean distances, not squared,
 between 100,000 points on each surface, divided by the ground truth's longest side. Volume IoU: on
 128^3 voxels. The meshes are not aligned. The paper does not publish its alignment, scale and
-sampling in full, so these scores cannot be compared with its tables.
+sampling in full, so these metrics cannot be compared with its tables.
 """
 
 import argparse
@@ -40,8 +40,8 @@ def _parse_arguments() -> argparse.Namespace:
     add("views", type=Path, help="folder with the six views of one object")
     add("--out", required=True, type=Path, help=f"mesh file to write: {', '.join(FORMATS)}")
     add("--turntable", type=Path, help="also write an image of the mesh from all sides: .png, .jpg")
-    add("--truth", type=Path, help="ground-truth mesh to score against, in the same axes and unit")
-    words = "--truth is the file that synth rendered, with this --up: scale and rotate it likewise"
+    add("--truth", type=Path, help="ground-truth mesh to compare with, in the same axes and unit")
+    words = "if synth rendered --truth: the --up it used, to scale and rotate the mesh the same way"
     add("--truth_up", choices=["y", "z"], help=words)
     add("--hull", action="store_true", help="only compute the visual hull, as a baseline")
     add("--device", help="such as cpu or cuda:1; default: a GPU if there is one")

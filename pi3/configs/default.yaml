@@ -178,7 +178,7 @@ loss:                                # loss weights
   metric: 1.0                        # loss on the metric scale
 conf_target: threshold               # confidence target: threshold (is the point's error below 0.02?) | exp (exp(-50 error); always used by Pi3X)
 sky:
-  ckpt: ckpts/segformer.b0.512x512.ade.160k.pth  # SegFormer weights for sky segmentation (sky gets confidence 0); null: assume no sky
+  ckpt: ckpts/segformer.b0.512x512.ade.160k.pth  # SegFormer weights for sky segmentation (sky gets confidence 0); null: no sky segmentation
   normalize: true                    # normalize SegFormer's input as in its training; false: as in the official Pi3 code
 
 # Recipe

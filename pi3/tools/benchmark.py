@@ -1,16 +1,16 @@
-"""Score Pi3 on fixed frames by the protocol of VGGT-Omega, for comparison with its published table.
+"""Evaluate Pi3 on fixed frames with VGGT-Omega's protocol, to compare with its published table.
 
 python pi3/tools/benchmark.py --checkpoint model.safetensors --data data/eth3d --frames eth3d.json
 
---data holds SCENE/{frames.txt, cameras.npz, images, depths}, which eval/prepare.py of
-github.com/facebookresearch/vggt-omega writes of ETH3D and of Sintel; --frames is the list of either
-set in eval/frames there, {scene: [numbers of its frames]}. Both are for noncommercial research and
-not part of this repository.
+--data contains SCENE/{frames.txt, cameras.npz, images, depths}, which eval/prepare.py of
+github.com/facebookresearch/vggt-omega writes for ETH3D and Sintel; --frames is the matching list
+from that repository's eval/frames, {scene: [frame numbers]}. Both are for noncommercial research
+and not part of this repository.
 
-AUC@3, AUC@30   area under the share of pairs whose relative rotation and direction of translation
-                are both right within 3 or 30 degrees, per cent, over the pairs of all scenes
-delta, AbsRel   share of the pixels whose depth is right within 25 %, per cent, and mean relative
-                error, after a scale and shift for each frame; means of frames, then of scenes
+AUC@3, AUC@30   area under the pose accuracy curve (relative rotation and translation direction)
+                up to 3 or 30 degrees, in per cent, over the pairs of all scenes
+delta, AbsRel   percentage of pixels with depth within 25 %, and mean relative error, after
+                per-frame scale and shift alignment; averaged over frames, then over scenes
 """
 
 import sys
@@ -122,10 +122,10 @@ def summary(rows: list[dict]) -> dict[str, float]:
 def main() -> None:
     parser = config.parser(__doc__)
     add = parser.add_argument
-    add("--checkpoint", required=True, help="weights: a file, a run's folder, or FOLDER:STEP")
+    add("--checkpoint", required=True, help="weights: a file, a run folder, or FOLDER:STEP")
     add("--data", required=True, type=Path, help="folder with the scenes")
     add("--frames", required=True, type=Path, help="JSON file {scene: [numbers]}")
-    add("--out", type=Path, help="JSON file for the scores, also of each scene")
+    add("--out", type=Path, help="JSON file for overall and per-scene results")
     add("--side", type=config.number(int, PATCH), default=518, help="longer side of the images")
     add("--amp", default="on", choices=["off", "on", "bf16", "fp16"], help="precision on a GPU")
     args = parser.parse_args()

@@ -1,6 +1,6 @@
 """Check sequences before training on them, and convert your own.
 
-python pi3/tools/data.py check ROOT          list unusable frames; test that poses and depth fit
+python pi3/tools/data.py check ROOT          list bad frames; check that poses and depth agree
 python pi3/tools/data.py convert SOURCE OUT  COLMAP, Polycam, Record3D, ARKitScenes, TUM to folders
 python pi3/tools/data.py pack ROOT OUT       pack into a few large files, to train from
 python pi3/tools/data.py index ROOT          rebuild the index of sequences and poses
@@ -65,19 +65,19 @@ _OFF_CENTRE = (
     " own.yaml does"
 )
 _FINDS = """\
-  poses       inverted, left-handed, relative, of other frames, with other axes or quaternion
+  poses       inverted, left-handed, relative, from other frames, with other axes or quaternion
               order, or in another unit than the depth"""
 _REMEDIES = """\
-In `reprojection inliers: 96%`, the figure is the share of points that reproject within 3 % of the
-image width: about 95 % in exact data, 85 to 95 % with a hand-held Kinect. Below 15 % it warns.
+In `reprojection inliers: 96%`, the figure is the fraction of points that reproject within 3 % of
+the image width: about 95 % in exact data, 85 to 95 % with a hand-held Kinect. Below 15 % it warns.
 
-Correct the files, or name their convention: --poses world_to_camera (COLMAP, OpenCV), --axes opengl
-(ARKit, Blender, NeRF), --depth_scale, --pose_scale, --half_pixel (COLMAP's pixel centres).
+Correct the files, or specify their convention: --poses world_to_camera (COLMAP, OpenCV), --axes
+opengl (ARKit, Blender, NeRF), --depth_scale, --pose_scale, --half_pixel (COLMAP's pixel centres).
 `convert` and eval.py have the same options, and train.py has them in data.folder.
 """
 _CONVERT_HELP = """\
-Of several COLMAP models, the largest is used and named. The columns of a trajectory are those named
-in its header, or else in TUM's order.
+If there are several COLMAP models, the largest is used and its name is printed. Trajectory columns
+follow the file's header, or TUM's order if there is none.
 """
 
 
@@ -521,10 +521,10 @@ def main() -> None:
     command = commands.add_parser("check", help="list unusable frames and plot samples")
     help_texts.describe(command, help_texts.RGBD_CHECK.format(finds=_FINDS), _REMEDIES)
     add = command.add_argument
-    add("root", type=Path, help="folder in any supported format, also packed; or FILE.py:NAME")
+    add("root", type=Path, help="folder in any supported format (may be packed), or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
     add("--samples", type=count, default=3, help="samples from each split")
-    add("--views", type=config.number(int, 2), default=4, help="views in a sample")
+    add("--views", type=config.number(int, 2), default=4, help="views per sample")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
     add("--invalid_list", help=argparse.SUPPRESS)  # of earlier versions
     add_folder_options(command)
@@ -535,10 +535,10 @@ def main() -> None:
     add = command.add_argument
     add("source", type=Path, help="a capture, or a folder of captures")
     add("out", type=Path)
-    add("--side", type=count, default=SIDE, help="largest side of an image in pixels")
+    add("--side", type=count, default=SIDE, help="maximum image side in pixels")
     add("--stride", type=count, default=1, help="use every STRIDE-th frame")
     add("--images", type=Path, help="COLMAP: folder of the images; default: images/")
-    words = "hold out the last N captures in OUT/val; of a single one its last quarter"
+    words = "hold out the last N captures in OUT/val (with one capture: its last quarter)"
     add("--val", type=config.number(int, 0), default=0, help=words)
     add_folder_options(command)
     add_overwrite(command)
