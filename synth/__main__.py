@@ -1,4 +1,4 @@
-"""Write generated scenes with exact ground truth, in the format that a folder trains on:
+"""Generate synthetic scenes with exact ground truth, in each trainer's data format:
 
 python -m synth {lbm,stereo,moge,pi3,mvdiff,rooms} OUT [options]
 """
@@ -56,7 +56,7 @@ def main(argv=None) -> None:
         sub.add_argument("--seed", type=int, default=0, help="random seed")
         size, words = module.SIZE, "image size (default {}x{})".format(*module.SIZE)
         sub.add_argument("--size", type=image_size, default=size, metavar="HxW", help=words)
-        sub.add_argument("--workers", type=int, default=1, help="processes")
+        sub.add_argument("--workers", type=int, default=1, help="number of worker processes")
         module.arguments(sub)
         sub.set_defaults(write=module.write)
     args = parser.parse_args(argv)

@@ -10,7 +10,7 @@ left, front_left:
   depth_000_<view>.png              16 bit: z-depth / 10 * 65535; 65535 where there is no object
   000_<view>_RT.txt                 3x4 world to camera [R|t], camera axes as above
 Orthographic cameras on a ring, 1.35 units wide; the object's bounding box has diagonal 1. The whole
-ring is turned at random about the object (azimuth within 60 degrees, elevation -15 to 30 degrees);
+ring is rotated randomly around the object (azimuth within 60 degrees, elevation -15 to 30 degrees);
 `front` is at azimuth 0 of the ring, `right` at 90.
 """
 
@@ -235,15 +235,15 @@ def names_of(files: list[Path]) -> list[str]:
 
 
 def arguments(parser) -> None:
-    words = "objects; with --mesh, random camera rings around each mesh"
+    words = "number of objects; with --mesh, number of random camera rings per mesh"
     parser.add_argument("--scenes", type=int, default=12, help=words)
     kind = parser.add_mutually_exclusive_group()
     words = "textured meshes to render instead: .obj, .off; others need requirements-meshes.txt"
     kind.add_argument("--mesh", type=Path, nargs="+", default=[], metavar="FILE", help=words)
-    kind.add_argument("--chairs", action="store_true", help="chairs; the usual objects have none")
+    kind.add_argument("--chairs", action="store_true", help="generate chairs (none by default)")
     words = "the axis of the meshes that points up (default: y, as in OBJ and glTF files)"
     parser.add_argument("--up", choices=["y", "z"], default="y", help=words)
-    words = "folder of images to put on half of the generated objects, in varied light"
+    words = "folder of photos to texture half of the generated objects with, under varied lighting"
     parser.add_argument("--photos", type=Path, help=words)
     parser.add_argument("--fixed_pose", action="store_true", help="do not rotate the camera ring")
 

@@ -3,12 +3,12 @@
 OUT/scene000/scene000/Easy/P000/ with
   image_left/000000_left.png
   depth_left/000000_left_depth.npy   float32 z-depth in metres; the sky is 10000
-  pose_left.txt                      a line a frame: tx ty tz qx qy qz qw, camera to world, NED
-OUT/val/scene000/...                 the same, scenes of another random stream
+  pose_left.txt                      one line per frame: tx ty tz qx qy qz qw, camera to world, NED
+OUT/val/scene000/...                 validation scenes, generated with different seeds
 NED: x forward (north), y right (east), z down, for the camera and for the world. TartanAir's pixel
-centres lie at whole numbers, its centre is (320, 240). Intrinsics shrink with the image.
+centres are at integers, its principal point at (320, 240). Intrinsics scale with the image.
 
-With --fov, cameras of several fields of view, in the layout of own sequences (data.folder of pi3):
+With --fov, the field of view varies, and the output has the layout of pi3's data.folder:
 OUT/scene000/{color/000000.jpg,depth/000000.png,pose/000000.txt,intrinsics.txt}; OUT/val/...
 """
 
@@ -121,12 +121,12 @@ def _sequence(out: Path, make, args, split: str, stream: int, index: int) -> Non
 def arguments(parser) -> None:
     parser.add_argument("--scenes", type=int, default=3, help="training sequences")
     parser.add_argument("--val_scenes", type=int, default=1, help="validation sequences")
-    parser.add_argument("--frames", type=int, default=6, help="frames in a sequence")
-    words = "range of the field of view in degrees; writes the layout of own sequences"
+    parser.add_argument("--frames", type=int, default=6, help="frames per sequence")
+    words = "field of view range in degrees; writes the data.folder layout instead of TartanAir's"
     parser.add_argument("--fov", type=float, nargs=2, metavar=("LOW", "HIGH"), help=words)
     words = "standard deviation of the cameras' roll in degrees; needs --fov"
     parser.add_argument("--roll", type=float, default=0.0, help=words)
-    parser.add_argument("--photos", type=Path, help="folder of images to put on most surfaces")
+    parser.add_argument("--photos", type=Path, help="folder of photos to use as textures")
 
 
 def write(out: Path, args, make=views, **source) -> None:

@@ -1,6 +1,6 @@
-"""Stereo pairs: check them, convert them to one format, and generate textures to start on.
+"""Stereo pairs: check them, convert them to one format, and generate textures for pretraining.
 
-python stereo/tools/data.py check ROOT             list unusable pairs, plot others
+python stereo/tools/data.py check ROOT             list bad pairs and plot good ones
 python stereo/tools/data.py convert ROOT OUT       convert a data set in any known format
 python stereo/tools/data.py recode a.png a.pfm     convert one disparity file
 python stereo/tools/data.py textures OUT           write random textures with exact disparities
@@ -54,7 +54,7 @@ from ._numbers import open_sources, place_of
 
 _HALF_STEP = 0.0005  # pixels, by which a PNG may round a disparity: 0.1 % of half a pixel
 _CHECK_HELP = """\
-It compares feature matches with the stored disparity, within 2 pixels or 5 %. To allow for glass,
+Compares feature matches with the stored disparity, within 2 pixels or 5 %. To allow for glass,
 it warns only if under 25 % agree.
 
 Finds: disparity in a different unit, depth instead of disparity, or resized images (set `codec`);
@@ -64,8 +64,8 @@ converging cameras (set `x_offset`).
 Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
 """
 _CONVERT_HELP = """\
-If the root has sets of several layouts, all are read and named; --format chooses one.
-Run it again after any change: pairs keep their numbers and their side of the split.
+If the root contains data in several layouts, all are read and listed; --format selects one.
+It is safe to rerun after a change: pairs keep their numbers and stay in the same split.
 """
 
 
@@ -265,13 +265,13 @@ def main() -> None:
     parser = config.parser(__doc__)
     natural = config.number(int, 0)
     form = argparse.ArgumentParser(add_help=False)  # what a folder of pairs holds
-    form.add_argument("root", help="folder of pairs, also packed; for `check` also FILE.py:NAME")
+    form.add_argument("root", help="folder of pairs, packed or not; `check`: also FILE.py:NAME")
     form.add_argument("--format", default="auto", choices=FORMATS)
-    form.add_argument("--codec", default="", help="how disparities are coded (see codes.py)")
-    words = "pixels by which disparities may be negative: the right images are shifted by it"
+    form.add_argument("--codec", default="", help="disparity encoding (see codes.py)")
+    words = "how far below 0 disparities may go, in pixels; the right images are shifted by this"
     form.add_argument("--x_offset", type=natural, default=0, help=words)
     command = parser.add_subparsers(dest="command", required=True).add_parser
-    checking = command("check", parents=[form], help="list bad pairs, plot others")
+    checking = command("check", parents=[form], help="list bad pairs and plot good ones")
     help_texts.describe(checking, _CHECK_HELP)
     checking.add_argument("--out", default="check.png", help="output image")
     survey.add_options(checking, "exclude")
@@ -281,13 +281,13 @@ def main() -> None:
     add_overwrite(converting)
     add = converting.add_argument
     add("out")
-    words = "hold out N pairs, as whole scenes from the end: OUT/val, the others in OUT/train"
+    words = "hold out N pairs in OUT/val, as whole scenes from the end; the rest go to OUT/train"
     add("--val", type=natural, default=0, help=words)
     command("index", parents=[form], help="rebuild the index of pairs, in ROOT/.index")
     add = command("recode", help="convert one disparity file to another format").add_argument
     add("source", type=Path)
     add("target", type=Path, help="output file: .png, .pfm or .npy")
-    add("--codec", help="how the source is coded; default: fsd for .png, else value")
+    add("--codec", help="source encoding; default: fsd for .png, otherwise value")
     texturing = command("textures", help="write random textures with exact disparities")
     add_overwrite(texturing)
     add = texturing.add_argument

@@ -1,10 +1,10 @@
-"""Rooms, streets and gardens that look like photographs, drawn by Blender on a CPU.
+"""Rooms, streets and gardens rendered photorealistically by Blender on a CPU.
 
 python -m synth rooms OUT --for {moge,stereo,pi3,lbm} [options of that layout]
 
-Writes what `python -m synth moge` and the others write, with the same exact truth, of scenes with
-furniture, houses, trees, lamps and weather. Needs the package bpy. Run the same command again to go
-on where it stopped, or with more --scenes to add some. OUT/contact_sheet.jpg shows the first ones.
+Writes the same formats and exact ground truth as `python -m synth moge` and the others, for scenes
+with furniture, houses, trees, lamps and weather. Requires the bpy package. Rerun the same command
+to resume, or raise --scenes to add more. OUT/contact_sheet.jpg shows the first ones.
 """
 
 import argparse
@@ -30,7 +30,7 @@ LAYOUTS = {
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    words = "folder to train"
+    words = "trainer to generate data for"
     parser.add_argument("--for", dest="layout", choices=LAYOUTS, required=True, help=words)
     parser.add_argument("--samples", type=int, default=4, help="rays per pixel, before denoising")
     parser.set_defaults(workers=os.cpu_count())
