@@ -32,12 +32,13 @@ EDGENEXT = {"model.cnn_dims": "[48,96,160,304]", "model.cnn_depths": "[3,3,9,3]"
 
 @pytest.fixture
 def train(tmp_path, tmp_path_factory):
-    """Runs a system's tiniest training in tmp_path/run, and returns its output and its log."""
+    """Runs a system's tiniest training in tmp_path/run. Returns its output and table of parts."""
 
     def run(name, *options, code=0):
         data = tiny_data(tmp_path_factory, name)
         output = script(*SYSTEMS[name].words(data, tmp_path / "run", SHORT, *options), code=code)
-        return output if code else output + log_of(tmp_path / "run")
+        logged = [] if code else log_of(tmp_path / "run").splitlines()
+        return output + "\n".join(filter(parts_table, logged))
 
     return run
 

@@ -388,7 +388,7 @@ def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path)
 def test_lbm_scores_init_in_a_used_workspace(name, words, tmp_path):
     def score(*options) -> list[str]:
         output = runs.script(*words(SYSTEMS[name].validate, {"validation": "true"}, *options))
-        return [line for line in output.splitlines() if line.startswith("davis")]
+        return [line for line in output.splitlines() if "↑" in line or "↓" in line]
 
     other = {"init": tmp_path / "other"}
     runs.script(*words({"workspace": tmp_path / "other", "seed": 7}))
