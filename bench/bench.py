@@ -172,14 +172,14 @@ def main() -> None:
         elif "=" in word and chosen:
             chosen[-1][1].append(word)
         else:
-            parser.error(f"no recipe {word!r}, but {', '.join(RECIPES)}")
+            parser.error(f"unknown recipe {word!r}; available: {', '.join(RECIPES)}")
     start(always=args.estimate)
     real = _has_real_gpu()
     if args.cudnn_attention and (not real or args.ranks != [1]):
-        print("--cudnn_attention has no effect on a step that is counted, and not timed")
+        print("--cudnn_attention has no effect on a simulated step, which is not timed")
     if real:
         dist.start()  # allocator and attention as in training
-    device = torch.cuda.get_device_name() if real else "an imagined H100"
+    device = torch.cuda.get_device_name() if real else "a simulated H100"
     print(f"{device}, torch {torch.__version__}")
     rows = []
     for name, options in chosen:
@@ -188,7 +188,7 @@ def main() -> None:
             print(f"{name} ...", end="\r", flush=True)
             cfg = read_config(system, [*recipe_words(name), *options], ranks)
             if args.estimate and asks_to_compile(cfg):
-                raise ValueError("--estimate is for eager steps: leave out compile=true")
+                raise ValueError("--estimate is for eager steps: omit compile=true")
             found = {"waits": {}}
             if real and ranks == 1:
                 figures = measure(system, cfg, args.cudnn_attention)

@@ -79,13 +79,13 @@ def main() -> None:
     if torch.cuda.is_available():
         device = torch.cuda.get_device_name().lower().replace(" ", "-")
     elif not args.small:
-        raise ValueError("there is no GPU here: --small rehearses without one")
+        raise ValueError("no GPU found: use --small for a dry run without one")
     if args.small:
         device += "-small"
     parts = all_parts(device, args.seconds, args.small)
     unknown = set(args.parts) - set(parts)
     if unknown:
-        raise ValueError(f"no part {', '.join(unknown)}, but {', '.join(parts)}")
+        raise ValueError(f"unknown part {', '.join(unknown)}; available: {', '.join(parts)}")
     args.out.mkdir(parents=True, exist_ok=True)
     names = args.parts or [name for name in parts if not name.startswith("train ")]
     print(run({name: parts[name] for name in names}, args.out / f"{device}.json"))
@@ -96,7 +96,7 @@ def run(parts: dict[str, Callable[[], dict]], file: Path) -> str:
     results = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     for name, part in parts.items():
         if name in results and "error" not in results[name]:
-            print(f"{name}: done before", flush=True)
+            print(f"{name}: already done", flush=True)
             continue
         print(f"{name} ...", flush=True)
         begin = time.time()

@@ -38,7 +38,7 @@ from unittest import mock
 import torch
 
 if torch.__version__ < "2.10":  # the imports below would fail
-    sys.exit(f"error: bench/ needs PyTorch 2.10 or newer, this is {torch.__version__}")
+    sys.exit(f"error: bench/ requires PyTorch 2.10 or newer, found {torch.__version__}")
 
 import torch._subclasses.fake_tensor as fake_tensor
 import torch.distributed.fsdp._fully_shard._fully_shard as fully_shard_module
@@ -73,9 +73,9 @@ class GPU(NamedTuple):
 
 
 VOLTA = (
-    "a torch built for CUDA 12.6, as newer builds have no code for it:"
-    " pip uninstall -y torch torchvision &&"
-    " pip install torch torchvision --index-url https://download.pytorch.org/whl/cu126"
+    "a torch built for CUDA 12.6, because newer builds do not support it: pip uninstall -y torch "
+    "torchvision && pip install torch torchvision --index-url "
+    "https://download.pytorch.org/whl/cu126"
 )
 GPUS = {
     "h200": GPU("H200, 141 GB", 140, 4.8e12, 989e12, 495e12, 67e12),
@@ -113,7 +113,7 @@ def runtime_environment() -> dict[str, str]:
                 subprocess.run(command, check=True)
             except FileNotFoundError:
                 remedy = "on Linux with a C compiler: install gcc"
-                raise ValueError(f"a GPU can be imagined {remedy}") from None
+                raise ValueError(f"a GPU can only be simulated {remedy}") from None
             os.replace(temporary, library)
     return {
         "IMAGINED_CUDA": str(torch.version.cuda or "13").split(".")[0],

@@ -151,14 +151,14 @@ def main() -> None:
     add("--size", type=int, nargs=2, default=(1920, 1080), metavar=("W", "H"))
     args = parser.parse_args()
     for name in set(args.commands) - set(_COMMANDS):
-        parser.error(f"{name} is none of {', '.join(_COMMANDS)}")
+        parser.error(f"{name} is not one of {', '.join(_COMMANDS)}")
     sys.path[0] = str(args.checkout.resolve())
     for name in args.commands or _COMMANDS:
         command = _COMMANDS[name]
         seconds = _measure(name, args.items or command.count, tuple(args.size))
         rate = "this version has no such option"
         if seconds is not None:
-            rate = f"{1 / seconds:.1f} {command.unit} a second, {1000 * seconds:.0f} ms each"
+            rate = f"{1 / seconds:.1f} {command.unit}/s, {1000 * seconds:.0f} ms each"
         print(f"{name}: {rate}", flush=True)
 
 

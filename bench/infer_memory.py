@@ -125,9 +125,9 @@ def main() -> None:
     add("--amp", choices=["bf16", "fp16"], default="bf16")
     args = parser.parse_args()
     for system in set(args.systems) - set(_SYSTEMS):
-        parser.error(f"{system} is none of {', '.join(_SYSTEMS)}")
+        parser.error(f"{system} is not one of {', '.join(_SYSTEMS)}")
     if not (args.checkout / "common").is_dir():
-        parser.error(f"{args.checkout} has no folder common/: name a checkout of this project")
+        parser.error(f"{args.checkout} has no folder common/: pass a checkout of this project")
     imagined_gpu.start()
     sys.path[0] = str(args.checkout.resolve())
     dtype = torch.bfloat16 if args.amp == "bf16" else torch.float16

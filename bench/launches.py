@@ -97,7 +97,7 @@ class _Noted(ctypes.Structure):
 def _runtime() -> ctypes.CDLL:
     runtime = ctypes.CDLL(None)
     if not hasattr(runtime, "imagined_name"):
-        raise RuntimeError("only the imagined GPU notes launches: call start(always=True) first")
+        raise RuntimeError("only the simulated GPU records launches: call start(always=True) first")
     runtime.imagined_name.argtypes = [ctypes.c_void_p]
     runtime.imagined_name.restype = ctypes.c_char_p
     return runtime

@@ -235,6 +235,7 @@ def moge(device: torch.device, with_losses: bool = True) -> tuple[Side, Side]:
 
 def shelf(device: torch.device) -> tuple[Tensor, dict]:
     """An image (1, 3, 480, 640) of the demo, and the batch that moge's losses take."""
+
     def read(name: str) -> Tensor:
         picture = Image.open(ROOT / "demo" / "shelf" / name)
         picture = picture.resize((640, 480), Image.Resampling.NEAREST)
@@ -351,7 +352,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for the results")
     args = parser.parse_args()
     if not set(args.peers) <= PAIRS.keys():
-        parser.error(f"the peers are {', '.join(PAIRS)}")
+        parser.error(f"available implementations: {', '.join(PAIRS)}")
     device = torch.device(args.device)
     torch.set_num_threads(1)
     where = torch.cuda.get_device_name() if device.type == "cuda" else "one CPU thread"

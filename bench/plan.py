@@ -62,7 +62,7 @@ def main() -> None:
     add("--table", nargs="*", metavar="RECIPE", help=words)
     args, words = parser.parse_known_args()
     if args.system is None and args.table is None:
-        parser.error(f"which system? One of {', '.join(names)}")
+        parser.error(f"specify a system: {', '.join(names)}")
     start(always=args.table is not None)
     if args.table is not None:
         write_plans(args.table or list(RECIPES))
@@ -207,7 +207,7 @@ def steps_of(system: str, cfg: Config, gpus: int) -> int:
     if system == "pi3" and not steps:
         steps = cfg.epochs * cfg.iters_per_epoch
     if not (steps or cfg.max_steps):
-        raise ValueError("the length of an epoch depends on your data: give the plan steps=N")
+        raise ValueError("the length of an epoch depends on your data: pass steps=N")
     return min(filter(None, (steps, cfg.max_steps)))
 
 
@@ -225,7 +225,7 @@ def screen(result: dict) -> str:
     steps = f"{result['steps']:,} steps of {samples} {UNITS[result['system']]}"
     time = f"{between(hours)} GPU hours: {between(passing)} {unit}"
     lines = [f"{result['command']}, on {gpus} x {result['gpu']}", "", advice(result)]
-    lines += [f"The whole training, {steps}, takes {time}.", ""]
+    lines += [f"The full run, {steps}, takes {time}.", ""]
     heads = f"{'memory a GPU':16}{'largest batch_size':20}{'time of a step':18}"
     lines += [f"{'':21}{heads}{'launches':10}waits"]
     for way in ("false", "true"):
@@ -239,7 +239,7 @@ def screen(result: dict) -> str:
     configured = result["checkpointing"][result["configured"]]
     kernels = f"The kernels of a step take at least {configured['kernels_s']:.2g} s"
     mode = "With" if result.get("compile") else "Without"
-    lines += ["", f"{kernels}. {mode} compile, the limit is {limit(configured)}."]
+    lines += ["", f"{kernels}. {mode} compile, the bottleneck is {limit(configured)}."]
     if result["gpu_needs"]:
         lines += ["", f"This card needs {result['gpu_needs']}."]
     return "\n".join([*lines, "", CALIBRATION])
@@ -254,9 +254,9 @@ def advice(result: dict) -> str:
     if configured["memory_gb"][1] <= room:
         if configured is kept or kept["memory_gb"][0] > room or gain(result) < 1.01:
             return "It fits."
-        fits = "So does" if kept["memory_gb"][1] <= room else "So may"
+        fits = "It also fits with" if kept["memory_gb"][1] <= room else "It may also fit with"
         return f"It fits. {fits} checkpointing=false, which is {gain(result):.2f} times as fast."
-    answer = "It does not fit." if configured["memory_gb"][0] > room else "It may fit, or not."
+    answer = "It does not fit." if configured["memory_gb"][0] > room else "It may or may not fit."
     if configured is kept and again["memory_gb"][1] <= room:
         return f"{answer} Set checkpointing=true."
     smaller = again.get("largest_micro_batch", again["largest_batch"][str(result["gpu_gb"])][0])
@@ -271,7 +271,7 @@ def advice(result: dict) -> str:
         answer += f" accumulation={result['accumulation'] * batch // smaller}"
     if result["system"] == "pi3":
         return f"{answer}. That changes the training: no sample has more views than batch_size."
-    return f"{answer}, the same step in smaller parts."
+    return f"{answer}, which splits the same step into smaller batches."
 
 
 def gain(result: dict) -> float:

@@ -127,9 +127,7 @@ class Checkpoints:
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
             return
-        self.say(
-            f"writing the checkpoint of step {step} because the run cannot continue: {reasons[0]}"
-        )
+        self.say(f"writing the checkpoint of step {step} before stopping: {reasons[0]}")
         with suppress(dist.Failure):
             self.finish()
         unsaved = dist.gather(self.error)[0]  # all wait: once a rank fails, torchrun ends the rest

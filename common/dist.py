@@ -305,9 +305,7 @@ def check_drift(model: nn.Module, step: int) -> None:
     high = reduce(total.clone(), torch.distributed.ReduceOp.MAX)
     low = reduce(total.clone(), torch.distributed.ReduceOp.MIN)
     if high != low:
-        raise Failure(
-            f"the ranks' parameters differ at step {step}: the last checkpoint is not affected"
-        )
+        raise Failure(f"the ranks' parameters differ at step {step}: the last checkpoint is fine")
 
 
 def seed_step(seed: int, step: int, rank: int = 0) -> None:

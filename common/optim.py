@@ -132,10 +132,7 @@ def load_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer, saved: di
     parameters = numbered(model, optimizer)
     lost = sorted(set(then) - set(parameters))
     if lost:
-        fault = (
-            f"has state for {plural(len(lost), 'parameter')} that this run does not train, such "
-            f"as {lost[0]}"
-        )
+        fault = f"has state for {plural(len(lost), 'parameter')} not trained now, such as {lost[0]}"
         raise ValueError(f"the checkpoint's optimizer {fault}: {REMEDY}")
     numbers = {name: number for number, name in enumerate(parameters)}
     state = {}

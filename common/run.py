@@ -35,8 +35,8 @@ from .resume.record import FORMAT, OptionKinds, Record, command_of, training_opt
 from .resume.saved import Saved
 from .resume.weights_digest import with_digests
 from .runtime import watch
+from .runtime.words import plural
 from .scoring.history import is_out_of_patience
-from .scoring.report import counted
 from .sets.user_code import source_files
 from .sets.user_set import set_run_mode
 from .state import TrainState
@@ -262,9 +262,7 @@ class Run:
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
         if cfg.get("steps") not in (None, 0, length):  # as in a copy of 0.10's lbm/train.py
-            fault = (
-                f"steps has no effect because this script sets its own schedule of {length} steps"
-            )
+            fault = f"steps has no effect because this script schedules {length} steps"
             self.log.text(f"WARNING: {fault}: set epochs, or let the script read cfg.steps")
         if not decision.is_finished:
             for key, before, after in decision.differences:
@@ -367,7 +365,7 @@ class Run:
             (self.log.text if line.startswith("WARNING") else self.log.detail)(line)
         samples = data.samples_a_step(self.cfg)
         model = summarize(state.optimizer, parts, length)
-        self.log.text(f"Model: {model}, batch size {counted(samples, self.log.unit)}")
+        self.log.text(f"Model: {model}, batch size {plural(samples, self.log.unit)}")
         self.log.optimizer = state.optimizer
         self.log.begin(self.cfg, state.model, samples, self._step, last_step, self._keeps_config)
         entry = self._keep_code(code, last_step) if dist.is_main() else None
@@ -453,5 +451,4 @@ def _began_with_file(record: Record) -> bool:
 # ------------------------------------------------------------------------------ released names
 
 from .resume import backups as aside  # noqa: F401
-from .runtime.words import plural
 from .training import launch_log as launch, rank_check as ranks  # noqa: F401

@@ -33,9 +33,10 @@ from .files.images import read_image
 from .log import Logger, due
 from .resume import backups
 from .runtime.gpu import without_tf32
+from .runtime.words import plural
 from .scoring.history import Measure, Progress, Result, label, names_digest
 from .scoring.refinement_ablation import Comparison, Refinement, means_of
-from .scoring.report import Report, counted
+from .scoring.report import Report
 from .state import HELD_OUT, NoValidation, TrainState, begins_trained
 from .training.replay import Open, reference_set
 from .weights import fit_weights, read_tensors
@@ -450,7 +451,7 @@ class Validation:
         if self.note:
             self.log.detail(self.note)
         if self.ended:
-            validations = counted(progress.patience, "validation")
+            validations = plural(progress.patience, "validation")
             self.log.text(f"Early stopping: no improvement in {validations}")
         self.log.stop_clock()
         for line in ["", *report.lines()]:

@@ -29,10 +29,12 @@ from lbm.draw import draw_tracks
 
 # The parts, and roughly how many seconds each takes on two cores, to estimate the time left
 PARTS = {"moge": 8, "stereo": 15, "lbm": 8, "pi3": 13, "mvdiff": 10, "training": 220}
-NEXT = """\
-What next: the commands above take your own images, too. The published networks are far better on
-them: add `--checkpoint official`; that of stereo is a file to download by hand, see its --help.
-demo/finetune.ipynb and docs/fine-tuning.md show how to fine-tune on your own images."""
+NEXT = (
+    "Next: the commands above also work on your own images. The published models are far better "
+    "on\nthem: add `--checkpoint official` (for stereo, download the file manually: see its "
+    "--help).\ndemo/finetune.ipynb and docs/fine-tuning.md show how to fine-tune on your own "
+    "images."
+)
 MARK = ".demo"  # a file that marks folders of the demo
 
 
@@ -75,7 +77,7 @@ def open_workspace(folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     earlier = (folder / MARK).exists() or (folder / "night" / "synth.json").exists()
     if any(folder.iterdir()) and not earlier:
-        raise ValueError(f"{folder} has other files in it: give --workspace a new or empty folder")
+        raise ValueError(f"{folder} contains other files: set --workspace to a new or empty folder")
     (folder / MARK).touch()
     relative = folder.relative_to(ROOT) if folder.is_relative_to(ROOT) else folder
     return folder if str(relative).startswith("-") else relative  # not to be taken for an option
@@ -145,7 +147,7 @@ def show_networks(out: Path, begin: float) -> tuple[list[str], str]:
         if name == "moge":
             points = np.load(out / "moge" / "cup" / "points.npy")
             cloud = pack_points(points, np.asarray(Image.open(out / "moge" / "cup" / "image.jpg")))
-            print(f"\nOpen {out}/index.html in a browser: it has the first image.", flush=True)
+            print(f"\nOpen {out}/index.html in a browser: the first result is ready.", flush=True)
         if name == "lbm":
             found = np.load(out / "lbm" / "tracks.npz")
             files = sorted(Path("demo/clip").glob("*.jpg"))
@@ -179,7 +181,7 @@ def teach(out: Path, steps: int, begin: float) -> tuple[str, str]:
     scores = "\n".join(lines[start : start + 3])
     shown = max(workspace.glob("vis/*/val_before_best_last.png")).relative_to(out)
     text = "Fine-tuned on ten images with depth, and evaluated on five others of the same shelf:"
-    text += " with the first weights, the best and the last ones."
+    text += " with the initial, best and final weights."
     pictures = f'<pre>{html.escape(scores)}</pre><img src="{shown.as_posix()}">'
     return section("Fine-tuning", text, pictures, "\n".join(commands), seconds), scores
 
@@ -193,7 +195,7 @@ def main() -> None:
         parser.add_argument(former, type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.scenes or args.epochs:
-        print("--scenes and --epochs no longer have an effect: --steps sets how long it trains")
+        print("--scenes and --epochs no longer have an effect: --steps sets the training length")
     try:
         out = open_workspace(args.workspace)
     except (OSError, ValueError) as error:
@@ -203,7 +205,7 @@ def main() -> None:
     sections, cloud = show_networks(out, begin)
     training, scores = teach(out, args.steps, begin)
     write_page(out, [*sections, training], cloud, NEXT)
-    print(f"\nimages of a shelf that were held out:\n{scores}")
+    print(f"\nResults on held-out images of the shelf:\n{scores}")
     print(f"\n{time.time() - begin:.0f} s. Open {out}/index.html in a browser.\n{NEXT}")
 
 

@@ -14,16 +14,15 @@ _CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name the
 _VIDEOS = "tapvid_davis.pkl"  # beside that folder
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs in passes over the data",
-    "schedule": "lbm has a fixed schedule, a warm-up over 1 % of the steps and then a cosine;"
-    " change it in rate_at of train.py",
+    "schedule": "lbm has a fixed schedule, 1 % warm-up, then cosine; see rate_at in train.py",
     "ema": "lbm keeps no moving average of the weights",
     "optimizer": "lbm always uses AdamW, with --lr, --encoder_lr and --weight_decay",
-    "exclude": "data.exclude names a file of sequences to leave out",
-    "scored": "val.videos limits the validation",
+    "exclude": "data.exclude sets a file that lists sequences to skip",
+    "scored": "val.videos limits the number of validation videos",
     "size": "model.input_size sets the height and width of the crops",
     "augmentation": "data.augment turns augmentation on or off",
-    "pretrained": "resnet18 names the encoder's pretrained weights",
-    "preserve": "train_visibility=false keeps your data from training the visibility",
+    "pretrained": "resnet18 sets the encoder's pretrained weights",
+    "preserve": "train_visibility=false disables visibility training on your data",
 }
 
 
@@ -74,7 +73,7 @@ def videos_beside(path: str) -> str | None:
 
 def _set_rate(cfg: Config, rate: Given) -> None:
     if not cfg.lr:
-        raise ValueError("encoder_lr needs lr above 0: lbm stores it as a factor of lr")
+        raise ValueError("encoder_lr needs lr above 0: lbm stores it as a multiplier of lr")
     factor = number_of(rate) / cfg.lr
     put(cfg, rate, "backbone_lr", float(f"{factor:.15g}"))  # 0.1, not 0.09999999999999999
 
@@ -103,7 +102,7 @@ def warn_of_frozen_resnet(cfg: Config, warn: Callable[[str], None]) -> None:
     if asked := [it.key for it in options if it and (it.typed or it.key != "backbone_lr")]:
         fault = f"despite {' and '.join(asked)}, the encoder's ResNet is frozen"
         remedy = "set trained_stages=null, or 1 to 3"
-        warn(f"WARNING: {fault} by trained_stages=0, and only the layers on it train: {remedy}")
+        warn(f"WARNING: {fault} by trained_stages=0, and only later layers train: {remedy}")
 
 
 def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
@@ -111,7 +110,7 @@ def warn_of_small_factor(cfg: Config, warn: Callable[[str], None]) -> None:
     rate = cfg.last_given("encoder_lr")
     if 0 < cfg.backbone_lr < 1e-3 and (not rate or is_overridden(cfg, rate, "backbone_lr")):
         result = f"the encoder trains at {cfg.lr * cfg.backbone_lr:.3g}"
-        warn(f"WARNING: backbone_lr is a factor of lr, so {result}: --encoder_lr takes a rate")
+        warn(f"WARNING: backbone_lr is a multiplier of lr, so {result}: use --encoder_lr instead")
 
 
 def idle_options(cfg: Config) -> Iterator[Idle]:
@@ -123,9 +122,9 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
     elif not cfg.backbone_lr:
         yield "trained_stages", "the whole backbone is frozen"
     if cfg.bn == "train" and not cfg.backbone_lr:
-        yield "bn", "a frozen backbone keeps its statistics"
+        yield "bn", "a frozen backbone does not update its BatchNorm statistics"
     elif cfg.bn == "train" and cfg.trained_stages is not None:
-        yield "bn", "the ResNet keeps its statistics unless trained_stages is null"
+        yield "bn", "the ResNet's BatchNorm statistics are frozen unless trained_stages is null"
     if cfg.train_visibility is False and not cfg.data.replay:
         yield "loss.visibility loss.uncertainty", "train_visibility is false"
 

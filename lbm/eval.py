@@ -25,6 +25,7 @@ from common.files import storage
 from common.files.results import check_results
 from common.runtime import watch
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.scoring.report import metric_table
@@ -105,7 +106,7 @@ def check(root: str, dataset: str, remedy: str) -> str:
         for item in items:
             name = names[item]
             video = videos[name]
-            with storage.blame(root, f"video '{name}' has a wrong layout"):  # nor can it be scored
+            with storage.blame(root, f"video '{name}' is malformed"):  # nor can it be scored
                 sample = make_sample(video)
             clip = (sample["video"], sample["tracks"], sample["visible"])
             quick = item != items[0]
@@ -119,7 +120,7 @@ def check(root: str, dataset: str, remedy: str) -> str:
         is_converted = any(isinstance(it, dict) and "known" in it for it in videos.values())
     is_published = not is_converted and (dataset != "davis" or file.name == "tapvid_davis.pkl")
     warned = verdict.decide(findings, "" if is_published else remedy)
-    checked = f"{len(findings)} of the {len(names)} videos in {file.name} checked"
+    checked = f"checked {len(findings)} of {len(names)} videos in {file.name}"
     return "; ".join([f"{agreement.describe(findings)} ({checked})", *warned])
 
 
@@ -197,9 +198,9 @@ def _about_left_out(result: dict) -> list[str]:
         why = "no point is visible after its query"
         if any(math.isfinite(row["delta_avg"]) for row in result["per_video"]):
             why = "the tracks are not finite: check the weights, or try --amp off"
-        lines.append(f"{', '.join(undefined)} are left out: {why}")
+        lines.append(f"not available: {', '.join(undefined)} ({why})")
     if share := np.mean([row.get("unknown", 0) for row in result["per_video"]]):
-        lines.append(f"{share:.3g} % of the labels are left out: their visibility is unknown")
+        lines.append(f"{share:.3g} % of the labels are ignored: their visibility is unknown")
     return lines
 
 
@@ -221,7 +222,7 @@ def main() -> None:
     add("--no_check", "--unchecked", dest="unchecked", action="store_true", help=words)
     add("--limit", type=positive, help="evaluate only the first LIMIT videos")
     add("--chunk", type=positive, help="track at most CHUNK points at a time, to limit memory")
-    add("--baselines", action="store_true", help="also evaluate Lucas-Kanade and static points")
+    add("--baselines", action="store_true", help="also evaluate Lucas-Kanade and points never move")
     add("--out", type=Path, help="results file: .json, or .csv with one row per video")
     args = parse_with_benchmark(parser, BENCHMARKS)
     args.memory_size = args.memory_size or MEMORY_SIZE.get(args.dataset)
@@ -233,7 +234,7 @@ def main() -> None:
     if benchmark:
         benchmark.check_count(count_videos(args.data, args.dataset))
     if not args.unchecked:
-        text = check(args.data, args.dataset, "" if benchmark else "--no_check scores them anyway")
+        text = check(args.data, args.dataset, "" if benchmark else "--no_check skips this check")
         if dist.is_main():
             print(f"{args.data}: {text}")
     warn_if_trained(args.checkpoint, lambda: [held_out.opened_videos(args.data, args.dataset)])
@@ -256,23 +257,23 @@ def main() -> None:
     for name, method in trackers.items():
         result = score(method, *given, bar=dist.is_main(), channels=model.in_channels)
         if not result.samples:
-            raise ValueError(f"{args.data}: no video could be scored: correct the faults above")
+            raise ValueError(f"{args.data}: no video could be evaluated: fix the errors above")
         if math.isnan(result.means["oa"]):
             fault = "no point has a label after the frame in which it is first visible"
             remedy = "label each point in at least two frames"
-            raise ValueError(f"{args.data}: nothing could be scored: {fault}: {remedy}")
+            raise ValueError(f"{args.data}: nothing could be evaluated: {fault}: {remedy}")
         about = {"refined": method is track and refined}
         rows = [row | about for row in result.samples.values()]
         results[name] = mine = result.means | about | {"per_video": rows}
     compared = benchmark.result({"this run": mine}, mine["videos"]) if benchmark else None
     if dist.is_main():
         print(table(results))
-        counts = f"{mine['videos']} videos ({mine['skipped']} without a scored point)"
+        counts = f"{plural(mine['videos'], 'video')} ({mine['skipped']} with no point to evaluate)"
         print(f"{counts}, {mine['fps']:.1f} frames/s")
         for line in _about_left_out(mine):
             print(line)
         if refined:
-            print(f"{name} is refined by OpenCV; --no-refine: the network alone")
+            print(f"{name} is refined with OpenCV (disable: --no-refine)")
         if args.out:
             write_scores(args.out, results, rows, compared)
             print(args.out)

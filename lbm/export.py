@@ -112,7 +112,7 @@ class OnnxLBM:
     ) -> Iterator[dict[str, Tensor]]:
         """See `LBM.follow`; of one video."""
         if spatial_penalty is not None:
-            raise ValueError("--spatial_penalty needs the network: give --checkpoint, not --onnx")
+            raise ValueError("--spatial_penalty needs --checkpoint; it does not work with --onnx")
         about = self.file.about
         state = empty_state(queries.shape[1], about["memory_size"], about["embed_dim"])
         places = queries[0, :, 1:]
@@ -176,7 +176,7 @@ def main() -> None:
     tell_weights(file_of(args.checkpoint))
     print(settings.describe({"memory_size": MEMORY}, model.inference_settings, vars(args)))
     if model.inference_settings.get("refine"):
-        print("OpenCV's refinement is not part of the file: give --refine to infer.py --onnx")
+        print("OpenCV refinement is not exported: pass --refine to infer.py --onnx")
     memory_size = args.memory_size or model.default_memory_size
     check_memory_size(model, memory_size)
     model = model.with_memory_size(memory_size)

@@ -34,6 +34,7 @@ from common.inference import digest_of, interruptible, progress, tell_unused, un
 from common.options import settings
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
+from common.runtime.words import plural
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import INFER_NAMES, advise
@@ -57,7 +58,7 @@ def main() -> None:
     if not dist.is_main():  # one video is the work of one process
         return
 
-    with interruptible("the same command starts again"), naming_earlier(args.out / "tracks.npz"):
+    with interruptible("rerun to start over"), naming_earlier(args.out / "tracks.npz"):
         # Check the inputs and the output folder; an earlier tracks.png may lie among the frames
         video = Video(args.video, args.max_frames, but=args.out / "tracks.png")
         queries = _choose_queries(args, video)
@@ -88,7 +89,9 @@ def main() -> None:
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], args.refine)
     if video.damaged:
         reasons = in_one_line(list(video.damaged.values()))
-        raise ValueError(f"{len(video.damaged)} frames replaced by those before them: {reasons}")
+        raise ValueError(
+            f"{plural(len(video.damaged), 'damaged frame')} replaced by the previous one: {reasons}"
+        )
 
 
 def _parse_arguments() -> Namespace:
@@ -119,7 +122,7 @@ def _parse_arguments() -> Namespace:
     add_model_options(parser, amp="on")
     args = parser.parse_args()
     if (args.video is None) == (args.named is None):
-        parser.error("give one video file or folder of frames")
+        parser.error("pass one video file or folder of frames")
     args.video = args.video or args.named
     return args
 
@@ -151,7 +154,7 @@ def _choose_queries(args: Namespace, video: Video) -> np.ndarray:
     needed, free = _RESULT_BYTES * count * video.length, free_memory()
     if needed > free:
         job = f"{count} points in {video.length} frames"
-        sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        sizes = f"need {needed / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB is free"
         raise ValueError(f"{job} {sizes}: {_FEWER}, or --max_frames")
     if queries is None:
         return at_frame(0, point_grid(args.grid, *video.size))[0].numpy()
@@ -167,19 +170,19 @@ def read_points(path: Path, video: Video) -> np.ndarray:
     times = points[:, 0]
     for number in (times.min(initial=0), times.max(initial=0)):
         if number < 0 or not video.has_frame(int(number)):
-            raise ValueError(f"{path}: frame {number:.0f} lies outside of the video")
+            raise ValueError(f"{path}: frame {number:.0f} is outside the video")
     return points.astype(np.float32)
 
 
 def _unused_options(args: Namespace, queries: np.ndarray) -> dict[str, str]:
     unused = {}
     if args.points:
-        unused["--grid"] = "--points gives the points"
+        unused["--grid"] = "--points specifies the points"
     if not queries[:, 0].any():
-        unused["--backward"] = "all points start in frame 0; --points gives later ones"
+        unused["--backward"] = "all points start in frame 0; use --points for later frames"
     if args.onnx:
         fixed = ("--memory_size", "--vis_threshold", "--config")
-        unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
+        unused |= dict.fromkeys(fixed, "fixed in the ONNX file")
     return unused
 
 
@@ -192,7 +195,7 @@ def _check_memory(model: LBM | OnnxLBM, points: int) -> None:
     number = 2 if model.device.type == "cuda" else 4  # bytes, at least
     needed, free = 6 * points * frames * width * number, free_memory(model.device)
     if needed > free:
-        sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        sizes = f"need {needed / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB is free"
         raise ValueError(f"{points} points {sizes}: {_FEWER}, or a smaller --memory_size")
 
 

@@ -227,7 +227,7 @@ class LBM(nn.Module):
         time = queries[..., 0]
         whole = (time == time.round()) & (time >= 0) & (time <= last)
         if not (queries.isfinite().all(-1) & whole).all():
-            frames = f"t a whole frame of the video, 0 to {last}"
+            frames = f"t an integer frame index from 0 to {last}"
             raise ValueError(f"queries (t, x, y) must be finite, with {frames}")
         with eval_mode(self):
             return stack_frames(list(self.follow(video.unbind(1), queries, spatial_penalty)))
@@ -534,7 +534,7 @@ class Tracker:
         if is_float and self._white != 255:
             brightest = frame.max().item()
             if brightest >= 3 and self._white == 1:
-                fault = "a frame is in 0..255, but the darker ones before it were taken for 0..1"
+                fault = "a frame is in 0..255, but earlier, darker frames were interpreted as 0..1"
                 warnings.warn(f"{fault}: pass uint8 tensors or arrays", stacklevel=2)
             if brightest > 0:
                 self._white = 255 if brightest >= 3 else 1
@@ -582,7 +582,7 @@ def compile_step(
     finally:
         model.zero_grad()
         model.train()
-    return "compile: on, for what is done in each frame"
+    return "compile: on, for the per-frame step"
 
 
 def frame_weights(module: nn.Module, length: int) -> list[dict[str, Tensor]]:
@@ -656,12 +656,12 @@ def check_points(points: ArrayLike, height: int, width: int) -> None:
         raise ValueError(f"points have shape {points.shape}, expected (N, 3): frame, x, y")
     for time, x, y in points.tolist():
         if not time.is_integer():
-            raise ValueError(f"the first column must have frame numbers, not {time}")
+            raise ValueError(f"the first column must contain frame numbers, not {time}")
         if not (-0.5 <= x <= width and -0.5 <= y <= height):  # pixel 0 may begin at -0.5
             raise ValueError(f"point ({x}, {y}) lies outside the {width}x{height} frames")
     places = points[:, 1:]
     if len(points) and places.max() <= 1 and (places % 1).any():
-        raise ValueError("the coordinates are fractions of the width and height, expected pixels")
+        raise ValueError("the coordinates are normalised, expected pixels")
 
 
 def point_grid(count: int, height: int, width: int) -> Tensor:

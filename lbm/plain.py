@@ -286,10 +286,10 @@ class Samples(Dataset):
         self.folders = _list_folders(root)  # which are looked into when they are drawn
         first = next((folder for folder in self.folders if (folder / "frames").is_dir()), None)
         if first is None:
-            raise ValueError(f"{root}: no NAME/frames/ in it: lbm/README.md shows the layout")
+            raise ValueError(f"{root}: NAME/frames/ not found: see lbm/README.md for the layout")
         if not (first / f"{first.name}.npy").is_file():
             remedy = "lbm/tools/data.py convert writes it from tracks.npz"
-            raise ValueError(f"{first}: no {first.name}.npy in it: {remedy}")
+            raise ValueError(f"{first}: {first.name}.npy not found: {remedy}")
         self.size = size
         self.frames = frames
         self.points = points
@@ -310,8 +310,8 @@ class Samples(Dataset):
         for at in chain(range(index, len(self)), range(index)):
             if (self.folders[at] / "frames").is_dir():
                 return self.folders[at]
-            warnings.warn(f"{self.folders[at]} is left out: no frames/ in it", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+            warnings.warn(f"skipping {self.folders[at]}: frames/ not found", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """A random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible" and
@@ -380,7 +380,7 @@ def read_tracks(path: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         hidden = np.asarray(content["visibility"], bool).T
         known = np.asarray(content.get("known", np.ones_like(hidden.T)), bool).T
     except Exception as error:  # damaged files raise anything
-        raise ValueError(f"{path.name} is no dict of coords and visibility: replace it") from error
+        raise ValueError(f"{path.name} must be a dict of coords and visibility") from error
     if tracks.shape != (*hidden.shape, 2) or known.shape != hidden.shape:
         raise ValueError(f"{path.name}: coords must be (P, T, 2), visibility and known (P, T)")
     finite = np.isfinite(tracks).all(-1)  # not so behind the camera
@@ -393,7 +393,7 @@ class ArrayUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> object:
         allowed = ("_reconstruct", "ndarray", "dtype", "scalar")
         if module.partition(".")[0] != "numpy" or name not in allowed:
-            raise pickle.UnpicklingError(f"{module}.{name} is no array")
+            raise pickle.UnpicklingError(f"{module}.{name} is not an array")
         return super().find_class(module, name)
 
 
@@ -418,7 +418,7 @@ def read_image(path: Path) -> np.ndarray:
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
-            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+            raise ValueError(f"{path.name} has more than 8 bits: use train.py for such images")
         return pixels
 
 
@@ -564,7 +564,7 @@ def parse_args() -> argparse.Namespace:
     for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
-            parser.error(f"--{name} is {value}: give a number of at least {least}")
+            parser.error(f"--{name} is {value}: it must be at least {least}")
     return args
 
 
@@ -576,12 +576,12 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
-        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+        raise ValueError(f"{args.out} contains weights, but no run to resume: choose another OUT")
     stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
     for key in ("tiny", "init"):
         if key in stored and options.get(key, stored[key]) != stored[key]:
-            fault = f"holds a run with {key}={stored[key]}"
-            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+            fault = f"contains a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
 
 
@@ -611,7 +611,7 @@ def _check_out(out: Path) -> None:
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+            raise ValueError(f"{path} would shadow the new weights: move it, or choose another OUT")
 
 
 @contextmanager

@@ -247,7 +247,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
 
 
 def _check_videos(root: str, cfg, log: Logger) -> None:
-    text = check(root, cfg.val.dataset, "data.check false uses them anyway")
+    text = check(root, cfg.val.dataset, "pass --data.check false to use them anyway")
     log.text(f"validation: {root}, {text}")
 
 
@@ -311,7 +311,7 @@ def _score_only(model: LBM, sets: RunData, cfg, step: int, log: Logger) -> None:
     """What `validation: true` asks for in place of a training."""
     is_named = cfg.init or cfg.checkpoint not in (None, "latest", "none")
     if not cfg.val.root or not (step or is_named):
-        raise ValueError("validation needs val.root, and a checkpoint or init to score")
+        raise ValueError("validation needs val.root, and a checkpoint or init to evaluate")
     result = validate(model, sets.held_out, cfg)
     log.text(table({cfg.val.dataset: result.means}))
 
@@ -355,7 +355,7 @@ def _validation_note(cfg, settings: dict) -> str:
         options["--no-refine"] = "is not refined by OpenCV"
     is_implied = "memory_size" in settings and cfg.val.dataset == "davis"
     if cfg.val.memory_size and not is_implied:
-        options[f"--memory_size {cfg.val.memory_size}"] = "has its own memory size"
+        options[f"--memory_size {cfg.val.memory_size}"] = "uses a different memory size"
     if cfg.val.videos:
         options[f"--limit {cfg.val.videos}"] = "is limited by val.videos"
     if not options:

@@ -33,9 +33,8 @@ _STEM = "layer1.0.weight"  # of the backbone, the convolution that reads the fra
 IMITATED = 64  # frames on which a new backbone learns to give the features of the old one
 IMITATIONS = 300  # steps of that
 QUALITY = {  # of the included models, docs/results.md
-    "small": "has a delta_avg of 58 % on a video of a kitchen",
-    "base": "has a delta_avg of 79 % on a video of a kitchen once OpenCV has refined the"
-    " tracks, and 75 % without (--no-refine)",
+    "small": "reaches a delta_avg of 58 % on a real kitchen video",
+    "base": "reaches a delta_avg of 79 % on a real kitchen video (75 % with --no-refine)",
 }
 NETWORKS = [Network("official", "ZhengGuangze/LBM/lbm.pt", "18 M parameters, 71 MB", "Apache-2.0")]
 # torchvision's IMAGENET1K_V1, from which the official code starts
@@ -103,7 +102,7 @@ def initial_weights(model: LBM, cfg, dataset: "KubricDataset", say: Callable[[st
         # Without NoRandomInit, which would change the random numbers of a seeded run
         teacher = _load_model(cfg.init, input_size=model.input_size, in_channels=model.in_channels)
     if cfg.init and (teacher is None or teacher.backbone.width == model.backbone.width):
-        for line in unused_weights(cfg, ["resnet18"], "init has such a backbone"):
+        for line in unused_weights(cfg, ["resnet18"], "init already provides that backbone"):
             say(line)
         say(load_weights(model, cfg.init, cfg.init_allow))
         weights, _ = read_network(cfg.init)
@@ -169,7 +168,7 @@ def imitate(model: LBM, teacher: LBM, dataset: "KubricDataset", allow: Sequence[
         if not name.startswith("backbone.") or name == PLACES:
             weights[name] = value
     fit_weights(model, adapt(model, weights), allow, "init", option="init_allow")
-    return f"whose features are imitated with an error of {loss / wanted.var(0).mean():.0%}"
+    return f"with features distilled to a relative error of {loss / wanted.var(0).mean():.0%}"
 
 
 def load_weights(model: LBM, name: str | Path, allow: Sequence[str] = ()) -> str:

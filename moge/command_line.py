@@ -27,12 +27,12 @@ _HINTS = {
     "ema": "--ema and --ema_decay set the moving average of the weights",
     "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
     " arguments, such as optimizer.betas",
-    "exclude": "data.datasets.0.exclude names a file of instances to leave out",
-    "scored": "val.images limits the validation",
+    "exclude": "data.datasets.0.exclude sets a file that lists instances to skip",
+    "scored": "val.images limits the number of validation images",
     "size": "data.image_sizes lists the sizes as [width, height]",
     "augmentation": "data.image_augmentation lists the colour augmentations",
-    "pretrained": "backbone_weights names the encoder's pretrained weights",
-    "preserve": "preserve lists the outputs that stay as in init",
+    "pretrained": "backbone_weights sets the encoder's pretrained weights",
+    "preserve": "preserve lists the outputs to distil from the initial model",
 }
 
 
@@ -162,7 +162,7 @@ def check_encoder(model: Any, cfg: Config) -> None:
     if not any(weight.requires_grad for weight in model.backbone.parameters()):
         return
     if cfg.freeze_encoder:
-        raise ValueError("freeze_encoder leaves lora no linear layer to adapt: leave one out")
+        raise ValueError("freeze_encoder leaves lora nothing to adapt: set only one of them")
     if cfg.checkpointing == "features" and model.version != "v1":
         remedy = "set checkpointing=false, or freeze_encoder=true without lora"
         raise ValueError(f"checkpointing=features needs a frozen encoder: {remedy}")
@@ -172,8 +172,8 @@ def warn_of_idle_rate(cfg: Config, optimizer: Optimizer, warn: Callable[[str], N
     """Warn of a typed `lr` whose group has nothing to train, as with `lora`."""
     rate = cfg.last_given("optimizer.params.0.lr")
     if rate and rate.typed and all(group.get("entry") for group in optimizer.param_groups):
-        remedy = "--encoder_lr sets the rate of the encoder and its LoRA factors"
-        warn(f"WARNING: --lr has no effect, as no parameter of its group trains: {remedy}")
+        remedy = "--encoder_lr sets the learning rate of the encoder and its LoRA adapter"
+        warn(f"WARNING: --lr has no effect because its parameter group is frozen: {remedy}")
 
 
 def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) -> None:
@@ -190,7 +190,7 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
         yield "data.area_range data.aspect_ratio_range", "data.image_sizes is not null"
     fewest, most = model.num_tokens_range
     if fewest == most:
-        yield "low_resolution_training_steps", f"the model always takes {most} tokens"
+        yield "low_resolution_training_steps", f"the model always uses {most} tokens"
     used = {it.source.label_type for it in sets.trained}
     if cfg.data.replay and cfg.data.replay_from == "generated":
         used.add("synthetic")

@@ -39,6 +39,7 @@ from common.images import write_image
 from common.log import Logger
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.scoring.report import heading
@@ -116,12 +117,12 @@ def open_set(entry: dict, way_out: str = "", published: bool = True) -> dict:
     """
     for key in entry:
         if key not in (*KEYS, *WITHOUT_MEANING):
-            raise ValueError(f"unknown key '{key}' of an evaluation set: {', '.join(KEYS)}")
+            raise ValueError(f"unknown key '{key}' in an evaluation set; known: {', '.join(KEYS)}")
     if not entry.get("path"):
         raise ValueError(f"an evaluation set needs a path: {entry}")
     entry = KEYS | entry
     if bool(entry["width"]) != bool(entry["height"]):
-        raise ValueError(f"{entry['path']}: give width and height, or neither")
+        raise ValueError(f"{entry['path']}: set both width and height, or neither")
     instances = instances_of(entry)
     if instances.user_set:  # it is opened once
         entry["opened"] = instances
@@ -164,10 +165,10 @@ def open_held_out(cfg, check: bool, published: bool = True) -> list[dict]:
         if "path" in entry and entry["path"] is None:
             trained = cfg.data.datasets[0]
             entry = {"depth_unit": trained.get("depth_unit")} | entry | {"path": trained["path"]}
-        way_out = "--data.check false scores it anyway" if check else ""
+        way_out = "pass --data.check false to evaluate it anyway" if check else ""
         sets.append(open_set(entry, way_out, published))
     if len({entry["name"] for entry in sets}) < len(sets):
-        raise ValueError("val.datasets: two have the same name: give each a `name` of its own")
+        raise ValueError("val.datasets: duplicate names: give each entry a unique `name`")
     return sets
 
 
@@ -205,7 +206,7 @@ def open_benchmark(benchmark: Benchmark) -> list[dict]:
     found = [name for name in paths if storage.is_file(paths[name] / args.split)]
     if not found:
         wanted = f"{protocol.sets[0]}/{args.split}"
-        raise FileNotFoundError(f"{root}: no {wanted} in it: see docs/benchmarks.md")
+        raise FileNotFoundError(f"{root}: {wanted} not found: see docs/benchmarks.md")
     missing = ", ".join(name for name in paths if name not in found)
     benchmark.check_count(len(found), len(paths), f"data sets (no {missing})")
 
@@ -341,7 +342,7 @@ def score(
             sample = storage.read_patiently(location, read_sample, entry, image, rng)
         except (OSError, ValueError) as error:
             with suppress(OSError):  # a full disk must not end a training run
-                tqdm.write(f"left out: {image}: {error}", file=sys.stderr)
+                tqdm.write(f"skipped: {image}: {error}", file=sys.stderr)
             rows += [about | {"method": name, "left_out": str(error)} for name in methods]
             continue
         gt = data.to_device(sample, device)
@@ -397,9 +398,9 @@ def validation_note(sets: list[dict], cfg, device: torch.device) -> str:
     if not any(options.values()):
         return ""
     if len(set(options.values())) == 1:
-        return f"eval.py gives the scores of the held-out images with {options[sets[0]['name']]}"
+        return f"eval.py reproduces the validation metrics with {options[sets[0]['name']]}"
     each = [f"{name} with {words or 'its defaults'}" for name, words in options.items()]
-    return f"eval.py gives the scores of {', and of '.join(each)}"
+    return f"eval.py reproduces the metrics of {', and of '.join(each)}"
 
 
 def _options_of(entry: dict, limit: int | None, device: torch.device) -> str:
@@ -498,10 +499,10 @@ def _about_left_out(rows: list[dict]) -> list[str]:
     lines = []
     for name, count in counts.items():
         why = _UNDEFINED.get(name.partition(".")[0], "the prediction is not finite")
-        lines.append(f"{name} is left out for {count} of {len(rows)} images: {why}")
+        lines.append(f"{name} is not available for {count} of {len(rows)} images: {why}")
     if share := np.mean([row.get("unscored", 0) for row in rows]):
-        why = "outside of the scored view, or beyond drop_max_depth times the nearest depth"
-        lines.append(f"{100 * share:.3g} % of the labels are left out: {why}")
+        why = "outside the evaluated crop, or beyond drop_max_depth times the nearest depth"
+        lines.append(f"{100 * share:.3g} % of the labels are ignored: {why}")
     return lines
 
 
@@ -589,9 +590,9 @@ def parse_arguments() -> argparse.Namespace:
     if args.benchmark and (args.config or not args.data):
         parser.error("--benchmark needs --data, the folder with its data sets, and no --config")
     if bool(args.data) == bool(args.config):
-        parser.error("give either --data or --config")
+        parser.error("pass either --data or --config")
     if (args.dump_pred or args.dump_gt) and not args.out:
-        parser.error("--dump_pred and --dump_gt write beside the file of --out")
+        parser.error("--dump_pred and --dump_gt need --out: they write next to that file")
     return args
 
 
@@ -622,10 +623,10 @@ def main() -> None:
         if args.config:
             named = config.read(args.config, lambda key: f"val.datasets.{key}")
             entries = [{"name": name} | entry for name, entry in named.items()]
-        way_out = "" if args.no_check else "--no_check scores it anyway"
+        way_out = "" if args.no_check else "--no_check skips this check"
         sets = [open_set(entry, way_out, published=False) for entry in entries]
         if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():
-            print("--split has no effect: all items of a class are scored")
+            print("--split has no effect: all items of a dataset class are evaluated")
 
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
     folders = [entry["path"] for entry in sets]
@@ -674,7 +675,7 @@ def main() -> None:
         fault = "no image has readable depth"
         if scored:
             fault = "the predictions are not finite: check the weights, or try --amp off"
-        raise ValueError(f"{args.data or args.config}: nothing could be scored: {fault}")
+        raise ValueError(f"{args.data or args.config}: nothing could be evaluated: {fault}")
     compared = None
     if benchmark:
         tried = [row for row in rows if row["method"] == method]
@@ -685,7 +686,7 @@ def main() -> None:
         for name, result in summary(rows).items():
             print(f"\n{name}\n{table(result)}")
         left_out = {row["image"] for row in rows if "left_out" in row}
-        print(f"\n{len(left_out)} images left out, without depth or not readable")
+        print(f"\nskipped {plural(len(left_out), 'image')}: no depth, or unreadable")
         for line in _about_left_out(scored):
             print(line)
         for path in args.out:

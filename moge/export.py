@@ -37,7 +37,7 @@ LIMITS |= {"metric_scale": (1e-3, 1e-3)}
 
 def dinov2_of(model: MoGe) -> DINOv2:
     if not isinstance(model.backbone, DINOv2):
-        raise ValueError("a network with an encoder of timm cannot be exported: run it in PyTorch")
+        raise ValueError("a model with a timm encoder cannot be exported: run it in PyTorch")
     return model.backbone
 
 

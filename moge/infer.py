@@ -49,6 +49,7 @@ from common.inference import about_unfinished, digest_of, interruptible, job_of,
 from common.inference import remaining, tell_unused, unused_amp
 from common.runtime.io_threads import in_threads
 from common.runtime.memory import free_memory
+from common.runtime.words import plural
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import INFER_NAMES, advise
@@ -117,7 +118,7 @@ def main() -> None:
 
     scenes, failed = {}, []
     earlier = about_unfinished(work.outputs[-1] for work in mine)
-    with interruptible(f"the same command continues{earlier}"):
+    with interruptible(f"run the same command to resume{earlier}"):
         for done in _run(args, model, options, most, mine):
             for line in done.lines:
                 tqdm.write(unstaged(line))
@@ -161,7 +162,7 @@ def _parse_arguments() -> argparse.Namespace:
     add_model_options(parser, amp="fp16")
     args = parser.parse_args()
     if not args.images:
-        parser.error("name images, folders of images, or videos")
+        parser.error("pass images, folders of images, or videos")
     if args.labels and args.panorama:
         parser.error("--labels needs ordinary images, not --panorama")
     if not args.onnx:
@@ -177,7 +178,7 @@ def find_images(paths: list[Path]) -> list[Path]:
             raise FileNotFoundError(f"{path}: no such image or folder")
         images += list_photographs(path, once=False) if path.is_dir() else [path]
     if not images:
-        raise ValueError(f"{paths[0]}: no image in it, of {', '.join(IMAGES)}")
+        raise ValueError(f"{paths[0]}: no images found ({', '.join(IMAGES)})")
     return images
 
 
@@ -281,7 +282,7 @@ def _open_model(
 ) -> MoGe:
     model = OnnxMoGe(args.onnx, args.device) if args.onnx else open_model(args, device, dtype)
     if args.version not in (None, model.version):
-        raise ValueError(f"{args.onnx} is MoGe {model.version}: leave out --version {args.version}")
+        raise ValueError(f"{args.onnx} is MoGe {model.version}: omit --version {args.version}")
     if not (isinstance(model, OnnxMoGe) and model.file.about["size"]):
         tell_tokens(model, args.num_tokens, args.resolution_level)
     if all(work.is_video for work in inputs) and getattr(model, "normal_head", None):
@@ -298,7 +299,7 @@ def _unused_options(args: argparse.Namespace, model: MoGe) -> dict[str, str]:
     if args.num_tokens:
         unused["--resolution_level"] = "--num_tokens sets the resolution"
     if isinstance(model, OnnxMoGe) and model.file.about["size"]:
-        unused |= dict.fromkeys(("--resolution_level", "--num_tokens"), "the ONNX file fixes it")
+        unused |= dict.fromkeys(("--resolution_level", "--num_tokens"), "fixed in the ONNX file")
     return unused
 
 
@@ -314,8 +315,8 @@ def _run(
     images = [work for work in inputs if not work.is_video]
     unit = " m" if getattr(model, "scale_head", None) is not None else ""  # else up to scale
     if unit and args.labels and (args.labels / "scene.json").exists():
-        remedy = "remove it, unless labels without a unit remain there"
-        print(f"WARNING: {args.labels}/scene.json denies that labels are in metres: {remedy}")
+        remedy = "remove it, unless the folder still contains relative-depth labels"
+        print(f"WARNING: {args.labels}/scene.json marks the labels as non-metric: {remedy}")
     for work in images[:SHOWN]:
         work.is_shown = not args.panorama
     read = in_threads(partial(_read, args, most), images)
@@ -333,13 +334,13 @@ def _read(args: argparse.Namespace, most: float, work: _Work) -> _Work:
         photo, visible = read_visible(work.path)
         image = shrink(photo, args.resize, most)
         if args.panorama and abs(image.shape[1] / image.shape[0] - 2) > 0.02:
-            raise ValueError(f"{work.path}: a panorama is twice as wide as high")
+            raise ValueError(f"{work.path}: a panorama must have a 2:1 aspect ratio")
         work.arrays = {"image": image, "visible": fit_depth(visible, image.shape)}
         if image is not photo:
             sizes = [f"{width} x {height}" for height, width, _ in (image.shape, photo.shape)]
             work.resized = f", resized: {' of '.join(sizes)} pixels"
             if image.shape[0] * image.shape[1] > 0.99 * most:
-                work.resized += ", as many as fit into memory"
+                work.resized += ", the most that fit in memory"
     return work
 
 
@@ -412,7 +413,7 @@ def _write_frames(
     resume = bool(results.progress(frames))
     if resume:
         count = sum(1 for _ in folder.glob("*.npy"))
-        tqdm.write(f"{folder}: continuing, with the {count} frames that are there")
+        tqdm.write(f"{folder}: resuming after {plural(count, 'existing frame')}")
     counter = itertools.count()
 
     def on_saved(file: Path) -> None:
@@ -432,7 +433,7 @@ def _replace_frames(results: Outputs, work: _Work, write: partial) -> str:
     def make_room() -> None:
         written = sum(file.stat().st_size for file in folder.iterdir())
         if shutil.disk_usage(folder).free < work.frame_bytes - written:
-            tqdm.write(f"{folder.parent}: no room for both, so the earlier frames are replaced now")
+            tqdm.write(f"{folder.parent}: disk space is low, so old frames are replaced now")
             results.remove(work.frames._replace(origins={}))
 
     text = _write_frames(results, unfinished, write, make_room)
@@ -447,7 +448,7 @@ def _report(args: argparse.Namespace, inputs: list[_Work], scenes: dict[str, tup
     if not dist.is_main():
         return
     if args.maps and any(work.lines and not work.is_video for work in inputs):
-        print("depth.npy: depth, infinite where unknown; depth.png: the same, coded for training")
+        print("depth.npy: depth, infinite where unknown; depth.png: the same, encoded for training")
     if any(work.is_video for work in inputs):
         print("each frame's depth is estimated separately; pi3/infer.py gives consistent geometry")
     write_points(args.out / "tb", scenes)

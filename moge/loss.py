@@ -304,7 +304,7 @@ def draw_anchors(truth: dict, reach: Tensor, radius: int, count: int, sampling: 
     if sampling == "uniform":
         return torch.multinomial(valid, count, replacement=True)
     if sampling != "importance":
-        raise ValueError(f"anchor_sampling is {sampling!r}: importance or uniform")
+        raise ValueError(f"anchor_sampling is {sampling!r}, expected importance or uniform")
     # Neighbours of all pixels would take a tenth of a step on an H100
     pixels = torch.multinomial(valid, CANDIDATES, replacement=True)
     steps = pixels.int().new_empty(2, *pixels.shape, NEIGHBOURS).random_(-radius, radius + 1)
@@ -491,7 +491,7 @@ def _log_size(out: dict, valid: Tensor) -> Tensor:
 def output(out: dict, name: str) -> Tensor:
     """What a loss needs of the network; ValueError where that has no such head."""
     if name not in out:
-        raise ValueError(f"a loss needs '{name}', and the model gives {', '.join(out)}")
+        raise ValueError(f"a loss needs '{name}', but the model outputs {', '.join(out)}")
     return out[name]
 
 
@@ -511,8 +511,8 @@ def check_table(table: dict, label_types: set[str]) -> None:
                 raise ValueError(f"{where} needs a weight and a function of {', '.join(LOSSES)}")
             for key in entry:
                 if key not in ("function", "weight", "params", "optional"):
-                    raise ValueError(f"{where}: unknown key '{key}': function, weight or params")
+                    raise ValueError(f"{where}: unknown key '{key}' (function, weight, params)")
             known = unwrap(LOSSES[entry["function"]]).__kwdefaults__ or {}
             for key in (entry.get("params") or {}).keys() - known.keys():
                 kind = entry["function"]
-                raise ValueError(f"{where}: {kind} has no '{key}', but {', '.join(known)}")
+                raise ValueError(f"{where}: {kind} has no '{key}'; available: {', '.join(known)}")

@@ -46,9 +46,9 @@ class MoGe(nn.Module):
     def __init__(self, remap_output: str, num_tokens_range: tuple[int, int]):
         super().__init__()
         if remap_output not in ("linear", "sinh", "exp", "sinh_exp"):
-            raise ValueError(f"remap_output is {remap_output!r}: linear, sinh, exp or sinh_exp")
+            raise ValueError(f"remap_output is {remap_output!r}: use linear, sinh, exp or sinh_exp")
         if len(num_tokens_range) != 2 or not 0 < num_tokens_range[0] <= num_tokens_range[1]:
-            raise ValueError(f"num_tokens_range {num_tokens_range}: two numbers, the lower first")
+            raise ValueError(f"num_tokens_range {num_tokens_range}: expected [min, max]")
         self.remap_output = remap_output
         self.num_tokens_range = tuple(num_tokens_range)
 
@@ -358,7 +358,7 @@ def _antialiased(image: Tensor, size: tuple[int, int], mode: str) -> Tensor:
 def _decoder_dtype(decoder: nn.Module) -> torch.dtype:
     dtype = next(decoder.parameters()).dtype
     if dtype == torch.bfloat16:  # see `_without_bf16`
-        warn_of_cast("bfloat16 is too coarse for MoGe's points")
+        warn_of_cast("bfloat16 is too imprecise for MoGe's points")
     return dtype
 
 
@@ -387,7 +387,9 @@ def kind_and_arguments(section: dict) -> tuple[type[MoGe], dict]:
 def recomputes(part: str, checkpointing: bool | str) -> bool:
     """Whether a part of the network, backbone or head, is checkpointed."""
     if checkpointing not in (True, False, "on", "off", "backbone", "head", "features"):
-        raise ValueError(f"checkpointing is {checkpointing!r}: on, off, backbone, head or features")
+        raise ValueError(
+            f"checkpointing is {checkpointing!r}: use on, off, backbone, head or features"
+        )
     return checkpointing in (True, "on", part)
 
 

@@ -399,7 +399,7 @@ class Samples(Dataset):
             self.source = f"{root / '.index.txt'} that are not in .val.txt or .test.txt"
         if not names:
             remedy = "moge/tools/data.py index writes one"
-            raise ValueError(f"{root}: no .index.txt with training images in it: {remedy}")
+            raise ValueError(f"{root}: .index.txt is missing or lists no training images: {remedy}")
         self.folders = [root / name for name in names]
         self.size = size
         self.augment = augment
@@ -503,8 +503,8 @@ def read_intrinsics(path: Path) -> np.ndarray:
     meta = json.loads(path.read_text(encoding="utf-8-sig"))
     K = np.array(meta.get("intrinsics", []), float)
     if K.shape != (3, 3) or not (0 < K[0, 2] < 1 and 0 < K[1, 2] < 1):
-        remedy = "write [[fx, 0, cx], [0, fy, cy], [0, 0, 1]] in widths and heights of the image"
-        tiles = "only train.py reads a principal point outside the image"
+        remedy = "write [[fx, 0, cx], [0, fy, cy], [0, 0, 1]] divided by the image width and height"
+        tiles = "only train.py supports a principal point outside the image"
         raise ValueError(f"{path.name} has no normalised intrinsics: {remedy}; {tiles}")
     return np.abs(K)  # fy is negative where y is up
 
@@ -516,7 +516,7 @@ def read_image(path: Path) -> np.ndarray:
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
-            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+            raise ValueError(f"{path.name} has more than 8 bits: use train.py for such images")
         return pixels
 
 
@@ -674,7 +674,7 @@ def parse_args() -> argparse.Namespace:
     for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
-            parser.error(f"--{name} is {value}: give a number of at least {least}")
+            parser.error(f"--{name} is {value}: it must be at least {least}")
     return args
 
 
@@ -686,12 +686,12 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
-        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+        raise ValueError(f"{args.out} contains weights, but no run to resume: choose another OUT")
     stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
     for key in ("tiny", "init"):
         if key in stored and options.get(key, stored[key]) != stored[key]:
-            fault = f"holds a run with {key}={stored[key]}"
-            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+            fault = f"contains a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     steps = _EARLIER_STEPS if stored["steps"] == _EARLIER_STEPS else recipe["steps"]
     return recipe | _ADDED | stored | {"steps": steps} | options
 
@@ -721,7 +721,7 @@ def _check_out(out: Path) -> None:
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+            raise ValueError(f"{path} would shadow the new weights: move it, or choose another OUT")
 
 
 @contextmanager
@@ -830,9 +830,9 @@ def _print_summary(model: nn.Module, recipe: Recipe, world_size: int) -> None:
     _print(f"images per step: {recipe['batch_size'] * recipe['accumulation'] * world_size}")
     _print(f"parameters: {trainable / 1e6:.1f} M trained, {(total - trainable) / 1e6:.1f} M frozen")
     if recipe["preserve"]:
-        _print(f"preserved, for lack of ground truth: {', '.join(recipe['preserve'])}")
+        _print(f"no ground truth, so distilling: {', '.join(recipe['preserve'])}")
     if getattr(model, "scale_head", None) and not recipe["depth_unit"]:
-        fate = "stays as it is" if "metric_scale" in recipe["preserve"] else "will drift"
+        fate = "stays unchanged" if "metric_scale" in recipe["preserve"] else "will drift"
         _print(f"WARNING: without --depth_unit the metric scale is not supervised, and {fate}")
 
 

@@ -279,7 +279,7 @@ def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkp
     measures = [it for it in MEASURES if it.name != "normal.mae" or has_output(model, "normal")]
     measures = changing_first(measures, state)
     if not measures:
-        state.log.text("no validation score depends on what is trained: the last weights are used")
+        state.log.text("no metric depends on the trained parameters: using the final weights")
         return NoValidation(cfg, state.log)
     return Validation(
         cfg,
@@ -318,9 +318,9 @@ def _tell_size(cfg, log: Logger) -> None:
     times = log.last_step // cfg.vis_every - log.first_step // cfg.vis_every
     if size and times:
         log.text(
-            f"vis/ grows by about {size / 1e6:.3g} MB every {cfg.vis_every} steps, and by"
-            f" {times * size / 1e9:.3g} GB until step {log.last_step}: for less, lower"
-            f" num_vis_images ({cfg.num_vis_images}) or raise vis_every"
+            f"vis/ grows by about {size / 1e6:.3g} MB every {cfg.vis_every} steps, and by "
+            f"{times * size / 1e9:.3g} GB until step {log.last_step}: to reduce this, "
+            f"lower num_vis_images ({cfg.num_vis_images}) or raise vis_every"
         )
 
 

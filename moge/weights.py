@@ -34,8 +34,8 @@ ENCODERS = {
     "vitg": ("giant", "1.1 B parameters, 4.5 GB"),
 }
 QUALITY = {  # of the included models, docs/results.md
-    "small": "is 18 to 32 % off in the depth of real images",
-    "base": "is 6 to 13 % off in the depth of real images",
+    "small": "has a depth error of 18 to 32 % on real images",
+    "base": "has a depth error of 6 to 13 % on real images",
 }
 NETWORKS = [
     Network("official", "Ruicheng/moge-2-vits-normal", "35 M parameters, 141 MB", MIT),
@@ -61,7 +61,7 @@ def build(section: dict, version: str | None = None, checkpointing: bool | str =
     kind, arguments = kind_and_arguments(section)
     found = kind.version
     if version not in (None, found):
-        raise ValueError(f"this model is MoGe {found}, but {version} was asked for")
+        raise ValueError(f"this model is MoGe {found}, but {version} was requested")
     for name in arguments.keys() - inspect.signature(kind).parameters.keys():
         warnings.warn(f"MoGe {found} has no '{name}': ignored", stacklevel=2)
         del arguments[name]
@@ -73,8 +73,8 @@ def build(section: dict, version: str | None = None, checkpointing: bool | str =
 
 def build_model(cfg) -> MoGe:
     if "remap_output" not in cfg.model:
-        remedy = "name all arguments that matter, as configs/v1.json does"
-        raise ValueError(f"a config file replaces the section `model` whole: {remedy}")
+        remedy = "specify all required arguments, as in configs/v1.json"
+        raise ValueError(f"a config file replaces the whole `model` section: {remedy}")
     if cfg.get("freeze_encoder") is False:
         options = encoder_section(cfg.model).get("encoder_options") or {}
         if options.get("trained_blocks") == 0:
@@ -170,7 +170,7 @@ def _load_backbone(model: MoGe, cfg) -> str | Path | None:
 def fetch_dinov2(encoder: str, cfg) -> str:
     """Download the published weights of the config's encoder; returns their name."""
     if "embed_dim" in (encoder_section(cfg.model).get("encoder_options") or {}):
-        remedy = "give --init with a MoGe checkpoint, or --allow_random_backbone"
+        remedy = "pass --init with a MoGe checkpoint, or --allow_random_backbone"
         raise ValueError(f"{encoder} of this size would start from random weights: {remedy}")
     size, words = ENCODERS[encoder.removeprefix("dinov2_")[:4]]
     registers = "-with-registers" if encoder.endswith("_reg") else ""
@@ -184,11 +184,11 @@ def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str])
     lines = [f"weights from {name}"]
     stored = about.get("config") or about.get("model_config") or section  # a file may lack them
     if kind_and_arguments(stored)[0] is not type(model) and not allow:
-        fault = f"{name} is not a MoGe {model.version}, which the section `model` describes"
-        remedy = "set no key of `model`, or give the config that it was trained with"
+        fault = f"{name} does not match the MoGe {model.version} described in the `model` section"
+        remedy = "remove the `model` overrides, or pass the config it was trained with"
         raise ValueError(f"{fault}: {remedy}")
     for line in config.diff(all_arguments(stored), all_arguments(section)):
-        lines.append(f"WARNING: its model differs from the config's: {line}")
+        lines.append(f"WARNING: the checkpoint's model differs from the config's: {line}")
     return lines + fit_weights(model, weights, allow, name, option="init_allow")
 
 
@@ -200,7 +200,7 @@ def arguments_of(about: dict, name: str | Path) -> dict:
         kind, arguments = kind_and_arguments(about["model_config"])
         known = inspect.signature(kind).parameters
         return {key: value for key, value in arguments.items() if key in known}
-    raise ValueError(f"{name} is no MoGe checkpoint: name its arguments in the config's `model`")
+    raise ValueError(f"{name} is not a MoGe checkpoint: describe it in the config's `model`")
 
 
 def all_arguments(section: dict) -> dict:
@@ -255,7 +255,7 @@ def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
     if cfg.model.get("scale_head"):  # it reads the class token
         cfg.model.scale_head.dims[0] = new["embed_dim"]
     size = new_options if sizes else "its published size"
-    say(f"the encoder is {new_name} with {size}, as its weights are")
+    say(f"the encoder is {new_name} with {size}, to match its weights")
 
 
 def encoder_of(

@@ -17,15 +17,15 @@ from .weights import folder_of, unet_file
 _CROSS_DOMAIN = "*joint*"  # the layers between colours and normals
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --steps null",
-    "schedule": "--lr_scheduler names the schedule, and --warmup_steps sets its warm-up",
+    "schedule": "--lr_scheduler selects the schedule, and --warmup_steps sets its warm-up",
     "ema": "--ema and --ema_decay set the moving average, whose decay always warms up",
-    "encoder": "mvdiff trains no encoder, only the UNet; trainable_modules chooses parts of it",
+    "encoder": "mvdiff trains no encoder, only the UNet; trainable_modules selects parts of it",
     "optimizer": "mvdiff always uses AdamW, with --lr, --weight_decay, --betas and --eps",
-    "exclude": "data.invalid_list names a JSON list of objects to leave out",
+    "exclude": "data.invalid_list sets a JSON list of objects to skip",
     "scored": "val.objects sets the number of validation objects",
-    "size": "data.resolution sets the side of the images",
+    "size": "data.resolution sets the image size",
     "augmentation": "data.augment varies the input view, and data.background the background",
-    "pretrained": "parts.vae and parts.image_encoder name the encoders' weights",
+    "pretrained": "parts.vae and parts.image_encoder set the encoders' weights",
 }
 
 

@@ -34,6 +34,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.runtime import watch
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.scoring.report import heading
@@ -101,7 +102,7 @@ def evaluate(
                 loaded = storage.read_patiently(root, load, dataset.names[i])
                 samples.append(loaded | {"index": i, "seed": seed + i})
             except (OSError, ValueError) as error:
-                say(f"WARNING: object left out: {error}")
+                say(f"WARNING: skipped an object: {error}")
         if not samples:
             continue
         batch = data.to_device(data.stack(samples), device)
@@ -295,16 +296,16 @@ def _about_left_out(result: dict, tried: int) -> list[str]:
     rows = result["objects"]
     lines = []
     if len(rows) < tried:
-        lines.append(f"{tried - len(rows)} of {tried} objects are left out: they are unreadable")
+        lines.append(f"skipped {tried - len(rows)} of {plural(tried, 'object')}: unreadable")
     if share := result["mean"]["unjudged"]:
-        why = "white or thin parts cannot be told from the background"
-        lines.append(f"the overlaps leave out {100 * share:.3g} % of the objects' pixels: {why}")
+        why = "white or thin parts cannot be distinguished from the background"
+        lines.append(f"the overlap metrics ignore {100 * share:.3g} % of object pixels: {why}")
     for domain in ("normal", "color"):
         sampled = [row for row in rows if f"iou_{domain}" in row]
         if lacking := sum(f"overlap_{domain}" not in row for row in sampled):
-            lines.append(f"overlap_{domain} is left out for {lacking} objects that are all white")
+            lines.append(f"overlap_{domain} is undefined for {plural(lacking, 'all-white object')}")
     if wrong := [name for name, value in result["mean"].items() if not math.isfinite(value)]:
-        lines.append(f"{', '.join(wrong)} are left out: {_NOT_FINITE}")
+        lines.append(f"not available: {', '.join(wrong)} ({_NOT_FINITE})")
     return lines
 
 
@@ -319,8 +320,8 @@ def _about_framing(dataset: MultiViewDataset, stored: dict, count: int) -> str:
             tried += 1
     if not changed:
         return ""
-    fault = f"{changed} of the first {tried} objects are off centre, or not of the size in training"
-    return f"{fault}: infer.py would reframe them, so its results differ from those scored here"
+    fault = f"{changed} of the first {tried} objects are off centre or not at the training scale"
+    return f"{fault}: infer.py would reframe them, so its results will differ from this evaluation"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -388,7 +389,7 @@ def main() -> None:
     clip_size = frozen.image_encoder.image_size
     dataset = MultiViewDataset(args.data, names, **form, clip_size=clip_size)
     if not args.no_check:
-        line = dataset.check(override="" if benchmark else "--no_check scores them anyway")
+        line = dataset.check(override="" if benchmark else "--no_check skips this check")
         if dist.is_main():
             print(line)
     warn_if_trained(args.unet or args.checkpoint, lambda: [opened_objects("--data", dataset)])
@@ -412,10 +413,10 @@ def main() -> None:
         options = (args.seed, args.batch, args.limit, args.pictures)
         results[name] = evaluate(generate, dataset, device, *options, bar=name, lpips=lpips)
         if not results[name]["objects"]:
-            raise ValueError(f"{args.data}: not one object could be read")
+            raise ValueError(f"{args.data}: no object could be read")
         means = results[name]["mean"]
         if not any(math.isfinite(means.get(key, math.nan)) for key in ("psnr", "normal_deg")):
-            raise ValueError(f"{args.checkpoint}: nothing could be scored: {_NOT_FINITE}")
+            raise ValueError(f"{args.checkpoint}: nothing could be evaluated: {_NOT_FINITE}")
         pictures = results[name].pop("pictures")
         if pictures and dist.is_main():
             with outputs.staging(drawings[name]) as stage:
@@ -428,7 +429,10 @@ def main() -> None:
         compared = benchmark.result(columns, objects)
     if dist.is_main():
         print(table(results))
-        print(f"{objects} objects, {unet.num_views} views of {size} x {size}, {steps} steps")
+        print(
+            f"{plural(objects, 'object')}, {plural(unet.num_views, 'view')} of {size} x {size}, "
+            f"{plural(steps, 'step')}"
+        )
         lines = _about_left_out(results[name], len(names[: args.limit]))
         if not benchmark:
             lines.append(_about_framing(dataset, unet.inference_settings, min(objects, _FRAMED)))

@@ -31,6 +31,7 @@ from common.files.faults import in_one_line, noting
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.images import write_image
 from common.inference import about_unfinished, digest_of, interruptible, progress
+from common.runtime.words import plural
 from common.sets.batches import stack, to_device
 from common.zoo import hub
 from common.zoo.messages import INFER_NAMES, advise
@@ -61,7 +62,7 @@ def main() -> None:
     args.background = float(background_color(args.bg_color)[0])
     files = find_pictures(args.pictures)
     if not files:
-        raise ValueError("no images: name some, or a folder")
+        raise ValueError("no images: pass images or a folder")
     outputs = _check_outputs(args, args.out, {} if args.published else files)
 
     networks, args.size, dtype = open_networks(args, device, rounded=True)
@@ -77,7 +78,7 @@ def main() -> None:
     if args.condition_view == "front":  # as in the digests of versions without this option
         ignored += ("condition_view",)
     earlier = about_unfinished((outputs, item_of(outputs.folder, name, False)) for name in files)
-    with interruptible(f"the same command starts again{earlier}"):
+    with interruptible(f"rerun to start over{earlier}"):
         batches = _read(args, networks, files, outputs, failed)
         predicted = _predict(args, networks, device, dtype, batches)
         for name, seed, condition, images in progress(predicted, "infer", len(files), "image"):
@@ -88,8 +89,8 @@ def main() -> None:
     if len(failed) == len(files):
         raise ValueError(failed[0])
     advise(args.unet or args.checkpoint, QUALITY, NETWORKS[0])
-    faults = {"images left out": failed, "meshes left out": list(map(unstaged, without_mesh))}
-    lines = [f"{len(it)} {what}: {in_one_line(it)}" for what, it in faults.items() if it]
+    faults = {("image",): failed, ("mesh", "meshes"): list(map(unstaged, without_mesh))}
+    lines = [f"skipped {plural(len(it), *k)}: {in_one_line(it)}" for k, it in faults.items() if it]
     if lines:
         raise ValueError("; ".join(lines))
 
@@ -145,7 +146,7 @@ def _check_outputs(args: argparse.Namespace, folder: Path, files: dict[str, Path
     outputs = Outputs(folder, "mvdiff/infer.py", files.values(), args.overwrite)
     items = [item_of(folder, name, args.mesh) for name in files]
     outputs.check(items)
-    outputs.check_space(items, 0, (2e6 + 1e7 * args.mesh) * len(files), "name fewer images")
+    outputs.check_space(items, 0, (2e6 + 1e7 * args.mesh) * len(files), "pass fewer images")
     return outputs
 
 
@@ -158,12 +159,12 @@ def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
     choose_settings(args, settings.DEFAULTS | {"crop_size": round(0.75 * args.size)}, stored)
     args.views = view_names(unet.num_views)
     if args.condition_view not in args.views:
-        known = f"is none of the model's views: {', '.join(args.views)}"
+        known = f"is not one of the model's views: {', '.join(args.views)}"
         raise ValueError(f"--condition_view {args.condition_view} {known}")
     if args.condition_view != "front" and (args.mesh or args.published):
         cause = f"the input is the view {args.condition_view}"
-        remedy = "give --condition_view front"
-        raise ValueError(f"{cause}, but --mesh and --published need the front: {remedy}")
+        remedy = "pass --condition_view front"
+        raise ValueError(f"{cause}, but --mesh and --published need the front view: {remedy}")
     if args.mesh and args.views != VIEWS:
         cause = f"this model has {len(args.views)} of the six cameras that a mesh needs"
         raise ValueError(f"{args.unet or args.checkpoint}: {cause}: use another, or omit --mesh")
@@ -234,7 +235,7 @@ def _write(
             with noting(without_mesh):
                 add_mesh(new, images.device)
     if (folder / "mesh.ply").exists() and f"{item.name}/mesh.ply" not in outputs.files_of(item):
-        tqdm.write(f"WARNING: {folder / 'mesh.ply'} is not made from these views, and stays")
+        tqdm.write(f"WARNING: {folder / 'mesh.ply'} was not rebuilt and does not match these views")
 
 
 # ------------------------------------------------------------------------------ released names

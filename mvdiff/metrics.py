@@ -29,7 +29,7 @@ def ssim(images: Tensor, truth: Tensor, window: str = "gaussian") -> Tensor:
         line = torch.ones(7, dtype=torch.float64)
         unbias = 49 / 48
     if min(images.shape[2:]) < len(line):
-        raise ValueError(f"images of {tuple(images.shape[2:])} are smaller than SSIM's window")
+        raise ValueError(f"images of size {tuple(images.shape[2:])} are smaller than SSIM's window")
     line = (line / line.sum()).to(images.device)
 
     def smooth(x: Tensor) -> Tensor:

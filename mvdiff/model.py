@@ -172,7 +172,7 @@ class UNet(nn.Module):
         """
         shape = noisy.shape[:3]
         if self.joins_domains and shape[1] != 2:
-            raise ValueError("cross-domain attention joins normals and colours: give it both")
+            raise ValueError("cross-domain attention needs both normals and colours")
         if self.camera_numbers == 6:  # a network of one domain
             camera = torch.cat((camera[..., :3], camera[..., 5:8]), -1)
 

@@ -347,8 +347,8 @@ class Samples(Dataset):
                 self.folders = [inner for part in self.folders for inner in _list_folders(part)]
                 break
         else:
-            remedy = "mvdiff/README.md shows the layout"
-            raise ValueError(f"{root}: no PART/NAME/rgb_000_front.png in it: {remedy}")
+            remedy = "see mvdiff/README.md for the layout"
+            raise ValueError(f"{root}: PART/NAME/rgb_000_front.png not found: {remedy}")
         self.size = size
         self.augment = augment
 
@@ -374,8 +374,8 @@ class Samples(Dataset):
         for at in chain(range(index, len(self)), range(index)):
             if self.suffix(self.folders[at]):
                 return self.folders[at]
-            warnings.warn(f"{self.folders[at]} is left out: no rgb_000_front.png", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+            warnings.warn(f"skipping {self.folders[at]}: rgb_000_front.png not found", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
 
     def load(
         self, index: int, rng: np.random.Generator, domains: tuple[str, ...]
@@ -397,7 +397,9 @@ class Samples(Dataset):
         ending = f"000_{view}{self.suffix(folder)}"
         path = folder / f"{'rgb' if domain == 'color' else 'normals'}_{ending}"
         if not path.is_file():
-            raise ValueError(f"no {path.name}: render six views of both kinds, or use train.py")
+            raise ValueError(
+                f"no {path.name}: render all 6 colour and normal views, or use train.py"
+            )
         pixels = read_square(path, "RGBA", self.size)
         if (folder / f"mask_{ending}").is_file():
             pixels[..., 3] = read_square(folder / f"mask_{ending}", "L", self.size) > 0
@@ -422,7 +424,7 @@ def read_square(path: Path, mode: str, size: int) -> np.ndarray:
     """An image in a mode of Pillow, resized: float32 in [0, 1]."""
     with Image.open(path) as image:
         if image.width != image.height or image.mode.startswith(("I", "F")):
-            raise ValueError(f"{path.name} is not a square 8-bit image: train.py reads others")
+            raise ValueError(f"{path.name} is not a square 8-bit image: use train.py")
         resized = image.convert(mode).resize((size, size), Image.Resampling.BICUBIC)
     return np.asarray(resized, np.float32) / 255
 
@@ -485,21 +487,21 @@ def initial_model(recipe: Recipe) -> tuple[UNet, Recipe]:
     """The network of a new run, and the recipe with the sizes that its weights bring along."""
     if not recipe["init"]:
         if not recipe["tiny"]:
-            raise ValueError("the autoencoder and CLIP need weights: name them with --init")
+            raise ValueError("the autoencoder and CLIP need weights: pass them with --init")
         return build_model(recipe), recipe
     weights = read_part(recipe["init"], "unet")
     config = read_config(recipe["init"], "unet")
     arguments = arguments_of(UNet, config, "unet")
     if arguments.get("num_views", len(VIEWS)) != len(VIEWS):
-        raise ValueError(f"{recipe['init']} is not for six views: train.py trains it")
+        raise ValueError(f"{recipe['init']} is not a six-view model: use train.py")
     if recipe["stage"] == 2:
         if not fnmatch.filter(weights, "class_embedding.*"):
-            raise ValueError(f"{recipe['init']} has not had stage 1: run without --stage first")
+            raise ValueError(f"{recipe['init']} needs stage 1 first: run without --stage")
         arguments["cd_attention_mid"] = True
 
     # The input image's latent is concatenated with the noisy one. Its channels start at zero
     if "conv_in.weight" not in weights:
-        raise ValueError(f"{recipe['init']}: unet/ holds no UNet: name other weights")
+        raise ValueError(f"{recipe['init']}: unet/ contains no UNet: pass other weights")
     vae = arguments_of(AutoencoderKL, read_config(recipe["init"], "vae"), "vae")
     stride = 2 ** (len(vae["block_out_channels"]) - 1)
     arguments["in_channels"] = 2 * arguments.get("out_channels", 4)
@@ -542,7 +544,7 @@ def read_part(source: str | Path, part: str) -> dict[str, Tensor]:
 
 def find_part(source: str | Path, part: str, files: list[str]) -> Path:
     if Path(source).is_file():
-        raise ValueError(f"{source} is a file: name a folder with unet/, vae/ and image_encoder/")
+        raise ValueError(f"{source} is a file: pass a folder with unet/, vae/ and image_encoder/")
     return find_file(source, [f"{part}/{file}" for file in files])
 
 
@@ -585,9 +587,9 @@ def parse_args() -> argparse.Namespace:
     for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
-            parser.error(f"--{name} is {value}: give a number of at least {least}")
+            parser.error(f"--{name} is {value}: it must be at least {least}")
     if args.stage == 2 and not args.init:
-        parser.error("--stage 2 starts from stage 1: name its folder with --init")
+        parser.error("--stage 2 starts from stage 1: pass its folder with --init")
     return args
 
 
@@ -601,12 +603,12 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
-        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+        raise ValueError(f"{args.out} contains weights, but no run to resume: choose another OUT")
     stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
     for key in ("tiny", "init", "stage"):
         if key in stored and options.get(key, stored[key]) != stored[key]:
-            fault = f"holds a run with {key}={stored[key]}"
-            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+            fault = f"contains a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     return recipe | stored | {"steps": recipe["steps"]} | options
 
 
@@ -636,7 +638,7 @@ def _check_out(out: Path) -> None:
     others = "unet/*.safetensors", "unet/?*model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+            raise ValueError(f"{path} would shadow the new weights: move it, or choose another OUT")
 
 
 def _check_parts(out: Path) -> None:
@@ -645,7 +647,7 @@ def _check_parts(out: Path) -> None:
         return
     for part in ("unet", "vae", "image_encoder", "scheduler"):
         if (out / part).exists():
-            raise ValueError(f"{out / part} is not this run's: choose another OUT")
+            raise ValueError(f"{out / part} belongs to another run: choose another OUT")
 
 
 @contextmanager

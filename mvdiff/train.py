@@ -258,7 +258,7 @@ def parse(words: list[str]) -> config.Config:
     if isinstance(cfg.data.crop, bool):  # center_crop
         cfg.data.crop = "center" if cfg.data.crop else "random"
     if cfg.lora and cfg.trainable_modules:
-        raise ValueError("lora and trainable_modules both choose what trains: set only one")
+        raise ValueError("lora and trainable_modules are mutually exclusive: set only one")
     for key, choices in CHOICES.items():
         value = config.find(cfg, key)
         if value not in choices:
@@ -274,7 +274,7 @@ def _complete_options(cfg, run: Run) -> None:
 def _load_frozen(cfg, roots: dict[str, str]) -> Frozen:
     frozen = load_frozen(roots, cfg.prediction_type)
     if cfg.noise.one_step and frozen.diffusion.prediction_type == "epsilon":  # its own input
-        raise ValueError("noise.one_step learns nothing: set prediction_type v_prediction")
+        raise ValueError("noise.one_step cannot learn unless prediction_type is v_prediction")
     return frozen
 
 
@@ -367,7 +367,7 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
     elif run.is_first and pipeline.is_dir():
         earlier = backups.next_folder(pipeline.parent)
         backups.copy([pipeline], earlier)
-        run.log.text(f"not written by a run, and copied to {earlier}: pipeline")
+        run.log.text(f"pipeline was not created by a run, so it was backed up to {earlier}")
 
 
 def _build_validation(

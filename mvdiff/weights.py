@@ -28,6 +28,7 @@ from common.files.outputs import Item, replacing
 from common.files.storage import read_json
 from common.options.settings import choose
 from common.resume.saved import Saved
+from common.runtime.words import plural
 from common.weights import NoRandomInit, fit_weights, matches, read_weights, round_layers
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
@@ -59,14 +60,14 @@ TINY = HERE / "tiny"
 # The included UNets, and the folders with the other parts for them
 OTHER_PARTS = {SMALL: TINY, HERE / "base.safetensors": HERE / "base"}
 QUALITY = {  # of the included models, docs/results.md
-    "small": "is 37° off in the normals of generated objects",
-    "base": "is 23° off in the normals of generated objects",
+    "small": "has a normal error of 37° on synthetic objects",
+    "base": "has a normal error of 23° on synthetic objects",
 }
 START = "lambdalabs/sd-image-variations-diffusers"
 TERMS = "licence unknown: AGPL-3.0 until February 2025, and in a copy of its card"
 NETWORKS = [
     Network("official", "flamehaze1115/wonder3d-v1.0", "Wonder3D", TERMS),
-    Network("variations", START, "Stable Diffusion, to train from", "CreativeML Open RAIL-M"),
+    Network("variations", START, "Stable Diffusion, to fine-tune", "CreativeML Open RAIL-M"),
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
 TRAINED = ("prediction_type", "guidance", "steps", "object_size")  # stored with a UNet's arguments
@@ -98,7 +99,7 @@ def part_folder(name: str | Path, part: str) -> Path:
             return folder
     if hub.is_name(name):
         return hub.download(name, [f"{part}/{config_name(part)}"]).parent
-    raise FileNotFoundError(f"{name}: no such weights folder, with {part}/ in it")
+    raise FileNotFoundError(f"{name}: not a weights folder containing {part}/")
 
 
 def part_file(root: str | Path, part: str) -> Path:
@@ -227,7 +228,7 @@ class Networks(NamedTuple):
         given = {"steps": steps or None, "guidance": guidance, "domain": domain, "eta": eta}
         asked = choose(settings.DEFAULTS, stored, given)
         if asked["domain"] not in PRED_TYPES:
-            raise ValueError(f"domain {domain!r} is none of {', '.join(PRED_TYPES)}")
+            raise ValueError(f"domain {domain!r} is not one of {', '.join(PRED_TYPES)}")
         for line in settings.untrained(stored, asked):
             warnings.warn(line, stacklevel=3)
         domains = PRED_TYPES[asked["domain"]]
@@ -309,7 +310,7 @@ def weights_folders(
             warn(f"`init` no longer provides {', '.join(gone)}: using {pipeline}")
     for part, root in roots.items():
         if root is None:
-            remedy = f"give --init FOLDER, with {'/ '.join(PARTS)}/ in it"
+            remedy = f"pass --init with a folder that contains {'/ '.join(PARTS)}/"
             raise ValueError(f"no weights for {part}: {remedy}")
     return roots
 
@@ -354,8 +355,8 @@ def build_unet(
     """
     unet = UNet(**unet_arguments(unet_config), checkpointing=cfg.checkpointing)
     if unet.joins_domains and cfg.data.pred_type != "joint" and not cfg.debug:
-        remedy = f"set data.pred_type joint, which is {cfg.data.pred_type}"
-        raise ValueError(f"cross-domain attention joins normals and colours: {remedy}")
+        remedy = f"set data.pred_type to joint (now {cfg.data.pred_type})"
+        raise ValueError(f"cross-domain attention needs both normals and colours: {remedy}")
     if saved is None and not cfg.from_scratch:
         for line in initial_weights(unet, roots["unet"], cfg.init_allow):
             log.text(line)
@@ -396,13 +397,13 @@ def initial_weights(unet: UNet, name: str | Path, allow: Sequence[str] = ()) -> 
     if first is not None and first.shape[1] < unet.conv_in.in_channels:
         new_channels = unet.conv_in.in_channels - first.shape[1]
         weights["conv_in.weight"] = F.pad(first, (0, 0, 0, 0, 0, new_channels))
-        lines.append(f"new in it: {new_channels} input channels")
+        lines.append(f"newly initialised: {plural(new_channels, 'input channel')}")
         origins["conv_in.weight"] = WIDENED
     lacking = [part for part in NEW_PARTS if not fnmatch.filter(weights, part)]
     differences = fit_weights(unet, weights, [*lacking, *allow], name, option="init_allow")
     new = [key for key in unet.state_dict() if matches(key, lacking)]
     if new:
-        lines.append(f"new in it: {len(new)} tensors of {' and '.join(lacking)}")
+        lines.append(f"newly initialised: {plural(len(new), 'tensor')} of {' and '.join(lacking)}")
     return lines + [line for line in differences if matches(line.split()[0], allow)]
 
 
@@ -569,5 +570,5 @@ def tell_start(unet: UNet, cfg, roots: dict[str, str], saved: Saved | None, log:
     }
     for line in reversed(start_lines(unet, parts, origins)):
         log.text(line)
-    log.text(f"start weights of the autoencoder: {roots['vae']}")
-    log.text(f"start weights of the image encoder: {roots['image_encoder']}")
+    log.text(f"initial weights of the autoencoder: {roots['vae']}")
+    log.text(f"initial weights of the image encoder: {roots['image_encoder']}")

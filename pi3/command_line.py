@@ -12,16 +12,15 @@ from common.zoo.ancestry import ancestor_of
 _SAMPLES = 20  # to validate on if the config has none, as in own.yaml
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
-    "schedule": "pi3 has a fixed schedule, a cosine with no warm-up; change it in rate_at of"
-    " train.py",
+    "schedule": "pi3 has a fixed schedule, cosine without warm-up; see rate_at in train.py",
     "ema": "pi3 keeps no moving average of the weights",
     "optimizer": "pi3 always uses AdamW, with --lr, --encoder_lr, --weight_decay and --betas",
-    "exclude": "each data set has its own file of sequences to leave out, as data.folder.exclude",
-    "scored": "each data set has its own number of validation samples, as val.samples.folder",
+    "exclude": "each dataset has its own list of sequences to skip, such as data.folder.exclude",
+    "scored": "each dataset has its own number of validation samples, such as val.samples.folder",
     "size": "data.resolution sets the width and height",
     "augmentation": "data.augment turns augmentation on or off",
-    "pretrained": "encoder_weights names the encoder's pretrained weights, with load_vggt=false",
-    "preserve": "preserve lists the outputs that stay as in init",
+    "pretrained": "encoder_weights sets the encoder's pretrained weights, with load_vggt=false",
+    "preserve": "preserve lists the outputs to distil from the initial model",
 }
 
 
@@ -94,7 +93,7 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
     if not cfg.model.train_conf:
         yield "loss.confidence conf_* sky.normalize", "model.train_conf is off"
     elif "confidence" in (cfg.preserve or ()):
-        yield "loss.confidence conf_target", "the confidence is preserved: see `preserve`"
+        yield ("loss.confidence conf_target", "the confidence is distilled: see `preserve`")
     if cfg.cycle_momentum and cfg.betas[1] == cfg.defaults.betas[1]:
         yield "betas", "cycle_momentum sets the first beta"
 

@@ -47,9 +47,10 @@ from common.inference import tell_unused
 from common.runtime import watch
 from common.runtime.bars import phase, progress_bar
 from common.runtime.gpu import DEVICES
+from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
-from common.scoring.report import counted, metric_table
+from common.scoring.report import metric_table
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
@@ -160,8 +161,8 @@ def _about_baselines(means: dict[str, float]) -> str:
     """A line for a `summary` in which some pairs have no baseline, or else ""."""
     if "without_baseline" not in means:
         return ""
-    pairs = f"{means['without_baseline']:.3g} % of the pairs of views have no baseline"
-    return f"{pairs}: AUC scores their rotation alone, and the direction of motion is left out"
+    pairs = f"{means['without_baseline']:.3g} % of the view pairs have no baseline"
+    return f"{pairs}: AUC uses only their rotation error, not the translation direction"
 
 
 def summary(rows: list[dict]) -> dict[str, float]:
@@ -223,7 +224,7 @@ def validate(
                 pictures[position] = held_out_row(out, truth, frames)
                 names[position] = f"{sequence} ({min(frames)}-{max(frames)})"
     if bad:
-        state.log.warn(f"{len(bad)} bad validation samples replaced, the first: {bad[0]}")
+        state.log.warn(f"replaced {plural(len(bad), 'bad validation sample')}, first: {bad[0]}")
     rows = dict(sorted(item for part in dist.gather(rows) for item in part.items()))
     means = summary(list(rows.values()))
     if "without_baseline" in means and "reference" not in sets and dist.is_main():
@@ -424,7 +425,7 @@ def score_sequence(
                 scores[f"sift_{name}"] = errors.tolist()
     parts = [part for part in METRICS[1:] if part in args.metrics]
     if not reader.has_depth(item) and {"points", "depth"} & set(parts):
-        tqdm.write(f"{reader.name(item)}: it has no depth, so only its cameras are scored")
+        tqdm.write(f"{reader.name(item)}: no depth, so only its poses are evaluated")
         parts = [part for part in parts if part == "trajectory"]
     if parts or args.pictures:
         out, truth = find_scene(model, reader, item, frames, args, dtype)
@@ -436,21 +437,19 @@ def score_sequence(
                 with phase(f"score {part}"):
                     scores |= scores_of(part, out, truth, args, is_metric)
             except ValueError as error:
-                tqdm.write(f"{reader.name(item)}: no score for {part}: {error}")
+                tqdm.write(f"{reader.name(item)}: cannot evaluate {part}: {error}")
         if "trajectory" in parts and "rpe_rot_deg" in scores and "ate" not in scores:
-            tqdm.write(
-                f"{reader.name(item)}: the camera only turns: ate and rpe_trans are left out"
-            )
+            tqdm.write(f"{reader.name(item)}: the camera only rotates: skipping ate and rpe_trans")
         if "valid_pixels" in scores and scores["valid_pixels"] < truth.get("labels", 0):
             lost = f"{100 * (1 - scores['valid_pixels'] / truth['labels']):.3g} % of the depth"
-            tqdm.write(f"{reader.name(item)}: {lost} is left out: {_why_left_out(reader, args)}")
+            tqdm.write(f"{reader.name(item)}: {lost} is ignored: {_why_left_out(reader, args)}")
         if args.pictures:
             draw_sequence(args.pictures / reader.name(item).replace("/", "_"), out, truth)
     return scores
 
 
 def _why_left_out(reader: Reader, args: Namespace) -> str:
-    cropped = "cropped off frames of another shape than the first, as in infer.py"
+    cropped = "cropped to match the first frame's aspect ratio, as in infer.py"
     limits = [limit for limit in (args.max_depth, reader.z_far) if limit]
     return f"beyond {min(limits):g} m, or {cropped}" if limits else cropped
 
@@ -520,10 +519,10 @@ def open_checked(args: Namespace) -> Reader:
     lines = [reader.left_out]
     if not args.no_check:
         is_own = args.kind == "folder" and not args.benchmark
-        lines = agreement.check([reader], "--no_check scores it anyway" if is_own else "")
+        lines = agreement.check([reader], "--no_check skips this check" if is_own else "")
     if args.kind == "co3d" and not reader.published_lists():
-        taken = "all frames count, whatever the quality of their cameras"
-        official = "--benchmark co3d takes the official ones"
+        taken = "all frames are evaluated, regardless of camera quality"
+        official = "--benchmark co3d uses the official selection"
         lines.append(f"no CATEGORY_{args.split}.jgz: {taken}; {official}")
     if dist.is_main():
         for line in filter(None, lines):
@@ -553,11 +552,11 @@ def choose_frames(
         elif frames:
             short += 1
     if not chosen:
-        raise ValueError(f"{args.data}: no sequence of {args.min_frames} usable frames")
+        raise ValueError(f"{args.data}: no sequence with at least {args.min_frames} usable frames")
     if short and dist.is_main():
-        print(f"{short} sequences of fewer than {args.min_frames} frames are left out")
+        print(f"skipped {plural(short, 'sequence')} with fewer than {args.min_frames} frames")
     if cut and set(getattr(args, "metrics", METRICS)) != {"pose"} and dist.is_main():
-        print(f"{cut} frames after the first {args.max_frames} are left out (--max_frames)")
+        print(f"skipped {plural(cut, 'frame')} after the first {args.max_frames} (--max_frames)")
     return chosen
 
 
@@ -621,14 +620,16 @@ def main() -> None:
                     raise
                 lost = len({*chosen[item][0], *chosen[item][1]} - {*drawn, *frames})
                 tqdm.write(
-                    f"{reader.name(item)}: {lost} frames whose pose is not finite are left out"
+                    f"{reader.name(item)}: skipped {plural(lost, 'frame')} with a non-finite pose"
                 )
                 return score_sequence(model, reader, item, drawn, frames, options, dtype)
 
     rows, problems = score_all(items, score)
     if rows and not any(_lines(summary(list(rows.values())))):
-        remedy = "the lines above say why; --metrics pose needs only two posed frames"
-        raise ValueError(f"{args.data}: no score of --metrics {' '.join(args.metrics)}: {remedy}")
+        remedy = "see the messages above; --metrics pose needs only two posed frames"
+        raise ValueError(
+            f"{args.data}: no results for --metrics {' '.join(args.metrics)}: {remedy}"
+        )
     compared = None
     if benchmark and rows:
         needed = [FIRST_SCORE[part] for part in args.metrics]
@@ -677,16 +678,16 @@ def report(
     refined = {name: row.pop("refined", False) for name, row in rows.items()}
     if dist.is_main():
         for line in problems:
-            print(f"left out: {line}")
+            print(f"skipped: {line}")
     if dist.is_main() and rows:
         result = total(list(rows.values()))
         measures = table_measures("point_error" in result or "abs_rel" in result)
-        print(metric_table(counted(len(rows), kind), measures, {"mean": result}))
+        print(metric_table(plural(len(rows), kind), measures, {"mean": result}))
         others = {key: result[key] for key in result.keys() - {it.name for it in measures}}
         for line in filter(None, [*_lines(others), _about_baselines(result)]):
             print(line)
         if any(refined.values()):
-            print("refined by OpenCV; --no-refine: the network alone")
+            print("refined with OpenCV (disable: --no-refine)")
         if repeated:
             known = [it for it in table_measures("abs_rel" in repeated) if it.name in repeated]
             figures = ", ".join(f"{it.title} {it.text(repeated[it.name])}" for it in known)

@@ -71,7 +71,7 @@ class Graph(nn.Module):
     def __init__(self, model: Pi3, size: tuple[int, int] | None):
         super().__init__()
         if isinstance(model.encoder, TimmViT):
-            raise ValueError("a network with an encoder of timm cannot be exported: use PyTorch")
+            raise ValueError("a model with a timm encoder cannot be exported: use PyTorch")
         self.model = model
         model.camera_head.rotation = rotation_by_products
         if isinstance(model, Pi3X):  # a graph has no loop over parts of the views
@@ -134,7 +134,7 @@ def main() -> None:
     stored = settings.of_model(model)
     settings.tell(stored, args, "refine", "edge")
     if settings.kept(stored):
-        print("these settings are not part of the file: give them to infer.py --onnx as options")
+        print("these settings are not exported: pass them to infer.py --onnx as options")
     export_model(model, args.out, args.size, str(args.checkpoint))
 
 

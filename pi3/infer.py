@@ -30,6 +30,7 @@ from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
+from common.runtime.words import plural
 from common.zoo import hub
 from common.zoo.messages import INFER_NAMES, REFINE_DEFAULT, advise, tell_weights
 from common.zoo.pretrained import included
@@ -70,7 +71,7 @@ def main() -> None:
     if not dist.is_main():  # one scene is the work of one process
         return
 
-    with interruptible("the same command starts again"), naming_earlier(args.out / "cameras.npz"):
+    with interruptible("rerun to start over"), naming_earlier(args.out / "cameras.npz"):
         inputs = find_inputs(args.input)
         count = count_inputs(inputs, args.interval)
         results, project = _check_outputs(args, inputs, count)
@@ -88,7 +89,9 @@ def main() -> None:
 
     advise(args.onnx or args.checkpoint, QUALITY, NETWORKS[0], "matched" in out)
     if scene.failed:
-        raise ValueError(f"{len(scene.failed)} images left out: {in_one_line(scene.failed)}")
+        raise ValueError(
+            f"skipped {plural(len(scene.failed), 'image')}: {in_one_line(scene.failed)}"
+        )
 
 
 def parse_arguments() -> Namespace:
@@ -131,7 +134,7 @@ def parse_arguments() -> Namespace:
     add_overwrite(parser)
     args = parser.parse_args()
     if not args.input:
-        parser.error("no input: name image files, a folder of them, or a video")
+        parser.error("no input: pass image files, a folder of them, or a video")
     if args.overlap >= args.chunk:
         parser.error("--overlap must be smaller than --chunk")
     if not args.onnx:
@@ -193,7 +196,7 @@ def _unused_options(args: Namespace, model: Pi3 | OnnxPi3, count: int) -> dict[s
     if not has_confidence:
         unused["--conf"] = "this network predicts no confidence"
     if _fixed_size(model):
-        unused["--pixel_limit"] = "the ONNX file fixes the size"
+        unused["--pixel_limit"] = "the size is fixed in the ONNX file"
     if not args.conditions:
         options = ("--camera", "--given_unit", "--no-given_unit")
         unused |= dict.fromkeys(options, "it needs --conditions")
@@ -206,7 +209,7 @@ def _check_memory(count: int, pixel_limit: int) -> None:
     """ValueError if the results of so many images do not fit into main memory."""
     needed, free = KEPT_BYTES * count * pixel_limit, free_memory()
     if needed > free:
-        sizes = f"need {needed / 1e9:.3g} GB of memory, and {free / 1e9:.3g} GB are free"
+        sizes = f"need {needed / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB is free"
         remedy = "use a larger --interval or a smaller --pixel_limit, which costs accuracy"
         raise ValueError(f"the results of {count} images {sizes}: {remedy}")
 
@@ -230,7 +233,7 @@ def _read(
     whole = whole_shape(next(iter(shapes.values())), fixed)
     size = images.shape[2:0:-1]
     if is_video(inputs) and not args.interval:
-        print(f"{inputs[0]}: every 10th frame is used; --interval sets another step")
+        print(f"{inputs[0]}: using every 10th frame (change with --interval)")
     given = None
     if args.conditions:
         given = read_conditions(args.conditions, shapes, size, args.camera)
@@ -247,7 +250,7 @@ def _refuse_new_damage(args: Namespace, inputs: list[Path], scene: _Scene) -> No
         return
     left_out = files_by_name(inputs, args.interval).keys() - scene.names
     if any((args.out / "depth" / f"{name}.png").exists() for name in left_out):
-        remedy = "repair it, or leave it out with --overwrite"
+        remedy = "repair it, or pass --overwrite to skip it"
         raise ValueError(f"{in_one_line(scene.failed)}: {remedy}")
 
 
@@ -260,24 +263,24 @@ def _predict(
 ) -> dict[str, np.ndarray]:
     """The network's output for all images, refined if that is wanted. Known intrinsics are kept."""
     count, height, width, _ = scene.images.shape
-    print(f"{count} images of {width}x{height}: finding cameras and points", flush=True)
+    print(f"{plural(count, 'image')} at {width}x{height}: running the model", flush=True)
     chunk = _choose_chunk(args, model, count, height * width, dtype)
     try:
         out = predict_parts(model, scene.images, chunk, args.overlap, dtype, scene.given, False)
     except Exception as error:
         if not is_exhausted(error):
             raise
-        together = f"{min(count, chunk)} images together"
+        together = f"{min(count, chunk)} images at once"
         remedy = "lower --chunk or --pixel_limit; the latter costs accuracy"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
     known = known_intrinsics(scene.given)
     if settings.refines(model.inference_settings, args, count):
-        print("refining them by bundle adjustment with SIFT matches", flush=True)
+        print("refining with bundle adjustment on SIFT matches", flush=True)
         originals = (image for _, image in ahead(read_inputs(inputs, args.interval, [])))
         out = refine(originals, out, [view.camera for view in scene.views], scene.whole, known)
         _tell_matches(out, scene.names)
     elif settings.chosen(model.inference_settings, args)["refine"]:
-        print(f"more than {MOST_VIEWS} images are refined only with --refine, as it takes long")
+        print(f"refinement skipped: slow for over {MOST_VIEWS} images (enable: --refine)")
     if known and "intrinsics" not in out:
         intrinsics, _ = with_known(fit_intrinsics(out["local_points"])[0], known)
         out = with_intrinsics(out, intrinsics, out["local_points"][..., 2])
@@ -294,25 +297,28 @@ def _choose_chunk(
     fitting = free / memory_of(model, pixels) * (1.5 if dtype else 1)
     if min(count, args.chunk) <= fitting:
         return args.chunk
-    short = f"{min(count, args.chunk)} images together may not fit into memory"
+    short = f"{min(count, args.chunk)} images at once may not fit in memory"
     if args.chunk != _CHUNK or count <= args.overlap + 1:
         print(f"WARNING: {short}: lower --chunk or --pixel_limit; the latter costs accuracy")
         return args.chunk
     if fitting < args.overlap + 1:
         remedy = "lower --pixel_limit, which costs accuracy"
         raise ValueError(f"{short}, nor may {args.overlap + 1}: {remedy}")
-    print(f"{short}: using parts of {int(fitting)}, which --chunk sets")
+    print(f"{short}: using chunks of {int(fitting)} (override with --chunk)")
     return int(fitting)
 
 
 def _tell_matches(out: dict[str, np.ndarray], names: list[str]) -> None:
     """Say which cameras the refinement could not improve."""
     if "matched" not in out:
-        print("WARNING: the images have too few matches to refine: the results are the network's")
+        print("WARNING: too few feature matches for refinement: the results are unrefined")
     elif not out["matched"].all():
         alone = np.array(names)[~out["matched"]]
         listed = ", ".join(alone[:5]) + " ..." * (len(alone) > 5)
-        print(f"WARNING: {len(alone)} images match no other and keep the network's pose: {listed}")
+        print(
+            f"WARNING: no feature matches for {plural(len(alone), 'image')}, left unrefined: "
+            f"{listed}"
+        )
 
 
 def _write(
@@ -352,7 +358,7 @@ def _write(
         if "matched" not in out:
             print("WARNING: unrefined cameras may be too inaccurate for splatting: see --refine")
     elif (project.folder / "sparse").exists():  # it stays, as other programs work in it
-        print(f"WARNING: {project.folder} is from an earlier call: --colmap updates it")
+        print(f"WARNING: {project.folder} is from an earlier run: pass --colmap to update it")
     print(f"lengths are in {'metres, or the unit of --conditions' if unit else 'an unknown unit'}")
     write_points(args.out / "tb", {"scene": cloud})
 

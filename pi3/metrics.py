@@ -81,14 +81,14 @@ def umeyama(
     source = source.astype(np.float64)
     target = target.astype(np.float64)
     if len(source) < 3:
-        raise ValueError(f"a similarity needs at least 3 pairs of points, got {len(source)}")
+        raise ValueError(f"similarity alignment needs 3 or more point pairs, got {len(source)}")
     source_mean = source.mean(0)
     target_mean = target.mean(0)
     source = source - source_mean
     target = target - target_mean
     variance = np.square(source).sum() / len(source)
     if not variance > 0:
-        raise ValueError("a similarity needs points that do not coincide")
+        raise ValueError("similarity alignment needs points that do not coincide")
     U, S, Vt = np.linalg.svd(target.T @ source / len(source))
     sign = np.array([1.0, 1.0, np.sign(np.linalg.det(U) * np.linalg.det(Vt))])
     R = U * sign @ Vt
@@ -221,7 +221,7 @@ def reconstruction_in_any_unit(
     from their centre. Distances are returned in the unit of the ground truth.
     """
     if len(truth) < 3 or not np.ptp(truth, axis=0).any():
-        raise ValueError("it needs at least 3 true points that do not coincide")
+        raise ValueError("it needs at least 3 distinct ground-truth points")
     truth = truth - truth.mean(0, dtype=np.float64)
     spread = float(np.linalg.norm(truth, axis=1).mean())
     errors = evaluate_reconstruction(pred, truth / spread, share)

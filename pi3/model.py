@@ -228,7 +228,7 @@ class Pi3(nn.Module):
             tokens["global"] = self.global_points_decoder(hidden, first.flatten(0, 1), rope)
         dtype = self.register_token.dtype  # the last layers run without autocast
         if dtype == torch.bfloat16:
-            warn_of_cast("bfloat16 is too coarse for Pi3's points and cameras")
+            warn_of_cast("bfloat16 is too imprecise for Pi3's points and cameras")
         return {name: x[:, NUM_REGISTERS:].to(dtype) for name, x in tokens.items()}
 
     def outputs(self, tokens: dict, shape: tuple[int, int], h: int, w: int) -> dict[str, Tensor]:
@@ -333,7 +333,7 @@ class Pi3X(Pi3):
     def load_conditions(self) -> None:
         """Read the networks for conditions if they are missing: see `weights.load_model`."""
         if self.depth_encoder is None:
-            raise ValueError("this Pi3X was made without the networks for conditions")
+            raise ValueError("this Pi3X was built without the conditioning layers")
 
     def encode(self, images: Tensor, given: Conditions | None = None) -> Tensor:
         """The tokens of the images, to which those of known depth and rays are added."""

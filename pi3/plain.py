@@ -358,7 +358,7 @@ class Samples(Dataset):
             return True
         if not self.left_out:
             self.left_out.append(file)
-            what = "frames without depth or a finite pose are left out"
+            what = "frames without depth or a finite pose are skipped"
             warnings.warn(f"{what}, such as {file}: tools/data.py check counts them", stacklevel=1)
         return False
 
@@ -371,8 +371,8 @@ class Samples(Dataset):
         for at in chain(range(index, len(self)), range(index)):
             if self.has_two_frames(at):
                 return at
-            warnings.warn(f"{self.folders[at]} is left out: no two usable frames", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
+            warnings.warn(f"skipping {self.folders[at]}: fewer than 2 usable frames", stacklevel=1)
+        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
 
     def shape(self, index: int) -> tuple[int, int]:
         """Width and height of a sequence's first image."""
@@ -426,7 +426,7 @@ class Samples(Dataset):
         if not math.isclose(*(old_size / depth.shape[::-1]), rel_tol=0.02):
             raise ValueError(f"{file.name} and its depth differ in aspect ratio: register them")
         if not (K[:2, 2] > 1).all() or not (K[:2, 2] < old_size).all():
-            raise ValueError(f"the principal point is outside {file.name}: give it in its pixels")
+            raise ValueError(f"the principal point is outside {file.name}: specify it in pixels")
 
         # Resize both to cover `size`, and cut that out. The depth may be smaller than the image
         height, width = self.size
@@ -466,7 +466,7 @@ def find_depth(folder: Path, image: Path) -> Path:
 def read_own(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Depth, intrinsics and pose of color/X.jpg."""
     if (folder / "camera.json").is_file():
-        raise ValueError("camera.json is not read here: run pi3/tools/data.py convert")
+        raise ValueError("camera.json is not supported by plain.py: run pi3/tools/data.py convert")
     path = folder / "intrinsics" / f"{image.stem}.txt"
     if not path.is_file():
         path = folder / "intrinsics.txt"
@@ -508,10 +508,10 @@ def read_tartanair(folder: Path, image: Path) -> tuple[np.ndarray, np.ndarray, n
 def read_depth(path: Path) -> np.ndarray:
     """(H, W) float32 in metres. 0, NaN and the largest number mean unknown, and become 0."""
     if path.suffix == ".exr":
-        raise ValueError(f"{path.name}: EXR is not read here: run pi3/tools/data.py convert")
+        raise ValueError(f"{path.name}: plain.py cannot read EXR: run pi3/tools/data.py convert")
     stored = np.load(path).squeeze() if path.suffix == ".npy" else np.array(Image.open(path))
     if stored.ndim != 2 or stored.dtype.itemsize == 1:
-        raise ValueError(f"{path.name} is no depth map: write one channel of 16 bits or of floats")
+        raise ValueError(f"{path.name} is not a depth map: expected one 16-bit or float channel")
     depth = stored.astype(np.float32)
     if stored.dtype.kind == "f":  # Blender writes 1e10 for nothing; 65504 is the largest float16
         return np.where((depth > 0) & (depth < 1e9) & (depth != 65504), depth, 0)
@@ -523,7 +523,7 @@ def read_numbers(path: Path) -> np.ndarray:
     try:
         return np.loadtxt(path, encoding="utf-8-sig").ravel()
     except ValueError:
-        raise ValueError(f"{path}: not numbers and spaces: run pi3/tools/data.py convert") from None
+        raise ValueError(f"{path}: not a table of numbers: run pi3/tools/data.py convert") from None
 
 
 def list_images(folder: Path) -> list[Path]:
@@ -539,7 +539,7 @@ def read_image(path: Path) -> np.ndarray:
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
-            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+            raise ValueError(f"{path.name} has more than 8 bits: use train.py for such images")
         return pixels
 
 
@@ -619,12 +619,12 @@ def initial_model(recipe: Recipe) -> tuple[Pi3, Recipe]:
     """The network of a new run, and the recipe with the sizes that its weights bring along."""
     if not recipe["init"]:
         if recipe["freeze_encoder"]:
-            raise ValueError("the frozen encoder would be random: name weights with --init")
+            raise ValueError("the frozen encoder would be random: pass weights with --init")
         return build_model(recipe), recipe
     path = find_file(recipe["init"])
     weights, config = read_weights(path)
     if "metric_token" in weights:
-        raise ValueError(f"{recipe['init']} is a Pi3X: train.py fine-tunes it")
+        raise ValueError(f"{recipe['init']} is a Pi3X model: use train.py to fine-tune it")
 
     if any(name.startswith("aggregator.") for name in weights):  # VGGT: the heads are random
         model = build_model(recipe)
@@ -666,7 +666,7 @@ def parse_args() -> argparse.Namespace:
     for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
-            parser.error(f"--{name} is {value}: give a number of at least {least}")
+            parser.error(f"--{name} is {value}: it must be at least {least}")
     return args
 
 
@@ -678,12 +678,12 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
-        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+        raise ValueError(f"{args.out} contains weights, but no run to resume: choose another OUT")
     stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
     for key in ("tiny", "init"):
         if key in stored and options.get(key, stored[key]) != stored[key]:
-            fault = f"holds a run with {key}={stored[key]}"
-            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+            fault = f"contains a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     return recipe | _ADDED | stored | {"steps": recipe["steps"]} | options
 
 
@@ -712,7 +712,7 @@ def _check_out(out: Path) -> None:
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+            raise ValueError(f"{path} would shadow the new weights: move it, or choose another OUT")
 
 
 @contextmanager
@@ -818,9 +818,9 @@ def _warn_of_clipping(history: list[Batch], limit: float) -> None:
     """Warn if most batches since the last log line gave no gradient."""
     clipped = int((torch.stack([terms["loss"] for terms in history]) > limit).sum())
     if 2 * clipped > len(history):
-        fault = f"{clipped} of {len(history)} batches gave no gradient"
+        fault = f"{clipped} of {len(history)} batches produced no gradient"
         remedy = "raise it in the recipe, or lower the weights in LOSS"
-        _print(f"WARNING: {fault}, as their loss is above clip_loss ({limit:g}): {remedy}")
+        _print(f"WARNING: {fault} because their loss is above clip_loss ({limit:g}): {remedy}")
 
 
 def _print_resume(path: Path, saved: dict[str, Any], recipe: Recipe, steps: int | None) -> None:

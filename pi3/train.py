@@ -225,13 +225,13 @@ def shard(model: Pi3, cfg) -> bool:
     if cfg.parallel == "ddp" or dist.world_size() == 1:
         return False
     if torch.__version__ < "2.10":
-        raise ValueError(f"parallel fsdp needs PyTorch 2.10 or newer, this is {torch.__version__}")
+        raise ValueError(f"parallel fsdp requires PyTorch 2.10 or newer, found {torch.__version__}")
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # takes a second to import
 
     device = next(model.parameters()).device
     dtype = dist.autocast_dtype(cfg.amp, device)
     if dtype == torch.float16:
-        raise ValueError("parallel fsdp needs amp bf16 or off: no process sees every overflow")
+        raise ValueError("parallel fsdp needs amp bf16 or off: shards miss fp16 overflows")
     # No loss changes an output in place, which is what this warns of
     warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view")
     sent = torch.bfloat16 if cfg.bf16_gradients else torch.float32
@@ -312,7 +312,7 @@ def _initialise(model: Pi3, cfg, run: Run) -> None:
         start_lora(model, cfg, run.saved, run.log.text, idle)
     trains_encoder = any(weight.requires_grad for weight in model.encoder.parameters())
     if cfg.keep_features and trains_encoder and run.is_new:
-        raise ValueError("keep_features needs a frozen encoder: take it out of lora_layers")
+        raise ValueError("keep_features needs a frozen encoder: remove it from lora_layers")
 
 
 def _batch_preparer(cfg, device: torch.device):
@@ -365,7 +365,7 @@ def _build_validation(
     has_depth = any(any(depth_flags(it.source)) for it in sets.validated)
     measures = changing_first(table_measures(has_depth), state.model, has_depth)
     if not measures:
-        state.log.text("no validation score depends on what is trained: the last weights are used")
+        state.log.text("no metric depends on the trained parameters: using the final weights")
         return NoValidation(cfg, state.log)
     sources = [it.user_set for it in sets.trained]
     return Validation(

@@ -33,9 +33,10 @@ from .nets.segformer import SegFormer
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
     "small": "works on generated scenes, and fails on real images",
-    "base": "finds cameras of images that overlap, and depth that is 10 to 18 % off, once"
-    " OpenCV has refined them; without (--no-refine) hardly any camera is right, and depth is 12 to"
-    " 21 % off",
+    "base": (
+        "estimates cameras for overlapping images, with a depth error of 10 to 18 %; with "
+        "--no-refine, most cameras are wrong and the depth error is 12 to 21 %"
+    ),
 }
 NETWORKS = [
     Network("official", "yyfz233/Pi3", "959 M parameters, 3.8 GB", "CC BY-NC 4.0"),
@@ -192,16 +193,16 @@ def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:
             found["enc_num_registers"] = sizes["num_register_tokens"]
     changes = [f"{key} {value}" for key, value in found.items() if value != cfg.model[key]]
     if changes:
-        say(f"the encoder has {', '.join(changes)}, as its weights do")
+        say(f"the encoder has {', '.join(changes)}, to match its weights")
     cfg.model.update(found)
 
 
 def build_model(cfg) -> Pi3:
     """The network, with random weights."""
     if cfg.keep_features and not cfg.freeze_encoder:
-        raise ValueError("keep_features is for a frozen encoder: set freeze_encoder=true")
+        raise ValueError("keep_features requires a frozen encoder: set freeze_encoder=true")
     if cfg.keep_features and cfg.data.augment:
-        raise ValueError("keep_features needs images that do not change: set data.augment=false")
+        raise ValueError("keep_features cannot be used with augmentation: set data.augment=false")
     kept = cfg.model.num_dec_blk_not_to_checkpoint
     if kept is None:  # as in a config file
         kept = cfg.defaults.model.num_dec_blk_not_to_checkpoint
@@ -220,16 +221,16 @@ def missing_weights(cfg) -> list[str]:
     anew = cfg.checkpoint == "none" or find_checkpoint(cfg.workspace) is None
     try:
         if anew and cfg.init:
-            remedy = f"the published ones: init={NETWORKS[0].source}"
+            remedy = f"the published weights: init={NETWORKS[0].source}"
             find_weights(file_of(cfg.init))
         elif anew and cfg.load_vggt and cfg.vggt_path and cfg.checkpoint in ("latest", "none"):
-            remedy = "leave vggt_path out, and it is fetched; or set load_vggt=false"
+            remedy = "omit vggt_path to download it automatically, or set load_vggt=false"
             find_weights(cfg.vggt_path)
     except FileNotFoundError as error:
         lines.append(f"{error}; {remedy}")
     if cfg.model.train_conf and cfg.sky.ckpt and not Path(cfg.sky.ckpt).exists():
-        remedy = f"get SegFormer from {SEGFORMER}, or, without sky in the images, set sky.ckpt=null"
-        lines.append(f"{cfg.sky.ckpt} is not there: {remedy}")
+        remedy = f"download SegFormer from {SEGFORMER}, or set sky.ckpt=null if there is no sky"
+        lines.append(f"{cfg.sky.ckpt} not found: {remedy}")
     return lines
 
 
@@ -241,7 +242,7 @@ def initial_weights(model: Pi3, cfg) -> list[str]:
         origins_of(model).sources = _origins(model, cfg.init, cfg.conf_init)
         return lines
     if cfg.model.train_conf and cfg.conf_freeze:
-        raise ValueError("stage conf needs a trained network: set init= to that of stage highres")
+        raise ValueError("stage conf needs a trained network: set init= to a highres run")
     if cfg.load_vggt:
         lines = unused_weights(cfg, ["encoder_weights"], "load_vggt is true")
         path = cfg.vggt_path or (VGGT_FILE if VGGT_FILE.exists() else hub.fetch(VGGT, "vggt_path"))
@@ -284,14 +285,14 @@ def load_weights(
     lines = [f"weights from {name}"]
     lines += [line for line in differences if matches(line.split()[0], allow)]
     if from_pi3:
-        lines.append("of Pi3: the point head, the metric scale and all for known cameras are new")
+        lines.append("initialised from Pi3; the point head, metric scale and conditioning are new")
         encoder = model.encoder.state_dict()
         blocks = {key: value for key, value in encoder.items() if "patch_embed" not in key}
         model.depth_encoder.load_state_dict(blocks, strict=False)
         nn.init.zeros_(model.depth_encoder.norm.weight)
         nn.init.zeros_(model.depth_encoder.norm.bias)
     if model.conf_decoder is not None and "conf_decoder.projects.weight" not in weights:
-        lines.append(f"the confidence head is new, conf_init {conf_init}")
+        lines.append(f"the confidence head is newly initialised (conf_init {conf_init})")
         if conf_init == "point_decoder":
             model.conf_decoder.load_state_dict(model.point_decoder.state_dict())
     return lines

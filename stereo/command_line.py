@@ -24,11 +24,11 @@ _HINTS = {
     "ema": "--ema and --ema_decay set the moving average of the weights",
     "optimizer": "the section optimizer takes a class of torch.optim as optimizer.type, and its"
     " arguments, such as optimizer.betas",
-    "exclude": "data.datasets.0.exclude names the pairs to leave out",
-    "scored": "val.pairs limits the validation",
+    "exclude": "data.datasets.0.exclude lists the pairs to skip",
+    "scored": "val.pairs limits the number of validation pairs",
     "size": "data.image_sizes lists the crops as [width, height]",
     "augmentation": "data.image_augmentation lists the augmentations",
-    "pretrained": "cnn_checkpoint and vit_checkpoint name the encoders' pretrained weights",
+    "pretrained": "cnn_checkpoint and vit_checkpoint set the encoders' pretrained weights",
 }
 
 

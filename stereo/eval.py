@@ -31,6 +31,7 @@ from common.files.results import check_results
 from common.files.tables import names_as_text
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
+from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result
 from common.scoring.report import metric_table
@@ -99,7 +100,7 @@ def score(
             note_left_out(f"{max_disparity:g} px or more (--max_disparity)", truth > 0, counts)
             if mask == "noc" and pair.mask:
                 seen = read_seen(pair)
-                note_left_out("occluded, which --mask all keeps", counts, seen)
+                note_left_out("occluded (include them with --mask all)", counts, seen)
                 counts &= seen
             labels.count(counts, counts.size)
         return left, right, truth, counts
@@ -162,7 +163,7 @@ def validate(
         pairs = source.pairs[:count]
         scored = score(run, pairs, source.mask, limit, bar=dist.is_main(), write=draw, root=root)
         for reason in scored["unreadable"].values():
-            say(f"WARNING: validation pair left out: {reason}")
+            say(f"WARNING: skipped a validation pair: {reason}")
         for row in scored["per_pair"]:
             result.samples[f"{source.name}/{row['pair']}"] = row
         for name, value in scored["per_image"].items():
@@ -194,9 +195,9 @@ def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:
     options = " and ".join(f"{command} for {name}" for name, command in commands.items())
     if len(set(commands.values())) == 1:
         options = commands[sets[0].name]
-    note = f"eval.py reproduces these scores with {options}"
+    note = f"eval.py reproduces these metrics with {options}"
     if stored["refine"]:
-        return f"validation is without the refinement; {note}"
+        return f"validation is unrefined; {note}"
     return note
 
 
@@ -212,9 +213,9 @@ def _about_labels(scored: dict, pairs: int) -> list[str]:
     """Lines about the labels and pairs that `score` has left out."""
     lines = []
     for why, share in scored["left_out"].items():
-        lines.append(f"{share:.3g} % of the labels are left out: they are {why}")
+        lines.append(f"{share:.3g} % of the labels are ignored: they are {why}")
     if empty := pairs - scored["images"] - len(scored["unreadable"]):
-        lines.append(f"{empty} of {pairs} pairs are left out: they have no label that counts")
+        lines.append(f"skipped {empty} of {plural(pairs, 'pair')}: no valid ground truth")
     return lines
 
 
@@ -225,11 +226,11 @@ def _about_range(scored: dict, searched: int, scale: float | None) -> str:
         return ""
     reach = f"disparities go up to {largest:.0f} px, and the network searches up to {searched}"
     if not scale:
-        return f"{reach}: each pair runs at a size that suits it, as in infer.py; --scale sets one"
+        return f"{reach}: the scale is chosen per pair, as in infer.py (override with --scale)"
     share = 100 * sum(row["beyond_reach"] for row in scored["per_pair"]) / scored["pixels"]
-    beyond = f"at --scale {scale:g}, {share:.3g} % of the scored labels are out of its reach"
+    beyond = f"at --scale {scale:g}, {share:.3g} % of the labels are outside the search range"
     fitting = max(0.01, math.floor(100 * searched / largest) / 100)
-    return f"WARNING: {reach}: {beyond}: use --scale {fitting:g}, or leave --scale out"
+    return f"WARNING: {reach}: {beyond}: use --scale {fitting:g}, or omit --scale"
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -278,7 +279,7 @@ def main() -> None:
         outputs.check([item])
     if is_class(args.data) and args.dataset != "auto":
         option = "--benchmark" if args.benchmark else "--dataset"
-        raise ValueError(f"{args.data}: {option} reads a data set's own files: name their folder")
+        raise ValueError(f"{args.data}: {option} needs the original dataset: pass its folder")
     device = dist.start(chosen=args.device)
     is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own
@@ -293,7 +294,9 @@ def main() -> None:
         args.data, format, args.codec, split, x_offset=args.x_offset, without=without
     )
     if len(pairs.lacking) and dist.is_main():
-        print(f"WARNING: {len(pairs.lacking)} pairs left out, first {pairs.incomplete()[0]}")
+        print(
+            f"WARNING: skipped {plural(len(pairs.lacking), 'pair')}, first {pairs.incomplete()[0]}"
+        )
     if benchmark:
         benchmark.check_count(len(pairs))
         if mask == "noc":
@@ -304,7 +307,7 @@ def main() -> None:
         print("--low_memory has no effect; --scale 0.5 needs a quarter of the memory")
     if not args.no_check:
         is_published = benchmark or args.dataset not in ("auto", "folder")
-        _, _, warnings = check_pairs(pairs, "" if is_published else "--no_check scores it anyway")
+        _, _, warnings = check_pairs(pairs, "" if is_published else "--no_check skips this check")
         if warnings and dist.is_main():
             print("\n".join(warnings))
     warn_if_trained(args.checkpoint, lambda: [opened_pairs("--data", pairs)])
@@ -338,23 +341,23 @@ def main() -> None:
         fault = f"no pair with known disparities below {max_disparity:g} px"
         raise ValueError(f"{args.data}: {'; '.join([fault, *left_out[:1]])}")
     wrong = [row["pair"] for row in last["per_pair"] if not math.isfinite(row["epe"])]
-    not_finite = f"the disparities of {len(wrong)} pairs are not finite, so epe is undefined"
+    not_finite = f"non-finite disparities in {plural(len(wrong), 'pair')}, so EPE is undefined"
     not_finite += ": check the weights, or try --amp off"
     if len(wrong) == last["images"]:
         raise ValueError(f"{args.checkpoint}: {not_finite}")
     print(f"\n{table(results, 'per_image')}\n")
     if len({row["pixels"] for row in last["per_pair"]}) > 1:  # else both means weigh pairs alike
         print(f"{table(results, 'per_pixel')}\n")
-    each = f"{last['images']} pairs, {last['seconds']:.2f} s each"
+    each = f"{plural(last['images'], 'pair')}, {last['seconds']:.2f} s/pair"
     if args.dataset == "auto":
         print(f"{each}, mask {mask}; --benchmark NAME follows a paper's protocol")
     else:
         print(f"{each}; papers report {number} on this data set")
     if args.refine:
-        print(f"{name} is refined by OpenCV; --no-refine: the network alone")
+        print(f"{name} is refined with OpenCV (disable: --no-refine)")
     if mask == "noc":
         lacking = sum(not pair.mask for pair in pairs if pair.name not in last["unreadable"])
-        print(f"mask noc; of {lacking} pairs, which have no such mask, all pixels count")
+        print(f"mask noc; using all pixels for {plural(lacking, 'pair')} without an occlusion mask")
     if wrong:
         print(f"WARNING: {not_finite}")
     for line in filter(None, [*left_out, _about_range(last, searched, args.scale)]):
@@ -372,9 +375,9 @@ def main() -> None:
         text = names_as_text(args.exclude, [*bad, *last["unreadable"]])
         with outputs.staging(item) as stage:
             (stage / item.name).write_text(text, encoding="utf-8")
-        print(f"{args.exclude}: {len(bad)} pairs with bp2 above {args.exclude_above:g}")
+        print(f"{args.exclude}: {plural(len(bad), 'pair')} with bp2 above {args.exclude_above:g}")
     for reason in last["unreadable"].values():
-        print(f"left out: {reason}")
+        print(f"skipped: {reason}")
     if compared:
         print(comparison(compared))
     if last["unreadable"]:

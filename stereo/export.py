@@ -101,7 +101,7 @@ def main() -> None:
     has_fewer = model.inference_settings.get("iters", 0) <= _SETTINGS["iters"]
     print(settings.fill_in(args, _SETTINGS, model.inference_settings if has_fewer else {}))
     if model.inference_settings.get("refine"):
-        print("these weights are run with refinement, which is not in the file: infer.py --refine")
+        print("these weights use refinement, which is not exported: pass --refine to infer.py")
     export_model(model, args.out, args.size, args.iters, str(args.checkpoint))
 
 

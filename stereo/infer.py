@@ -39,6 +39,7 @@ from common.files.photographs import list_photographs
 from common.inference import about_unfinished, interruptible, job_of, progress, remaining
 from common.inference import tell_unused, unused_amp
 from common.runtime.io_threads import in_threads
+from common.runtime.words import plural
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.messages import INFER_NAMES, advise, tell_weights
@@ -105,7 +106,7 @@ def main() -> None:
     written = in_threads(partial(_write, args), predicted, workers=2)
     scenes, failed = {}, []
     earlier = about_unfinished(outputs[pair][-1] for pair in mine)
-    with interruptible(f"the same command continues{earlier}"), closing(written):
+    with interruptible(f"run the same command to resume{earlier}"), closing(written):
         for done in progress(written, "infer", len(mine), "pair"):
             for line in done.lines:
                 tqdm.write(unstaged(line))
@@ -158,10 +159,10 @@ def parse_arguments() -> argparse.Namespace:
     parser.set_defaults(iters=None)  # see `choose_settings`
     args = parser.parse_args()
     if args.images and (args.left or args.right):
-        print("--left and --right have no effect: the positional arguments name the images")
+        print("--left and --right have no effect: the images were passed as positional arguments")
     args.images = args.images or [path for path in (args.left, args.right) if path]
     if len(args.images) != 2:
-        parser.error("name two images, the left and the right one, or two folders")
+        parser.error("pass a left and a right image, or two folders")
     return args
 
 
@@ -171,7 +172,7 @@ def find_pairs(left: Path, right: Path) -> list[Pair]:
         if not path.exists():
             raise FileNotFoundError(f"{path}: no such image or folder")
     if left.is_file() and left.samefile(right):
-        raise ValueError(f"{left} is named twice: name the left image, and then the right one")
+        raise ValueError(f"{left} was passed twice: pass the left image, then the right image")
     if left.is_file() and right.is_file():
         return [Pair(left.stem, str(left), str(right), "", "")]
     lefts, rights = ({path.stem: path for path in list_photographs(side)} for side in (left, right))
@@ -180,12 +181,15 @@ def find_pairs(left: Path, right: Path) -> list[Pair]:
     both = [name for name in lefts if name in rights]
     pairs = [Pair(lefts[name].stem, str(lefts[name]), str(rights[name]), "", "") for name in both]
     if not pairs:
-        names = "no image has the same name in both, nor are there left0001 and right0001"
+        names = "no matching file names in the two folders, and no left0001/right0001 pairs"
         raise ValueError(f"{left} and {right}: {names}")
     alone = sorted(lefts.keys() ^ rights.keys())
     if alone:
         more = " ..." if len(alone) > 5 else ""
-        print(f"{len(alone)} images lack the other view: {', '.join(alone[:5])}{more}")
+        print(
+            f"skipped {plural(len(alone), 'image')} without the other view: "
+            f"{', '.join(alone[:5])}{more}"
+        )
     return pairs
 
 
@@ -232,7 +236,7 @@ def _unused_options(args: argparse.Namespace) -> dict[str, str]:
         unused |= dict.fromkeys(cloud + camera, "depth and the point cloud need --intrinsics")
     if args.onnx:
         fixed = ("--iters", "--valid_iters", "--max_disp", "--hiera")
-        unused |= dict.fromkeys(fixed, "it is fixed in the ONNX file")
+        unused |= dict.fromkeys(fixed, "fixed in the ONNX file")
     return unused
 
 
@@ -246,7 +250,7 @@ def _open_model(
         model = round_weights(model, dtype).to(device)
     tell_weights(file_of(args.checkpoint))
     reach = model.max_disp / (args.scale or 1)
-    print(f"disparities are searched up to {reach:.0f} px; for more: a smaller --scale")
+    print(f"disparity search range: {reach:.0f} px (lower --scale to extend it)")
     return model
 
 
@@ -255,7 +259,7 @@ def _pairs_to_match(args: argparse.Namespace, pairs: list[Pair]) -> set[Pair]:
     if len(pairs) <= _MATCHED or not (args.scale or args.onnx):
         return set(pairs)
     few = set(spread(pairs, _MATCHED))
-    print(f"SIFT checks the rectification and the range of {len(few)} of the {len(pairs)} pairs")
+    print(f"checking rectification and disparity range on {len(few)} of {len(pairs)} pairs")
     return few
 
 
@@ -268,7 +272,7 @@ def _read(args: argparse.Namespace, work: _Work) -> _Work:
         if np.array_equal(left, right):
             warnings.append("both views are the same image: all disparities are 0")
         if read_alpha(pair.left) is not None:
-            warnings.append("alpha is ignored: transparent parts are matched, too")
+            warnings.append("alpha is ignored: transparent regions are matched too")
         work.camera = _camera_of(args, pair, (left.shape[1], left.shape[0]))
         if work.is_matched:
             work.farthest = _check_matches(left, right, pair.x_offset, warnings)
@@ -288,13 +292,13 @@ def _check_matches(
     lowest, farthest = points.reach()
     if not points.are_rectified():
         wrong = "the disparities will be wrong: rectify the pair first"
-        warnings.append(f"matches lie {points.rows:.1f} rows apart, so {wrong}")
+        warnings.append(f"feature matches are {points.rows:.1f} rows apart, so {wrong}")
     if farthest < 0:
-        warnings.append("matches lie to the right: the views may be exchanged")
+        warnings.append("feature matches have negative disparity: left and right may be swapped")
     elif lowest < -1:
         offset = x_offset + 2 + int(-1.2 * lowest)
-        where = f"up to {-lowest:.0f} px to the right: disparities are negative there"
-        warnings.append(f"matches lie {where}: --x_offset {offset} finds them")
+        where = f"negative disparities of up to {-lowest:.0f} px"
+        warnings.append(f"feature matches show {where}: use --x_offset {offset}")
     return farthest
 
 

@@ -206,6 +206,6 @@ def check_losses(table: dict, iters: int, batch: dict | None = None) -> list[str
                     raise
                 untried.append(f"{label}.{name}")
             except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
-                known = f"functions are {', '.join(FUNCTIONS)}"
+                known = f"available functions: {', '.join(FUNCTIONS)}"
                 raise ValueError(f"loss.{label}.{name}: {error!r}; {known}") from None
     return untried

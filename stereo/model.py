@@ -72,7 +72,7 @@ class FoundationStereo(nn.Module):
         if max_disp <= 0 or max_disp % 32:
             raise ValueError(f"max_disp {max_disp} must be a multiple of 32")
         if len(set(hidden_dims)) > 1 or hidden_dims[0] % 16:
-            raise ValueError(f"hidden_dims {list(hidden_dims)} must be one multiple of 16")
+            raise ValueError(f"hidden_dims {list(hidden_dims)} must all be the same multiple of 16")
         if n_gru_layers not in (2, 3):
             raise ValueError(f"n_gru_layers {n_gru_layers} must be 2 or 3")
         if volume_dim % 4 or any(dim % 8 for dim in cnn_dims):
@@ -165,7 +165,7 @@ class FoundationStereo(nn.Module):
         """
         if left.shape != right.shape or left.shape[-2] % 32 or left.shape[-1] % 32:
             shapes = f"{tuple(left.shape)} and {tuple(right.shape)}"
-            raise ValueError(f"images of {shapes}: they must have one size, a multiple of 32")
+            raise ValueError(f"image shapes {shapes}: sizes must be equal and multiples of 32")
         if every_iteration is None:
             every_iteration = self.training
         batch = left.shape[0]
@@ -336,7 +336,7 @@ def match(
     shape = pair[0].shape
     if pair[1].shape != shape:
         shapes = f"{tuple(np.shape(left))} and {tuple(np.shape(right))}"
-        raise ValueError(f"images of {shapes}: left and right must have one size")
+        raise ValueError(f"image shapes {shapes}: left and right must have the same size")
     size = shape[-2:]
     views = torch.stack(pair).reshape(-1, 3, *size).float()
     if scale != 1:

@@ -314,7 +314,7 @@ class Samples(Dataset):
         self.files = [file for file in files if file.suffix.lower() in IMAGES]
         if not self.files:
             remedy = "stereo/tools/data.py convert writes it from other layouts"
-            raise ValueError(f"{root}: no left/rgb/ with images in it: {remedy}")
+            raise ValueError(f"{root}: no images found in left/rgb/: {remedy}")
         self.root = root
         self.size = size
         self.max_disparity = max_disparity
@@ -377,7 +377,7 @@ def read_disparity(path: Path) -> np.ndarray:
         return np.load(path.with_suffix(".npy"))
     with Image.open(path) as image:
         if image.mode not in ("RGB", "RGBA"):
-            raise ValueError(f"{path.name} is not RGB-coded: run stereo/tools/data.py convert")
+            raise ValueError(f"{path.name} is not RGB-encoded: run stereo/tools/data.py convert")
         digits = np.asarray(image, np.float32)[..., :3]
     return digits @ np.array([65025, 255, 1], np.float32) / 1000
 
@@ -389,7 +389,7 @@ def read_image(path: Path) -> np.ndarray:
         pixels = np.array(image.convert("RGB"))
         is_dark = has_16_bits and pixels.max() < 64
         if image.mode.startswith(("I", "F")) or (is_dark and not _uses_16_bits(path)):
-            raise ValueError(f"{path.name} has more than 8 bits: train.py reads such images")
+            raise ValueError(f"{path.name} has more than 8 bits: use train.py for such images")
         return pixels
 
 
@@ -477,7 +477,7 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
             load_weights(model, weights, path)
             return model, recipe
         if not vit_size_of(weights):
-            remedy = "name one of those; an EdgeNeXt goes to --cnn_checkpoint"
+            remedy = "pass one of those; for an EdgeNeXt, use --cnn_checkpoint"
             raise ValueError(f"{path} is neither FoundationStereo nor Depth Anything V2: {remedy}")
         recipe = recipe | {"model": recipe["model"] | {"vit_size": vit_size_of(weights)}}
 
@@ -486,7 +486,7 @@ def initial_model(recipe: Recipe) -> tuple[FoundationStereo, Recipe]:
     if weights:
         load_weights(model.get_submodule("feature.dino.depth_anything"), weights, recipe["init"])
     elif recipe["model"]["vit_size"]:
-        raise ValueError("the frozen monocular branch would be random: name weights with --init")
+        raise ValueError("the frozen monocular branch would be random: pass weights with --init")
     if recipe["cnn_checkpoint"]:
         weights, _ = read_weights(find_file(recipe["cnn_checkpoint"]))
         pyramid = nn.ModuleDict({"stem": model.feature.stem, "stages": model.feature.stages})
@@ -530,7 +530,7 @@ def parse_args() -> argparse.Namespace:
     for name, least in minimums.items():
         value = getattr(args, name)
         if value is not None and not least <= value < math.inf:
-            parser.error(f"--{name} is {value}: give a number of at least {least}")
+            parser.error(f"--{name} is {value}: it must be at least {least}")
     return args
 
 
@@ -542,12 +542,12 @@ def choose_recipe(args: argparse.Namespace, saved: dict[str, Any]) -> Recipe:
     if not saved:
         return recipe | options
     if "optimizer" not in saved or "step" not in saved:
-        raise ValueError(f"{args.out} holds weights, but no run to resume: choose another OUT")
+        raise ValueError(f"{args.out} contains weights, but no run to resume: choose another OUT")
     stored = saved.get("recipe") or EARLIER | {"model": saved["config"]}
     for key in ("tiny", "init"):
         if key in stored and options.get(key, stored[key]) != stored[key]:
-            fault = f"holds a run with {key}={stored[key]}"
-            raise ValueError(f"{args.out} {fault}: resume with the same, or choose another OUT")
+            fault = f"contains a run with {key}={stored[key]}"
+            raise ValueError(f"{args.out} {fault}: use the same value, or choose another OUT")
     return recipe | stored | {"steps": recipe["steps"]} | options
 
 
@@ -577,7 +577,7 @@ def _check_out(out: Path) -> None:
     others = "model.safetensors", "pytorch_model.bin", "best.pt", "latest.pt", "checkpoint/*.pt"
     for pattern in others:
         for path in out.glob(pattern):
-            raise ValueError(f"{path} would hide the new weights: move it, or choose another OUT")
+            raise ValueError(f"{path} would shadow the new weights: move it, or choose another OUT")
 
 
 @contextmanager

@@ -284,7 +284,7 @@ def _warn_of_missing_inputs(sets: RunData, state: TrainState) -> None:
         for source in sets.held_out:
             if key not in further_keys(source.pairs):
                 lacking = f"{source.name} has no '{key}'"
-                state.log.text(f"WARNING: {lacking}: the network is validated without that input")
+                state.log.text(f"WARNING: {lacking}: validating without that input")
 
 
 def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> None:
@@ -295,7 +295,7 @@ def draw_samples(state: TrainState, dataset: StereoDataset, cfg, step: int) -> N
         try:
             sample = samples[_UNUSED + number]
         except data.Unreadable as error:  # the training itself waits for the data, or saves
-            state.log.text(f"WARNING: no images at step {step}: {error}")
+            state.log.text(f"WARNING: no preview images at step {step}: {error}")
             state.model.train()
             return
         disparity = with_further(run, sample)(sample["left_image"], sample["right_image"])

@@ -32,9 +32,8 @@ DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 PAGE = "https://github.com/NVlabs/FoundationStereo"
 QUALITY = {  # of the included models, docs/results.md
-    "small": "is 1.4 to 2.7 pixels off on pairs of Middlebury",
-    "base": "is 0.9 to 1.3 pixels off on pairs of Middlebury once OpenCV has refined its result,"
-    " and 1.1 to 1.9 without (--no-refine)",
+    "small": "has an EPE of 1.4 to 2.7 px on Middlebury pairs",
+    "base": "has an EPE of 0.9 to 1.3 px on Middlebury pairs (1.1 to 1.9 px with --no-refine)",
 }
 SETTINGS = {"iters": 32, "refine": False}  # for weights that do not say how they are to be run
 TERMS = "non-commercial research"
@@ -112,8 +111,8 @@ def arguments_of(weights: dict[str, Tensor], about: dict, name: str | Path) -> d
 def vit_size(weights: dict[str, Tensor], origin: str | Path) -> str | None:
     """Size of the monocular branch that weights belong to. ValueError for other files."""
     if LOOKUP_KERNEL not in weights:
-        others = "Depth Anything go to vit_checkpoint, those of an EdgeNeXt to cnn_checkpoint"
-        raise ValueError(f"{origin}: no weights of FoundationStereo; those of {others}")
+        others = "Depth Anything weights as vit_checkpoint and EdgeNeXt weights as cnn_checkpoint"
+        raise ValueError(f"{origin} does not contain FoundationStereo weights; pass {others}")
     return VIT_SIZES[len(weights[PATCH_KERNEL])] if PATCH_KERNEL in weights else None
 
 
@@ -154,7 +153,7 @@ def build_model(cfg, log: "Logger", saved: dict | None = None) -> FoundationSter
         cfg.model.vit_size = vit_size(weights, cfg.init or cfg.checkpoint)
     frozen = cfg.bn == "frozen" or (cfg.bn is None and started_from_weights(cfg, saved))
     if frozen:
-        log.detail("batch norms keep their statistics (bn: frozen)")
+        log.detail("BatchNorm statistics are frozen (bn: frozen)")
     model = FoundationStereo(**cfg.model, checkpointing=cfg.checkpointing, bn_frozen=frozen)
     if cfg.get("freeze_encoder"):
         model.feature.stem.requires_grad_(False)
@@ -210,7 +209,9 @@ def started_from_weights(cfg, saved: dict | None) -> bool:
 def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, cfg) -> list[str]:
     """Load the weights of `init`, or those of the two branches. Returns lines for the log."""
     if weights:
-        lines = unused_weights(cfg, ["vit_checkpoint", "cnn_checkpoint"], "init has both branches")
+        lines = unused_weights(
+            cfg, ["vit_checkpoint", "cnn_checkpoint"], "init already provides both branches"
+        )
         lines += load_weights(model, weights, cfg.init, cfg.init_strict, cfg.init_allow)
         origins_of(model).sources = fitting(model, weights, cfg.init)
         return [*lines, f"weights from {cfg.init}"]

@@ -71,9 +71,7 @@ def move_scores(checkpoints: Path, say: Callable[[str], None]) -> None:
     if best:
         earlier = next_folder(checkpoints.parent)
         move([*best, checkpoints.with_name("progress.json")], earlier)
-        say(
-            f"moved the previous best weights to {earlier}; the latest weights are used from now on"
-        )
+        say(f"moved the previous best weights to {earlier}; now using the latest ones")
 
 
 def keep_config(path: Path, step: int) -> None:

@@ -111,9 +111,7 @@ def decide(then: Record, now: Record, command: Command, start: Start) -> Decisio
             reason = f"checkpoint={command.checkpoint} continues from {position}{_listed(changes)}"
             return Decision("new", reason + why, warnings, bool(changes), differences=differences)
         fault = f"checkpoint={command.checkpoint} is at step {start.step}"
-        remedy = (
-            "increase the number of steps, or load these weights with `init` to start at step 0"
-        )
+        remedy = "add more steps, or load these weights with `init` to start at step 0"
         return Decision("refuse", f"{fault}, and this run ends at {start.last_step}: {remedy}")
 
     if has_steps and changes:

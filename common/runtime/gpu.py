@@ -49,9 +49,7 @@ def tell_of_unused_gpu(driver: str = DRIVER) -> None:
     if not os.path.exists(driver) or os.environ.get("CUDA_VISIBLE_DEVICES") == "":
         return
     version = re.search(r"\d+\.\d+[.\d]*", Path(driver).read_text(encoding="utf-8"))
-    build = (
-        f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else ("is a CPU-only build")
-    )
+    build = f"is built for CUDA {torch.version.cuda}" if torch.version.cuda else "is CPU-only"
     print(
         f"WARNING: running on the CPU because torch {torch.__version__} finds no GPU. It {build}, "
         f"and the NVIDIA driver is version {version[0] if version else 'unknown'}: update the "

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from ..runtime.words import plural
 from .history import FEW, NOTICEABLE, Measure, Progress, advice, aligned, label
 from .refinement_ablation import Comparison
 
@@ -20,10 +21,6 @@ def metric_table(caption: str, measures: Sequence[Measure], methods: Mapping[str
         if any(cells):
             rows.append([heading(measure), *cells])
     return "\n".join([caption, *aligned(rows)]).strip("\n") if rows[1:] else caption
-
-
-def counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 class _Row(NamedTuple):
@@ -104,7 +101,7 @@ class Report:
         return [self._caption(), *aligned([["", *columns], *cells])]
 
     def _caption(self) -> str:
-        parts = [counted(self.count, f"validation {self.noun}")]
+        parts = [plural(self.count, f"validation {self.noun}")]
         parts.append(self.final if self.compared else self.validated)
         if self.refines:
             parts.append("refined" if self.compared and self.compared.refine else "unrefined")
@@ -132,7 +129,7 @@ class Report:
     def _few_samples(self) -> str:
         if self.count >= FEW:
             return ""
-        samples = counted(self.count, f"validation {self.noun}")
+        samples = plural(self.count, f"validation {self.noun}")
         return f"WARNING: the results are based on only {samples}; use at least {FEW}"
 
     def verdict(self) -> str:
@@ -146,7 +143,7 @@ class Report:
         elif not first.gain >= NOTICEABLE:
             sentences = self._without_gain(first)
         elif self.count < FEW:
-            samples = counted(self.count, self.noun)
+            samples = plural(self.count, self.noun)
             sentences = [f"Inconclusive: {first.describe()}, but on only {samples}"]
         else:
             sentences = [f"Improved: {first.describe()}"]

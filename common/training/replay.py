@@ -102,10 +102,7 @@ def _find(
     if name and name != folder.name:
         used = folder.with_name(name)
         if all(dist.gather((used / "done").exists())):
-            log.text(
-                "synth/ has changed; this run keeps using its existing scenes, a new run "
-                "generates new ones"
-            )
+            log.text("synth/ has changed; this run keeps its scenes, new runs get new ones")
             folder = used
         else:
             log.text(f"WARNING: {used} no longer exists; synth/ has changed, so scenes may differ")

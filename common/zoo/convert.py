@@ -207,7 +207,7 @@ def write_factors(
     metadata = {"config": json.dumps(config)} | provenance.as_metadata(origin or {})
     save_safetensors(new | factors, path, metadata)
     count = len(factors) // 2
-    content = f"{count} layer{'s' * (count != 1)}"
+    content = plural(count, "layer")
     content += f" and {plural(len(whole), 'new tensor')}" if new else ""
     print(f"{path}: LoRA adapter for {content}, {path.stat().st_size / 1000:.0f} kB")
 

@@ -103,10 +103,7 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
         except Exception as error:  # a full disk, or whatever the HTTP library raises
             reason = " ".join(f"{type(error).__name__}: {error}".split())
             if path := cached(file):
-                tell_once(
-                    f"{repo}: using the cached files because the Hugging Face request failed "
-                    f"({reason})"
-                )
+                tell_once(f"{repo}: using the cached files; Hugging Face failed ({reason})")
                 return path
             if type(error).__name__ == "ProxyError":  # of requests or of httpx
                 is_reached = False

@@ -74,11 +74,8 @@ def add_lora(
         "parameters"
     )
     if norms and batch_statistics:
-        fault = (
-            "BatchNorm uses batch statistics in training, but the old running statistics at "
-            "inference"
-        )
-        line += f"\nWARNING: {fault}; `bn: frozen` uses the running statistics in both"
+        fault = "BatchNorm uses batch statistics in training but stale ones at inference"
+        line += f"\nWARNING: {fault}; `bn: frozen` uses running statistics in both"
     return line
 
 

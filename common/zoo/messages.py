@@ -69,10 +69,7 @@ def describe(name: str | Path) -> str:
         scores = scores_of(path).get(str(step), {})
         share = about.get("share") or scores.get("share")
         if share:
-            return (
-                f"{run}, interpolated {share:.0%} of the way from initial to final weights (best "
-                "so far)"
-            )
+            return f"{run}, {share:.0%} of the way from initial to final weights (best so far)"
         if step == 0:
             return f"{run}, initial weights (no improvement yet)"
         if step:

@@ -83,5 +83,5 @@ def check_memory_size(model: LBM, memory_size: int) -> None:
     width = model.backbone.frame_pos_embedding.shape[1]
     needed, free = 2 * len(layers) * memory_size * width * 4, free_memory(model.device)
     if needed > free:
-        sizes = f"needs at least {needed / 1e9:.3g} GB, and {free / 1e9:.3g} GB are free"
+        sizes = f"needs at least {needed / 1e9:.3g} GB, but only {free / 1e9:.3g} GB is free"
         raise ValueError(f"a memory of {memory_size} frames {sizes}: lower --memory_size")

@@ -28,4 +28,4 @@ def write_labels(folder: Path, frames: Iterable[np.ndarray], result: dict[str, n
         known=started & ~unsure,
         pixel_center=0.0,
     )
-    return f"{folder}: labels, {unsure.sum() / started.sum():.0%} left out as uncertain"
+    return f"{folder}: pseudo-labels, {unsure.sum() / started.sum():.0%} dropped as uncertain"

@@ -59,7 +59,7 @@ class Results:
         rows = np.maximum(video.length - queries[:, 0], 0).sum(dtype=float)
         table = 22 * rows * args.csv  # the shortest row; the other files are compressed
         film = 0.05 * video.length * np.prod(video.size) * (not args.no_video)
-        remedy = "leave out --csv, add --no_video"
+        remedy = "omit --csv, add --no_video"
         self.outputs.check_space([self.item], table, 2 * table + 10 * rows + film, remedy)
         if args.no_video:  # then the video is not read again
             video.kept = dict.fromkeys(_shown(video.length))
@@ -126,7 +126,7 @@ class Results:
         tracked = self._finished_frames() or ()
         faults = [fault for name, fault in self.video.damaged.items() if name in tracked]
         if faults and not self.args.overwrite:
-            remedy = "repair it, or accept the frame before it with --overwrite"
+            remedy = "repair it, or pass --overwrite to use the previous frame instead"
             raise ValueError(f"{in_one_line(faults)}: {remedy}")
 
     def _write_files(self, out: Path, found: dict[str, np.ndarray]) -> list[str]:

@@ -31,7 +31,7 @@ class Video:
         if path.is_dir():
             self.names = [file.name for file in list_photographs(path) if file != but][:limit]
             if not self.names:
-                raise ValueError(f"{path}: no image in it, of {', '.join(IMAGES)}")
+                raise ValueError(f"{path}: no images found ({', '.join(IMAGES)})")
         elif path.is_file():
             self.reader = VideoReader(path)
             self.fps = self.reader.fps
@@ -65,7 +65,7 @@ class Video:
                 frame = last
             if last is not None and frame.shape != last.shape:
                 size = f"{last.shape[1]}x{last.shape[0]}"
-                raise ValueError(f"{self.path / name}: the frames before have another size, {size}")
+                raise ValueError(f"{self.path / name}: earlier frames have another size, {size}")
             yield (last := frame)
 
     @cached_property

@@ -90,7 +90,7 @@ class Backbone(nn.Module):
     def stages(self, frames: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Outputs of the ResNet's stages, a quarter, an eighth and a sixteenth of `input_size`."""
         if self.in_channels == 4 and frames.shape[-3] != 4:
-            remedy = "pass tensors with 4 to model.inference or Tracker"
+            remedy = "pass tensors with 4 channels to model.inference or Tracker"
             raise ValueError(f"in_channels is 4, but frames have {frames.shape[-3]}: {remedy}")
         x = frames.float()
         if x.shape[-2:] != self.input_size:

@@ -240,4 +240,4 @@ def why_not(kernel: str, device: torch.device) -> str:
     except Exception as error:  # a missing package, an old driver, a failing compiler ...
         cause = error.__cause__ or error
         return f"{type(cause).__name__}: {cause}".splitlines()[0]
-    return "" if torch.allclose(value.grad, torch.full_like(value, 0.25)) else "wrong numbers"
+    return "" if torch.allclose(value.grad, torch.full_like(value, 0.25)) else "incorrect results"

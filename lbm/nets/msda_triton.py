@@ -128,7 +128,7 @@ def _sizes(value: Tensor, places: Tensor) -> dict[str, int]:
 
 def _read(value: Tensor, places: Tensor, weights: Tensor, shapes: list[int]) -> Tensor:
     if not value.is_cuda and isinstance(_forward, triton.JITFunction):
-        raise ValueError("msda triton needs a GPU: set msda: auto")
+        raise ValueError("msda: triton needs a GPU: set msda: auto")
     sizes = _sizes(value, places)
     out = value.new_empty(*places.shape[:3], value.shape[3])
     levels = _level_table(tuple(shapes), value.device)

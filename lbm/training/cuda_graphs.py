@@ -22,7 +22,7 @@ def capture_step(
     if device.type != "cuda":
         raise ValueError("cuda_graphs needs a GPU: set cuda_graphs=false")
     if model.checkpointing:  # it saves and restores the random state on the host
-        raise ValueError("cuda_graphs and checkpointing exclude each other: set one to false")
+        raise ValueError("cuda_graphs and checkpointing are mutually exclusive: set one to false")
     shape = (clips, frames, model.in_channels, *model.input_size)
     video = torch.zeros(shape, dtype=torch.uint8, device=device)
     queries = torch.zeros(clips, points, 3, device=device)

@@ -17,7 +17,7 @@ def workspace(name: str, default: str) -> str:
     source = Path(__file__).parents[1]
     if Path(name).resolve() == source and not (source / "checkpoint").is_dir():
         if os.environ.get("RANK", "0") == "0":
-            print(f"the run goes to {default}, as {name} holds the source code", flush=True)
+            print(f"saving the run to {default} ({name} is the source folder)", flush=True)
         return default
     before = Path("lbm_run")
     if name == default and not Path(name).exists() and (before / "checkpoint").is_dir():
@@ -52,7 +52,7 @@ def keep_random_backbone(cfg: config.Config, saved: Saved | None, log: Logger) -
     had_weights = stored.get("init") or stored.get("resnet18") or not from_nothing
     if has_shape and not had_weights and stored.get("allow_random_backbone", True):
         cfg.allow_random_backbone = True
-        log.text("this run began with a random ResNet-18; a new run would start from ImageNet")
+        log.text("this run started with a random ResNet-18; a new run would start from ImageNet")
 
 
 def keep_batch_statistics(cfg: config.Config, saved: Saved | None) -> None:

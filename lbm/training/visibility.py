@@ -15,6 +15,7 @@ from common.config import Config
 from common.log import Logger
 from common.resume.saved import Saved
 from common.run import Run
+from common.runtime.words import plural
 from common.state import TrainState
 
 
@@ -40,7 +41,7 @@ def is_trained(cfg: Config, saved: Saved | None, log: Logger) -> bool | None:
         return cfg.train_visibility
     began_with = saved.record.options.get("train_visibility")
     if cfg.train_visibility is None and began_with is False:
-        log.text("train_visibility stays false, as in the run so far")
+        log.text("keeping train_visibility=false from the resumed run")
         return False
     is_published_loss = began_with is None and not saved.record.protected
     if cfg.train_visibility and is_published_loss and "train_visibility" not in cfg.typed:
@@ -56,7 +57,7 @@ def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
 
 def describe(state: TrainState) -> None:
     if "visibility" in state.protected:
-        state.log.text("rare hidden points get more weight; train_visibility=true turns that off")
+        state.log.text("upweighting rare occluded points (disable: train_visibility=true)")
 
 
 def untrained(read: _Read) -> _Read:
@@ -83,9 +84,9 @@ def choose(cfg: Config, saved: Saved | None, dataset: object, log: Logger) -> No
     if is_open and isinstance(dataset, KubricDataset) and _lacks_hidden(dataset):
         cfg.train_visibility = False
         log.text(
-            f"no point is marked as hidden in {min(len(dataset.names), _PROBED)} clips of"
-            f" {cfg.data.root}, so these data do not train visibility and uncertainty;"
-            " train_visibility=true does"
+            f"no occluded points in {plural(min(len(dataset.names), _PROBED), 'clip')} of "
+            f"{cfg.data.root}, so this data does not train visibility or uncertainty (override: "
+            "train_visibility=true)"
         )
 
 

@@ -26,7 +26,7 @@ def write_labels(
     them. sure: (H, W), the pixels to keep. Returns a line about it.
     """
     if not sure.any():
-        return f"no labels for {name}: all of it is uncertain"
+        return f"no pseudo-labels for {name}: all pixels are uncertain"
     depth = np.where(sure, out["depth"], 0).astype(np.float32)
     height, width = depth.shape
     K = out["intrinsics"] * [[width], [height], [1]]
@@ -39,4 +39,4 @@ def write_labels(
         (folder / part).mkdir(exist_ok=True)
     np.save(folder / "depth" / f"{name}.npy", depth)
     np.savetxt(folder / "intrinsics" / f"{name}.txt", K)
-    return f"{folder}: labels for {name}, {1 - sure.mean():.0%} left out as uncertain"
+    return f"{folder}: pseudo-labels for {name}, {1 - sure.mean():.0%} dropped as uncertain"

@@ -69,7 +69,7 @@ def keep_other_fov(folder: Path, new: Path, is_video: bool) -> list[str]:
     if copy.exists() or not all((folder / name).exists() for name in (its_file, "fov.json")):
         return []
     shutil.copyfile(folder / "fov.json", new / copy.name)
-    return [f"{folder} is shared with the {other} of this name, whose fov.json is now {copy.name}"]
+    return [f"{folder} also has results of the {other}; their fov.json is now {copy.name}"]
 
 
 def _unrecorded(out: Path, name: str) -> list[str]:
@@ -122,7 +122,7 @@ def write_geometry(
     text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
     text += _beyond_png(known, "depth", args.maps)
     if args.ply:
-        text += f", {(mask & ~keep).mean():.0%} left out at depth edges (--threshold)"
+        text += f", {(mask & ~keep).mean():.0%} removed at depth edges (--threshold)"
     if getattr(args, "glb", False):  # programs of earlier versions pass no such option
         text += _about_mesh(write_image_mesh(folder / "mesh.glb", image, out, args.threshold))
     return text
@@ -153,12 +153,12 @@ def _beyond_png(values: np.ndarray, name: str, has_maps: bool) -> str:
     if not known.size or known.max() <= 1e5 * known.min():
         return ""
     remedy = f"{name}.npy has all values" + ("" if has_maps else ", without --no_maps")
-    return f" (WARNING: {name}.png holds only five orders of magnitude; {remedy})"
+    return f" (WARNING: {name}.png covers only five orders of magnitude; {remedy})"
 
 
 def _about_mesh(triangles: int) -> str:
     if not triangles:
-        return ", no mesh.glb, as no triangle is left: try a larger --threshold"
+        return ", no mesh.glb because no triangles remain: try a larger --threshold"
     return f", mesh.glb with {triangles} triangles"
 
 

@@ -100,7 +100,7 @@ def write_video(
 def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:
     focal = np.median([infer(frame)["intrinsics"][0, 0] for frame in samples])
     if not focal > 0:
-        raise ValueError(f"{path}: the network finds no field of view: give --fov_x")
+        raise ValueError(f"{path}: cannot estimate the field of view: pass --fov_x")
     return math.degrees(2 * math.atan(0.5 / focal))
 
 

@@ -103,5 +103,5 @@ def _lift_type(optimizer: Config) -> None:
     if not types or None in types:
         raise ValueError(f"the optimizer has no type: {remedy}")
     if len(set(types)) > 1:
-        raise ValueError(f"the optimizer's groups have the types {', '.join(types)}: {remedy}")
+        raise ValueError(f"the optimizer's groups mix the types {', '.join(types)}: {remedy}")
     optimizer.type = types[0]

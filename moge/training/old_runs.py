@@ -28,7 +28,7 @@ def keep_zoom(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
         is_shipped = name in _CHANGED and entry.get(_ZOOM) == [0.5, 1.0]
         if is_shipped and name in unlimited and _ZOOM not in entry.typed:
             del entry[_ZOOM]
-            kept = f"{_ZOOM} stays {cfg.data[_ZOOM]}, as when this run began"
+            kept = f"{_ZOOM} stays {cfg.data[_ZOOM]}, as when this run started"
             log.text(f"{name}: {kept}; to change that, add data.datasets.{i}.{_ZOOM}=[0.5,1.0]")
 
 

@@ -40,9 +40,9 @@ _PUBLISHED = _PUBLISHED.union(["edge_loss"], *_LOSSES_OF.values())
 _HEAD_OF = {"mask": "mask_head", "normal": "normal_head", "metric_scale": "scale_head"}
 _TRUNK = ("backbone", "head", "encoder", "neck")  # of version 1, of version 2
 _WHERE = {
-    "mask": "images without sky, except where it misses pixels that have depth",
+    "mask": "images without sky labels (except where it wrongly masks out valid depth)",
     "normal": "images without dense depth",
-    "metric_scale": "images without a unit",
+    "metric_scale": "images with relative depth",
 }
 _Tensors = dict[str, Tensor]
 _Loss = Callable[[_Tensors, dict[str, Any], dict[str, Any]], _Tensors]  # of out, batch and table
@@ -110,7 +110,7 @@ def outputs_to_preserve(model: MoGe, cfg: Config, saved: Saved | None) -> list[s
     outputs = [name for name in _HEAD_OF if has_output(model, name)]
     given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
     if not isinstance(given, list) or any(it not in outputs for it in given):
-        remedy = f"give a list of this network's outputs {', '.join(outputs)}, or []"
+        remedy = f"expected a list of the model's outputs ({', '.join(outputs)}), or []"
         raise ValueError(f"preserve is {given}: {remedy}")
     return given
 
@@ -132,26 +132,26 @@ def outputs_to_protect(
     has_mask_loss = any("mask" in _trained_by(row) for row in rows)  # else the user's may be one
     protected = [name for name in loaded if name == "mask" and has_mask_loss]
     if others := [name for name in loaded if name not in protected]:
-        reason = "as a teacher might work against your own loss"
-        say(f"{' and '.join(others)}: not preserved, {reason}; see the option `preserve`")
+        reason = "because distillation could conflict with your custom loss"
+        say(f"{' and '.join(others)}: not distilled {reason}; see the option `preserve`")
     return protected
 
 
 def describe_preserved(cfg: Config, state: TrainState) -> None:
     for name in cfg.preserve or ():
-        state.log.text(f"{name} is preserved in all images, and its labels are unused (`preserve`)")
+        state.log.text(f"distilling {name} on all images, ignoring its labels (`preserve`)")
     for name in state.protected:
-        state.log.text(f"{name} is preserved in {_WHERE[name]}; preserve=[] turns that off")
+        state.log.text(f"distilling {name} from `init` on {_WHERE[name]} (disable: preserve=[])")
         for label in sorted({it.label_type for it in cfg.data.datasets if it.get("weight", 1)}):
             if label in cfg.loss and name not in _trained_by(cfg.loss[label]):
                 state.log.text(_describe_untrained(name, label))
 
 
 def _describe_untrained(output: str, label: str) -> str:
-    fact = f"no label of the type {label} trains {output}"
+    fact = f"no loss for label type {label} trains {output}"
     if output == "normal" and label in ("lidar", "rough_real"):  # as in the published table
-        return f"{fact}: it is preserved in all of those images"
-    remedy = f"give loss.{label} a term with {_LOSSES_OF[output][-1]}, or list it in `preserve`"
+        return f"{fact}: it is distilled from the initial model on all of those images"
+    remedy = f"add a {_LOSSES_OF[output][-1]} term to loss.{label}, or list it in `preserve`"
     return f"WARNING: {fact}: {remedy}"
 
 
@@ -220,7 +220,7 @@ def open_teacher(
         teacher.encoder.keeps_in_eval = True
     path = (resumed or checkpoints.folder) / "start.pt"
     if step and not path.exists():
-        state.log.text(f"WARNING: there is no {path}: the outputs of step {step} are preserved")
+        state.log.text(f"WARNING: {path} not found: distilling from step {step} instead")
         return teacher
     if step:
         fit_weights(teacher, read_tensors(path)[0], origin=str(path))
@@ -237,7 +237,11 @@ from ..model import MoGeV2  # noqa: F401
 from ..readers import unit_of
 
 
-_LACKING = {"mask": "marks no sky", "normal": "trains no normals", "metric_scale": "has no unit"}
+_LACKING = {
+    "mask": "lacks sky labels",
+    "normal": "lacks normals",
+    "metric_scale": "is not metric",
+}
 _LOOKED_AT = 32  # instances of each data set
 _DENSE = 0.02  # share of the pixels that must have known neighbours, for normals
 
@@ -256,7 +260,7 @@ def choose_preserved(
     if outputs := outputs_to_protect(model, sets, cfg, saved, say):
         cfg.preserve = _unjudged(outputs, sets, cfg) or None
         for name in cfg.preserve or ():
-            say(f"{name} is preserved, as the data {_LACKING[name]}; preserve=[] turns that off")
+            say(f"distilling {name} from `init`: the data {_LACKING[name]} (disable: preserve=[])")
 
 
 def _unjudged(outputs: list[str], sets: RunData, cfg: Config) -> list[str]:

@@ -92,7 +92,7 @@ def read_input(
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     name = "the input array" if isinstance(path, np.ndarray) else path
     if not has_alpha(image) and not assume_foreground:
-        remedy = "cut the object out first, put NAME_mask.png beside it, or use --assume_foreground"
+        remedy = "remove the background, add NAME_mask.png, or use --assume_foreground"
         raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
     with storage.blame(name):
         rgba = frame_object(image, size, crop_size, published and not crop_inclusive, size_range)
@@ -109,6 +109,6 @@ def list_pictures(path: Path) -> dict[str, Path]:
     """{name: file} of a picture, or of all in a folder. Where names are alike, endings stay."""
     files = list_photographs(path, once=False) if path.is_dir() else [path]
     if not files:
-        raise FileNotFoundError(f"{path}: no image in it ({', '.join(IMAGES)})")
+        raise FileNotFoundError(f"{path}: no images found ({', '.join(IMAGES)})")
     stems = Counter(file.stem for file in files)
     return {file.stem if stems[file.stem] == 1 else file.name: file for file in files}

@@ -27,7 +27,7 @@ def read_cut_out(path: str | Path) -> np.ndarray:
     rgba = read_rgba(path)
     file = find_mask(Path(path)) if rgba[..., 3].min() == 255 else None
     if file:
-        tell_once(f"{Path(path).parent}: objects are cut out by the masks in {file.parent}")
+        tell_once(f"{Path(path).parent}: removing backgrounds with the masks in {file.parent}")
         rgba[..., 3] = read_mask(file, rgba.shape[:2])
     return rgba
 
@@ -78,11 +78,11 @@ def read_mask(path: Path, shape: tuple[int, ...]) -> np.ndarray:
     rgba = read_rgba(path)
     if not has_aspect(rgba, shape[::-1]):
         sizes = f"{rgba.shape[1]}x{rgba.shape[0]}, but its image is {shape[1]}x{shape[0]}"
-        raise ValueError(f"{path}: the mask is {sizes}: give both one aspect ratio")
+        raise ValueError(f"{path}: the mask is {sizes}: both must have the same aspect ratio")
     levels = rgba[..., 3] if rgba[..., 3].min() < 255 else rgba[..., :3].max(-1)
     mask = levels > levels.max() / 2  # also of 0 and 1, and without the ringing of JPEG
     if border_of(mask).mean() > 0.9 and not mask.all():
-        tell_once(f"{path.parent}: the masks are white at the border: black is the object")
+        tell_once(f"{path.parent}: the masks are white at the border: treating black as the object")
         mask = ~mask
     return cv2.resize(mask.astype(np.uint8) * 255, shape[::-1], interpolation=cv2.INTER_LINEAR)
 
@@ -101,7 +101,7 @@ def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
     _, differs = cv2.threshold(distance, 0, 1, cv2.THRESH_BINARY | cv2.THRESH_OTSU)
     mask = largest_part(differs)
     if border_of(differs).mean() > 0.05:
-        return 255 * mask, "the background is not plain, so parts of it may count as the object"
+        return (255 * mask, "the background is not plain, and may be mistaken for the object")
     has_other_hue = np.linalg.norm(lab[..., 1:] - background[1:], axis=-1) > 8
     shadow = (mask > 0) & smooth_from_border(lab[..., 0], has_other_hue)
     shadow &= lab[..., 0] < background[0]
@@ -109,9 +109,9 @@ def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
         return 255 * mask, ""
     rest = mask * ~shadow
     if not rest.any() or has_other_hue[rest > 0].mean() < 0.5:  # a grey object looks the same
-        return 255 * mask, "a shadow on the background may count as the object"
+        return 255 * mask, "a shadow on the background may be mistaken for the object"
     rest = cv2.morphologyEx(rest, cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
-    return 255 * largest_part(rest), "a shadow on the background was cut off"
+    return 255 * largest_part(rest), "a shadow on the background was removed"
 
 
 def largest_part(mask: np.ndarray) -> np.ndarray:

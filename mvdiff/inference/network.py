@@ -41,7 +41,7 @@ def open_networks(
     rounded: the UNet will only run in this precision, and is stored in it.
     """
     if args.variant:
-        print("--variant has no effect: files named .fp16 are found without it")
+        print("--variant has no effect: .fp16 files are found automatically")
     with phase("load the weights"):
         networks = load_model(args.checkpoint, args.unet, "cpu")
     tell_weights(folder_of(args.unet or args.checkpoint))

@@ -161,11 +161,11 @@ def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
     """
     if cfg.val.steps != settings["steps"] and "steps" not in cfg.val.typed:
         cfg.val.steps = settings["steps"]
-        log.text("val.steps is 1, as noise.one_step trains no other number")
+        log.text("val.steps is 1 because noise.one_step trains single-step sampling only")
     has_dropout = settings.get("trained", {}).get("dropout", True)
     if not has_dropout and cfg.val.guidance[0] != 1 and "guidance" not in cfg.val.typed:
         cfg.val.guidance = [settings["guidance"]]
-        log.text("val.guidance is 1, as any other needs noise.drop_conditions")
+        log.text("val.guidance is 1 because other values need noise.drop_conditions")
     asked = settings | {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]}
     for line in untrained(settings, asked):
         log.text(f"WARNING: validation with {line}")
@@ -192,7 +192,7 @@ def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:
     usual = DEFAULTS | {"seed": 42, "crop": None} | stored
     options |= {key: value for key, value in used.items() if value != usual[key]}
     words = [shell.command(f"--{key}", value) for key, value in options.items()]
-    return f"eval.py reproduces these scores with {' '.join(words)}"
+    return f"eval.py reproduces these metrics with {' '.join(words)}"
 
 
 # ------------------------------------------------------------------------------ released names

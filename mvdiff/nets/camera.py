@@ -22,7 +22,7 @@ ROUNDED_AZIMUTH = (0.0, 0.8125, 1.6934, 3.1406, 4.8359, 5.5859)
 def view_names(num_views: int) -> tuple[str, ...]:
     """The views of a model with 1 to 6 views."""
     if not 1 <= num_views <= len(VIEWS):
-        raise ValueError(f"num_views is {num_views}: there are 1 to {len(VIEWS)} fixed views")
+        raise ValueError(f"num_views is {num_views}: it must be between 1 and {len(VIEWS)}")
     if num_views == 4:
         return ("front", "right", "back", "left")
     if num_views == 5:

@@ -84,7 +84,7 @@ class Diffusion(ExactBuffers):
     def timesteps(self, steps: int) -> list[int]:
         """The time steps of a sampler of so many steps, from noise to image."""
         if not 1 <= steps <= self.steps:
-            raise ValueError(f"{steps} sampling steps: there must be 1 to {self.steps}")
+            raise ValueError(f"{steps} sampling steps: must be between 1 and {self.steps}")
         if self.timestep_spacing == "leading":
             times = np.arange(steps)[::-1] * (self.steps // steps) + self.steps_offset
         elif self.timestep_spacing == "trailing":
@@ -92,7 +92,7 @@ class Diffusion(ExactBuffers):
         else:
             times = np.linspace(0, self.steps - 1, steps).round()[::-1]
         if times[0] >= self.steps:
-            fault = "start beyond the last time step: take fewer steps"
+            fault = "start beyond the last time step: use fewer steps"
             raise ValueError(f"{steps} sampling steps {fault}")
         if self.prediction_type == "epsilon" and self.alphas_cumprod[int(times[0])] == 0:
             fault = "for which prediction_type epsilon does not work"
@@ -132,7 +132,7 @@ class Diffusion(ExactBuffers):
 
 
 def make_betas(steps: int, start: float, end: float, schedule: str) -> Tensor:
-    """(T,): linear, or linear in the square root ("scaled_linear")."""
+    """(T,): linear, or linear in the square root "scaled_linear"."""
     if schedule == "linear":
         return torch.linspace(start, end, steps)
     if schedule == "scaled_linear":

@@ -92,7 +92,7 @@ class AutoencoderKL(nn.Module):
         height, width = images.shape[2:]
         if height % self.stride or width % self.stride:
             remedy = f"the sides must be multiples of {self.stride}"
-            raise ValueError(f"images of {height} x {width}: {remedy}")
+            raise ValueError(f"image size {height} x {width}: {remedy}")
         parts = images.to(next(self.encoder.parameters()).dtype).split(chunk_size(images))
         mean, std = posterior(torch.cat([self.quant_conv(self.encoder(part)) for part in parts]))
         return mean * self.scaling_factor, std * self.scaling_factor

@@ -8,9 +8,9 @@ from typing import Any
 
 from common.config import Config
 from common.options.settings import Settings
+from common.runtime.words import plural
 from common.scoring.history import Result
 from common.scoring.refinement_ablation import Refinement
-from common.scoring.report import counted
 from common.state import TrainState
 
 from ..baselines import repeat_input
@@ -38,7 +38,7 @@ def final_evaluation(
 
     def describe(settings: Settings) -> str:
         settings = usual | settings
-        return f"{counted(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
+        return f"{plural(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
 
     return Refinement(
         lambda: DEFAULTS | read_trained(root)[2] if root else {},

@@ -33,7 +33,7 @@ _SAMPLE = 150  # sights for each view, about, on which other models are tried
 _SEEN = 12  # sights that a view needs for its focal length to count
 
 _PER_VIEW = "--focal_per_view refines a focal length for each image"
-_GIVE_INTRINSICS = "give Pi3X the intrinsics with --conditions"
+_GIVE_INTRINSICS = "pass the intrinsics to Pi3X with --conditions"
 
 
 def guess_lenses(centred: np.ndarray, camera: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -156,7 +156,7 @@ def drifts(lenses: np.ndarray, camera: np.ndarray) -> list[str]:
     if zoom <= _ZOOM:
         return []
     fault = f"the focal length varies by a factor of {zoom:.1f}, as in a zoom"
-    result = "so the images keep the ratios that the network predicts"
+    result = "so the predicted focal length ratios are kept"
     return [f"WARNING: {fault}, {result}: {_PER_VIEW}"]
 
 

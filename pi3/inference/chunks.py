@@ -69,8 +69,8 @@ def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int
     shared = {name: value[:count] for name, value in out.items()}
     both = surest(shared) & surest(before)
     if both.sum() < 10:
-        reason = "has too few sure points in common with the one before, and keeps its own frame"
-        print(f"WARNING: the part from image {start} on {reason}: try a larger --overlap")
+        reason = "shares too few confident points with the previous chunk and could not be aligned"
+        print(f"WARNING: the chunk starting at image {start} {reason}: try a larger --overlap")
         return
     target = [world_points(before, view, mask) for view, mask in enumerate(both)]
     scale, R, t = _similarity(shared["points"][both], np.concatenate(target))

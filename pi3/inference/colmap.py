@@ -25,6 +25,7 @@ from common.files.outputs import Item, unstaged
 from common.files.storage import read_json
 from common.images import write_image
 from common.inference import progress
+from common.runtime.words import plural
 
 from ..nets.geometry import window
 from .lenses import NOISE, lenses_of, medians, plain_lenses, simplest
@@ -145,12 +146,15 @@ def write_project(
         _write_upright(folder / name, image, file)
     for name, records in zip(_MODEL, contents, strict=True):
         write_bytes(folder / name, struct.pack("<Q", len(records)), *records)
-    counts = f"{len(views)} images, {len(ids)} camera{'s' * (len(ids) > 1)}, {len(points)} points"
-    line = f"{folder}: a COLMAP project of {counts}"
+    counts = (
+        f"{plural(len(views), 'image')}, {plural(len(ids), 'camera')}, "
+        f"{plural(len(points), 'point')}"
+    )
+    line = f"{folder}: COLMAP project with {counts}"
     pairs = zip(scene["names"].tolist(), views, strict=True)
     renamed = [f"{name} to {view.name}" for name, view in pairs if not name.isascii()]
     if renamed:
-        line += f"; {len(renamed)} renamed, as splatting tools need ASCII names: {renamed[0]}"
+        line += f"; {len(renamed)} renamed because splatting tools need ASCII names: {renamed[0]}"
         line += ", ..." * (len(renamed) > 1)
     project = Path(unstaged(folder))
     for smaller in sorted(project.glob("images_[0-9]*")):  # as nerfstudio and gsplat make them
@@ -191,8 +195,8 @@ def _shared_lenses(views: Sequence[_View], scene: dict[str, np.ndarray]) -> np.n
     lenses = simplest(own, plain_lenses(focals), cameras, size, tolerance)
     for view, focal in zip(views, lenses[:, :2].min(1), strict=True):
         if not focal > 0:
-            remedy = "the network's points fit no camera: use other weights"
-            raise ValueError(f"{view.name}: a focal length of {focal:.3g} px: {remedy}")
+            remedy = "no camera model fits the predicted points: try other weights"
+            raise ValueError(f"{view.name}: invalid focal length of {focal:.3g} px: {remedy}")
     return lenses
 
 

@@ -16,6 +16,7 @@ from common.files.pairing import pair_with
 from common.files.photographs import has_aspect, list_photographs, result_names
 from common.files.tables import read_pose
 from common.files.video import VideoReader
+from common.runtime.words import plural
 from common.sets.folders import COLOUR, DEPTH, camera_of, part_of
 
 from ..model import resized
@@ -28,7 +29,7 @@ def find_inputs(paths: list[Path]) -> list[Path]:
     """The files of an input; of a folder the images, without those that infer.py writes."""
     for path, count in Counter(path.absolute() for path in paths).items():
         if count > 1:
-            raise ValueError(f"{path} is named {count} times: name each image once")
+            raise ValueError(f"{path} is listed {count} times: pass each image only once")
     if len(paths) != 1 or not paths[0].is_dir():
         return paths
     folder = paths[0]
@@ -36,7 +37,7 @@ def find_inputs(paths: list[Path]) -> list[Path]:
     if (folder / "cameras.npz").exists():
         images = [file for file in images if file.name not in PICTURES]
     if not images:
-        raise ValueError(f"{folder}: no image in it, of {', '.join(IMAGES)}")
+        raise ValueError(f"{folder}: no images found ({', '.join(IMAGES)})")
     return images
 
 
@@ -117,9 +118,9 @@ def to_one_size(
     cropped = sum(shape != whole for shape in shapes.values())
     if cropped and fixed:
         ratio = f"the aspect ratio of the ONNX file, {fixed[1]}x{fixed[0]}"
-        print(f"{cropped} images are cropped to {ratio}: export with another --size to avoid that")
+        print(f"{plural(cropped, 'image')} cropped to {ratio}: export with another --size")
     elif cropped:
-        print(f"{cropped} images differ in size from the first one: cropped to its aspect ratio")
+        print(f"cropped {plural(cropped, 'image')} to the aspect ratio of the first image")
     return np.stack(images), shapes
 
 
@@ -145,12 +146,12 @@ def read_conditions(
             camera = camera_of(folder, name, image=photo, camera_name=camera_name)
             if camera.distortion.any():
                 remedy = "`tools/data.py convert` undistorts the sequence: use its images"
-                raise ValueError(f"{folder}: a camera with distortion: {remedy}")
+                raise ValueError(f"{folder}: the camera has lens distortion: {remedy}")
         if depth_file:
             depth = in_metres(read_depth(depth_file), (camera and camera.depth_scale) or 1000.0)
             if not has_aspect(depth, shape[1::-1]):
                 remedy = "align the depth with the colour camera first"
-                raise ValueError(f"{depth_file}: not of its image's aspect ratio: {remedy}")
+                raise ValueError(f"{depth_file}: aspect ratio differs from its image: {remedy}")
         if camera:
             # Without a size, it is for the sequence's images; without those, by its centre
             sizes = [shape[1::-1], *([] if depth is None else [depth.shape[::-1]])]
@@ -164,8 +165,8 @@ def read_conditions(
     known = dict(zip(("depth", "intrinsics", "poses"), zip(*rows, strict=True), strict=True))
     counts = {kind: sum(x is not None for x in values) for kind, values in known.items()}
     if not any(counts.values()):
-        remedy = "name a sequence with depth/, pose/ or intrinsics.txt for images of these names"
-        raise ValueError(f"{folder}: nothing about {next(iter(shapes))}: {remedy}")
+        remedy = "pass a sequence with depth/, pose/ or intrinsics.txt and matching image names"
+        raise ValueError(f"{folder}: no conditions found for {next(iter(shapes))}: {remedy}")
     found = ", ".join(f"{kind} of {count}" for kind, count in counts.items())
-    print(f"known for {len(shapes)} images: {found}")
+    print(f"conditions for {plural(len(shapes), 'image')}: {found}")
     return known_views(list(shapes.values()), size, *known.values())

@@ -90,9 +90,9 @@ def _tell_misfit(misfit: float) -> None:
     """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
     if misfit >= 0.01:
         fault = (
-            f"depth and intrinsics in cameras.npz give the network's points only to {misfit:.0%}"
+            f"unprojected depth from cameras.npz differs from the predicted points by {misfit:.0%}"
         )
-        remedy = "points.ply has them exactly, and --refine makes both agree"
+        remedy = "points.ply has the exact points, and --refine makes the two consistent"
         print("WARNING: " * (misfit >= 0.05) + f"{fault}: {remedy}")
 
 
@@ -100,7 +100,7 @@ def _cloud(out: Arrays, images: np.ndarray, keep: np.ndarray, most: int) -> list
     """Points, colours and normals (n, 3) of at most `most` of the kept pixels, evenly spread."""
     ends = np.cumsum([np.count_nonzero(mask) for mask in keep])
     if ends[-1] > most:
-        print(f"points.ply has {most} of {ends[-1]} points: --max_points sets that")
+        print(f"points.ply has {most} of {ends[-1]} points (limit: --max_points)")
     chosen = np.linspace(0, ends[-1] - 1, min(most, ends[-1])).astype(int)
     cloud = [np.empty((len(chosen), 3), kind) for kind in (np.float32, np.uint8, np.float32)]
     for view, (first, end) in enumerate(zip([0, *ends], ends, strict=False)):

@@ -76,11 +76,11 @@ def table_note(stored: dict[str, Any], cfg: Config) -> str:
         return ""
     width, height = validation_size(cfg)
     note = (
-        f"Validation uses samples of {cfg.val.image_num} views of {width}x{height}. Given the"
-        " held-out sequences, eval.py prints the same figures too (--table)."
+        f"Validation: {cfg.val.image_num} views, {width}x{height}; reproduce with eval.py --table "
+        "on the validation sequences."
     )
     if stored.get("refine"):
-        note += " They are those of the network alone, as with --no-refine."
+        note += " These metrics are unrefined, as with --no-refine."
     return note
 
 
@@ -92,7 +92,7 @@ def find_table(
     """
     tables = stored.get("table", [])
     if asked and not tables:
-        raise ValueError("--table: these weights store no validation: leave it out")
+        raise ValueError("--table: these weights store no validation settings: omit it")
     if asked is False or not tables:
         return None
     digest = _digest(reader)

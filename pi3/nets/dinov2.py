@@ -173,7 +173,7 @@ class DINOv2(nn.Module):
         batch, _, height, width = x.shape
         patch = self.patch_size
         if height % patch or width % patch:
-            raise ValueError(f"image of {height}x{width}: sides must be multiples of {patch}")
+            raise ValueError(f"image size {height}x{width}: sides must be multiples of {patch}")
         x = x.to(self.cls_token.dtype)
         patches = self.patch_embed(x).flatten(2).mT  # (B, D, h, w) -> (B, h * w, D)
         x = torch.cat([self.cls_token.expand(batch, -1, -1), patches], 1)
@@ -226,7 +226,7 @@ class DINOv2(nn.Module):
         depth = len(self.blocks)
         wanted = list(range(depth - n, depth)) if isinstance(n, int) else sorted(n)
         if not wanted or len(set(wanted)) < len(wanted) or wanted[0] < 0 or wanted[-1] >= depth:
-            raise ValueError(f"blocks {n}: the encoder has 0 to {depth - 1}, each is read once")
+            raise ValueError(f"blocks {n}: indices must be unique and between 0 and {depth - 1}")
         height, width = x.shape[-2] // self.patch_size, x.shape[-1] // self.patch_size
         results = []
         for tokens in self.run_blocks(self.prepare_tokens(x), wanted):

@@ -91,7 +91,7 @@ def known_views(
     posed = entries("poses", poses, len(shapes))
     for i, pose in posed:
         if abs(np.linalg.det(pose[:3, :3]) - 1) > 0.01:
-            raise ValueError(f"poses[{i}] holds no rotation: its axes are not of length 1")
+            raise ValueError(f"poses[{i}] has an invalid rotation: its axes are not unit vectors")
         places[i, :3] = pose[:3]
         places[i, :3, 3] -= posed[0][1][:3, 3]  # float32 would round large numbers
     known = {"depths": depths, "rays": intrinsics, "poses": poses}
@@ -112,7 +112,7 @@ def entries(name: str, values: PerImage, count: int) -> list[tuple[int, np.ndarr
     if values is None:
         return []
     if len(values) != count:
-        raise ValueError(f"{name} has {len(values)} entries for {count} images: None where unknown")
+        raise ValueError(f"{name} has length {len(values)}, expected {count} (None where unknown)")
     on_cpu = [x.detach().cpu().double().numpy() if isinstance(x, Tensor) else x for x in values]
     return [(i, np.asarray(x, float)) for i, x in enumerate(on_cpu) if x is not None]
 
@@ -123,7 +123,9 @@ def resize_depth(
     """The part (h, w) of an image's depth that a view shows, by nearest neighbour; 0 if unknown."""
     y, x = np.divide(depth.shape, shape[:2])  # pixels of the map in one of the image
     if not abs(x / y - 1) < 0.02:
-        raise ValueError(f"a depth map of {depth.shape} does not show an image of {shape[:2]}")
+        raise ValueError(
+            f"a depth map of shape {depth.shape} does not match an image of {shape[:2]}"
+        )
     left, top, right, bottom = np.rint(np.multiply(seen, (x, y, x, y))).astype(int)
     rows = top + nearest(bottom - top, size[1])
     columns = left + nearest(right - left, size[0])

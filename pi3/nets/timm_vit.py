@@ -93,7 +93,7 @@ def create(name: str) -> Any:
     try:
         vit = timm.create_model(name.removeprefix(PREFIX), dynamic_img_size=True)
     except RuntimeError as error:
-        raise ValueError(f"{name}: {error}: `timm.list_models()` has the names") from None
+        raise ValueError(f"{name}: {error}: `timm.list_models()` lists the valid names") from None
     except TypeError:  # it has no such argument
         vit = None
     if not hasattr(vit, "cls_token"):

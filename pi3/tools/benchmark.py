@@ -105,7 +105,7 @@ def score_scene(
     errors = map(depth_errors, out["local_points"][..., 2], map(true_depth, depths))
     errors = [error for error in errors if error]
     if not errors:
-        raise ValueError(f"{folder}: no frame has true depth between {NEAREST} and {FARTHEST} m")
+        raise ValueError(f"{folder}: no ground-truth depth between {NEAREST} and {FARTHEST} m")
     delta, abs_rel = np.mean(errors, 0).tolist()
     angles = {name: values.tolist() for name, values in pairs}
     return angles | {"delta": 100 * delta, "AbsRel": abs_rel}

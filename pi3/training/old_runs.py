@@ -18,7 +18,7 @@ def keep_init(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
     if saved and saved.folder:
         if saved.record.options.get("init") == _FILE:
             cfg.init = _FILE
-            log.text(f"init stays {_FILE}, as when this run began")
+            log.text(f"init stays {_FILE}, as when this run started")
     elif cfg.name == "pi3_own" and Path(_FILE).is_file():
         cfg.init = _FILE
 

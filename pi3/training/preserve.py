@@ -27,8 +27,8 @@ from ..weights import read_network
 
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
 _REASONS = {
-    "confidence": "nothing marks the sky (sky.ckpt)",
-    "metric_scale": "no data has depth in metres",
+    "confidence": "there are no sky masks (sky.ckpt)",
+    "metric_scale": "no dataset has metric depth",
 }
 _Tensors = dict[str, Tensor]
 _Loss = Callable[..., _Tensors]  # of out, batch, the terms' weights and further options
@@ -75,7 +75,7 @@ def outputs_to_preserve(
     if cfg.preserve is not None:
         given = [cfg.preserve] if isinstance(cfg.preserve, str) else cfg.preserve
         if not isinstance(given, list) or any(it not in outputs for it in given):
-            remedy = f"give a list of what this run could preserve, {outputs}, or []"
+            remedy = f"expected a list of outputs that this run can preserve ({outputs}), or []"
             raise ValueError(f"preserve is {given}: {remedy}")
         return given
     if saved and saved.resumes:
@@ -87,7 +87,7 @@ def outputs_to_preserve(
     loaded = [name for name in outputs if _is_loaded(model, weights, _HEADS[name])]
     preserved = [name for name in loaded if not _is_judged(name, sets, cfg)]
     for name in preserved:
-        say(f"{name} is preserved, as {_REASONS[name]}; preserve=[] turns that off")
+        say(f"distilling {name} from `init`: {_REASONS[name]} (disable: preserve=[])")
     return preserved or None
 
 
@@ -142,7 +142,7 @@ def make_teacher(
         fit_weights(teacher, read_tensors(path)[0], origin=str(path))
         return teacher
     if path:
-        say(f"WARNING: there is no {path}: the metric scale of step {saved.step} is preserved")
+        say(f"WARNING: {path} not found: distilling the metric scale from step {saved.step}")
     teacher.load_state_dict(saved.weights, strict=False)
     return teacher
 

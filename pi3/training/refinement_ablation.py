@@ -71,7 +71,7 @@ def _score(
             truth = read_views(reader, item, frames, 0, pixels, published)
             samples[f"{reader.root}/{reader.name(item)} {frames}"] = reader, item, frames, truth
     for fault in faults:
-        state.log.text(f"WARNING: validation sample left out: {fault}")
+        state.log.text(f"WARNING: skipped a validation sample: {fault}")
 
     alone, refined = {}, {}
     bar = progress_bar(samples.items(), "final evaluation", disable=not dist.is_main())

@@ -77,7 +77,7 @@ def load_with_range(
     if benchmark and max_disp == benchmark.protocol.options.max_disp:
         benchmark.notes.append(f"The protocol's {fault}.")
     elif dist.is_main():
-        print(f"WARNING: {fault}: leave it out; a smaller --scale reaches larger disparities")
+        print(f"WARNING: {fault}: omit the option; a smaller --scale reaches larger disparities")
     return model
 
 
@@ -92,16 +92,16 @@ def choose_scale(
     scale = fitting_scale(model, size, asked)
     why = ""
     if scale < (asked or 1):
-        why = f"{size[1]}x{size[0]} pixels do not fit into memory"
+        why = f"{size[1]}x{size[0]} pixels do not fit in memory"
     reach = model.max_disp * (2 if coarse_to_fine else 1)
     if farthest * scale > reach:
         needed = 0.7 * reach / farthest  # a few points lie farther apart still
-        why = f"matches lie up to {farthest:.0f} px apart"
+        why = f"feature matches show disparities up to {farthest:.0f} px"
         if asked:
-            limit = f"disparities are looked for up to {reach / scale:.0f} px"
-            return scale, f"WARNING: {why}, and {limit}: --scale {needed:.2g} finds them"
+            limit = f"the search range is {reach / scale:.0f} px"
+            return scale, f"WARNING: {why}, and {limit}: use --scale {needed:.2g}"
         scale = needed
-    return scale, why and f"{why}: run at {scale:.2g} of the size (--scale sets it)"
+    return scale, why and f"{why}: running at scale {scale:.2g} (override with --scale)"
 
 
 def memory_of(model: FoundationStereo, size: tuple[float, float]) -> float:
@@ -123,14 +123,14 @@ def fitting_scale(
     height, width = size
     while memory_of(model, (height * fitting, width * fitting)) > free and max(size) * fitting > 64:
         fitting *= 0.95
-    there = f"more memory than the {free / 2**30:.1f} GB that are free"
+    there = f"more than the {free / 2**30:.1f} GB of free memory"
     is_raised = model.max_disp > getattr(model, "trained_max_disp", model.max_disp)
     if is_raised and memory_of(model, (height * fitting, width * fitting)) > 2 * free:
         raise ValueError(f"{model.max_disp} disparities need {there}: lower --max_disp")
     if scale and fitting < scale:
         pixels = f"{width}x{height} pixels at a scale of {scale:g}"
         other = ", or lower --max_disp" if is_raised else ""
-        raise ValueError(f"{pixels} need {there}: --scale {fitting:.2f} fits{other}")
+        raise ValueError(f"{pixels} need {there}: use --scale {fitting:.2f}{other}")
     return fitting
 
 

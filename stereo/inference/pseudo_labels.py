@@ -35,4 +35,4 @@ def write_labels(
     write_image(folder / "right" / "rgb" / f"{name}.png", right)
     codes = encode_fsd(np.where(sure, disparity, 0))
     write_png16(folder / "left" / "disparity" / f"{name}.png", codes)
-    return f"{folder}: labels for {name}, {1 - sure.mean():.0%} left out as uncertain"
+    return f"{folder}: pseudo-labels for {name}, {1 - sure.mean():.0%} dropped as uncertain"

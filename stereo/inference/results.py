@@ -113,10 +113,10 @@ def write_pair(
     if args.denoise_cloud:
         kept = _has_neighbours(points, args.denoise_nb_points, args.denoise_radius)
         points, colours = points[kept], colours[kept]
-        left_out.append(f"{(~kept).sum()} with few neighbours (--denoise_radius)")
+        left_out.append(f"{(~kept).sum()} outliers (--denoise_radius)")
     if args.get_pc:
         write_ply(f"{base}.ply", points, colours)
-        reasons = f"; left out: {'; '.join(left_out)}" if left_out else ""
+        reasons = f"; points removed: {'; '.join(left_out)}" if left_out else ""
         say(f"{base}.ply: {len(points)} points{reasons}")
     return points, colours, [np.eye(4)]
 
@@ -125,7 +125,7 @@ def _beyond_png(disparity: np.ndarray) -> list[str]:
     """What a 16-bit PNG loses of these disparities."""
     faults = []
     if share := np.mean(disparity >= 256):
-        larger = f"larger ones are cut off ({100 * share:.3g} % of the pixels)"
+        larger = f"larger values are clipped ({100 * share:.3g} % of the pixels)"
         faults.append(f"PNG files store disparities up to 256 px, {larger}")
     if share := np.mean(disparity < 0):
         unknown = f"{100 * share:.3g} % of the pixels become 0, which means unknown"

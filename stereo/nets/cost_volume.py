@@ -109,7 +109,7 @@ class CostLookup:
         planes = min(volume.shape[2], volume.shape[4])
         if planes < 2**levels:
             raise ValueError(
-                f"corr_levels {levels} needs {4 * 2**levels} pixels of max_disp and of image width"
+                f"corr_levels {levels} needs max_disp and width of at least {4 * 2**levels} px"
             )
         self.radius = radius
         self.columns = torch.arange(left.shape[3], device=left.device)

@@ -22,7 +22,7 @@ _Result = TypeVar("_Result")
 _DEVICES = ("cpu", "cuda", "xpu") if torch.__version__ < "2.5" else ("cpu", "cuda", "mps", "xpu")
 
 if torch.__version__ < "2.4.0.dev0":
-    _fault = f"PyTorch 2.4 or newer is needed, this is {torch.__version__}: upgrade it"
+    _fault = f"PyTorch 2.4 or newer is required, found {torch.__version__}: upgrade it"
     if Path(sys.argv[0]).name == "plain.py":
         print(f"error: {_fault}", file=sys.stderr)
         sys.exit(2)

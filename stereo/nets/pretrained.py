@@ -23,7 +23,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 FILES = ("model.safetensors", "model.pt", "pytorch_model.bin")  # in the order of preference
-_REMEDY = "name other weights; those of train.py need tools/convert.py first, which merges LoRA"
+_REMEDY = "use other weights; train.py checkpoints need tools/convert.py first (merges LoRA)"
 _RISK = "PyTorch before 2.6 can run code from a pickle file (CVE-2025-32434)"
 # The networks in the README's table, which are downloaded despite that
 _PUBLISHED = ("ZhengGuangze/LBM", "yyfz233/Pi3", "yyfz233/Pi3X", "Ruicheng/moge-vitl")
@@ -62,10 +62,10 @@ def find_file(name: str | Path, files: Sequence[str] = FILES) -> Path:
         for file in files:
             if (path / file).is_file():
                 return path / file
-        raise FileNotFoundError(f"{name}: no {' or '.join(files)} in it: {_REMEDY}")
+        raise FileNotFoundError(f"{name}: {' or '.join(files)} not found: {_REMEDY}")
     on_hub = re.fullmatch(r"(\w[\w.-]*/\w[\w.-]*)(?:/(.+))?", str(name))
     if not on_hub or Path(path.parts[0]).is_dir():
-        raise FileNotFoundError(f"{name}: no such file or folder, nor owner/model on Hugging Face")
+        raise FileNotFoundError(f"{name}: no such file or folder, nor a Hugging Face owner/model")
     return download(on_hub[1], [on_hub[2]] if on_hub[2] else files)
 
 
@@ -79,19 +79,19 @@ def download(repository: str, files: Sequence[str]) -> Path:
     is_refused = lambda file: _is_risky(file) and repository not in _PUBLISHED
     for file in sorted(files, key=lambda file: (is_refused(file), not is_cached(file))):
         if is_refused(file):
-            remedy = "upgrade PyTorch, or give a local copy that you trust"
+            remedy = "upgrade PyTorch, or pass a local copy that you trust"
             raise OSError(f"{repository}: found no .safetensors file, and {_RISK}: {remedy}")
         try:
             return Path(hf_hub_download(repository, file))
         except Exception as error:  # whatever the HTTP library raises
             reason = type(error).__name__
             if is_cached(file):  # huggingface_hub does not look there when a proxy refuses
-                print(f"{repository}: using the cached {file}, as Hugging Face fails ({reason})")
+                print(f"{repository}: download failed, using the cached {file} ({reason})")
                 return Path(hf_hub_download(repository, file, local_files_only=True))
             if not isinstance(error, errors.EntryNotFoundError):
                 break
     fault = f"not on disk, and {files[0]} cannot be downloaded from Hugging Face ({reason})"
-    raise FileNotFoundError(f"{repository}: {fault}: check the name, or give a local copy")
+    raise FileNotFoundError(f"{repository}: {fault}: check the name, or pass a local copy")
 
 
 def _is_risky(file: str) -> bool:
@@ -127,7 +127,7 @@ def read_file(path: Path) -> dict[str, Any]:
     except Exception as error:  # damaged files raise anything
         if has_old_format and "zipfile format" in str(error):  # from PyTorch 2.16 on
             raise ValueError(_old_format_advice(path)) from error
-        fault = f"damaged, or holds more than tensors and plain values ({type(error).__name__})"
+        fault = f"damaged, or contains more than tensors and plain values ({type(error).__name__})"
         raise ValueError(f"{path}: {fault}: replace or remove it") from error
 
 
@@ -172,6 +172,6 @@ def load_weights(
         elif not any(fnmatchcase(name, pattern) for pattern in optional):
             faults.append(f"{name} is {'missing' if name in own else 'unexpected'}")
     if faults:
-        found = f"{len(faults)} differences, the first: {faults[0]}"
-        raise ValueError(f"{origin}: weights of another network ({found}): {_REMEDY}")
+        found = f"mismatches: {len(faults)}, first: {faults[0]}"
+        raise ValueError(f"{origin}: the weights do not match this model ({found}): {_REMEDY}")
     module.load_state_dict(weights, strict=False)

@@ -28,8 +28,8 @@ def keep_augmentation(cfg: config.Config, saved: Saved | None, log: Logger) -> N
         was_one_way = before == ONE_WAY or (is_early and before is True)
         if was_one_way and section.get("stereo_augmentation") is True:
             section["stereo_augmentation"] = list(ONE_WAY)
-            kept = f"{' and '.join(ONE_WAY)}, as when this run began"
-            log.text(f"{key}: true means {kept}; to change that, give a list")
+            kept = f"{' and '.join(ONE_WAY)}, as when this run started"
+            log.text(f"{key}: true means {kept}; to change that, pass a list")
 
 
 def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> None:
@@ -46,4 +46,4 @@ def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> Non
     fetched_both = cfg.model.vit_size and not stored.get("vit_checkpoint")
     if stored.get("allow_random_cnn", not fetched_both):
         cfg.allow_random_cnn = True
-        log.text("this run began with a random EdgeNeXt; a new run would start from ImageNet")
+        log.text("this run started with a random EdgeNeXt; a new run would start from ImageNet")

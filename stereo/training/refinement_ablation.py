@@ -8,9 +8,9 @@ from typing import Any
 
 from common.config import Config
 from common.options.settings import Settings
+from common.runtime.words import plural
 from common.scoring.history import FEW, Result
 from common.scoring.refinement_ablation import Refinement
-from common.scoring.report import counted
 from common.state import TrainState
 
 from ..baselines import sgbm
@@ -23,7 +23,7 @@ _PAIRS = FEW  # of each held-out set, at most, which bounds the time
 
 def refinement_of(state: TrainState, sets: list[StereoSet], cfg: Config) -> Refinement:
     initial = lambda: SETTINGS | getattr(state.model, "inference_settings", {})
-    describe = lambda settings: counted(settings.get("iters", SETTINGS["iters"]), "iteration")
+    describe = lambda settings: plural(settings.get("iters", SETTINGS["iters"]), "iteration")
     return Refinement(
         initial,
         partial(_score, state, sets, cfg),

@@ -157,7 +157,7 @@ def lbm_refuses_graphs_that_cannot_work() -> None:
 
     for device, options, message in (
         ("cpu", {}, "needs a GPU"),
-        ("cuda", {"checkpointing": True}, "exclude each other"),
+        ("cuda", {"checkpointing": True}, "are mutually exclusive"),
     ):
         model = LBM(input_size=(32, 32), embed_dim=16, **options).to(device)
         with pytest.raises(ValueError, match=message):

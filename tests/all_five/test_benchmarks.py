@@ -271,8 +271,8 @@ def test_stereo_says_that_it_shrinks_and_refines(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(stereo.baselines, "refine", lambda left, right, disparity: disparity)
     assert call(stereo.main, "--data", tmp_path, "--no_check", "--out", tmp_path / "a.json") == 0
     screen = capsys.readouterr().out
-    assert "do not fit into memory: run at 0.63 of the size" in screen
-    assert "papers report" not in screen and "base is refined by OpenCV" in screen
+    assert "do not fit in memory: running at scale 0.63" in screen
+    assert "papers report" not in screen and "base is refined with OpenCV" in screen
     assert json.loads((tmp_path / "a.json").read_text())["base"]["refined"] is True
 
 
@@ -398,7 +398,7 @@ def test_moge_counts_sets_and_images(tmp_path, evaluate, monkeypatch):
     ]
     _, screen = evaluate(moge, "ibims-1", tmp_path / "iBims-1", *SMALL)
     assert "iBims-1: 2 of 100 images" in screen and "--checkpoint vitl-plain" in screen
-    with pytest.raises(FileNotFoundError, match=r"no NYUv2/\.index\.txt in it"):
+    with pytest.raises(FileNotFoundError, match=r"NYUv2/\.index\.txt not found"):
         evaluate(moge, "nyuv2", tmp_path)
 
 

@@ -101,7 +101,7 @@ def test_lbm(converted_clips, check, classes, tmp_path, tmp_path_factory):
     for root in (clips, *stored(converted_clips, tmp_path)):
         output = check("lbm", root, *SHORT)
         assert output.endswith("0 problems in 3 sequences\n")
-        assert "2 of the 2 videos in tapvid_davis.pkl checked" in output
+        assert "checked 2 of 2 videos in tapvid_davis.pkl" in output
     assert re.search(r"problems? in 2 sequences", check("lbm", classes + "Clips", *SHORT))
 
 

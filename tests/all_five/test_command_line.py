@@ -104,7 +104,7 @@ def test_a_run_in_epochs_resumes_in_steps(train, tmp_path):
     "name, words, warning",
     [
         ("pi3", "--freeze_encoder --encoder_lr 1e-5", "encoder_lr has no effect"),
-        ("lbm", "--backbone_lr 1e-5", "backbone_lr is a factor"),
+        ("lbm", "--backbone_lr 1e-5", "backbone_lr is a multiplier"),
         ("mvdiff", "--epochs 1", "epochs has no effect"),
     ],
 )

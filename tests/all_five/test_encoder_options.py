@@ -128,8 +128,8 @@ def test_base_has_the_loss_of_normals_for_a_head_and_dense_depth():
     "words, expected",
     [
         ("", []),
-        ("loss.sfm.normal_map.weight=0", ["WARNING: no label of the type sfm trains normal"]),
-        ("data.datasets.0.label_type=lidar", ["no label of the type lidar trains normal"]),
+        ("loss.sfm.normal_map.weight=0", ["WARNING: no loss for label type sfm trains normal"]),
+        ("data.datasets.0.label_type=lidar", ["no loss for label type lidar trains normal"]),
     ],
 )
 def test_a_protected_output_without_a_loss_is_reported(words, expected):

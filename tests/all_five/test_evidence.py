@@ -343,7 +343,7 @@ def test_layouts_alone_and_side_by_side(kind, capsys):
 
 def test_one_image_is_no_pair_and_a_video_no_image(tmp_path):
     image = ROOT / "demo" / "left.jpg"
-    with pytest.raises(ValueError, match=r"left\.jpg is named twice"):
+    with pytest.raises(ValueError, match=r"left\.jpg was passed twice"):
         stereo_infer.find_pairs(image, image)
     with pytest.raises(ValueError, match=r"a\.mp4: expected images, got a video: .*ffmpeg -i"):
         read_image(tmp_path / "a.mp4")
@@ -462,8 +462,8 @@ def test_a_shadow_is_no_part_of_the_object():
     ground = 235 * (1 - 0.5 * cv2.GaussianBlur(shadow, (0, 0), 5))[..., None]
     scene = lambda colour, ground=ground: np.uint8(np.where(box[..., None], colour, ground))
     alpha, doubt = masks.guess_mask(scene((200, 120, 90)))
-    assert ((alpha > 0) & box).sum() / ((alpha > 0) | box).sum() > 0.95 and "cut off" in doubt
-    assert "may count as the object" in masks.guess_mask(scene((60, 60, 60)))[1]
+    assert ((alpha > 0) & box).sum() / ((alpha > 0) | box).sum() > 0.95 and "was removed" in doubt
+    assert "may be mistaken for the object" in masks.guess_mask(scene((60, 60, 60)))[1]
     assert masks.guess_mask(scene((200, 120, 90), 235))[1] == ""
     table = np.where(np.arange(240)[:, None, None] > 170, (150, 110, 70), 235)
     assert "not plain" in masks.guess_mask(scene((200, 120, 90), table))[1]

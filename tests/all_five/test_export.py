@@ -372,7 +372,7 @@ def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, 
     words = "a.png b.png --onnx pi3.onnx --out scene --colmap --refine --pixel_limit 900".split()
     assert call(module("pi3.infer").main, *words) == 0
     output = capsys.readouterr().out
-    assert ("2 images are cropped" in output) == (width == 160) and "fixes the size" in output
+    assert ("2 images cropped" in output) == (width == 160) and "the size is fixed" in output
     camera = module("pycolmap").Reconstruction("scene/colmap/sparse/0").cameras[1]
     found = [camera.width, camera.height, camera.focal_length_x, camera.focal_length_y]
     assert found == pytest.approx([width, 90, 150, 150])

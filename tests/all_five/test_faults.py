@@ -375,9 +375,7 @@ def test_changed_config_is_told_honoured_or_refused(name, lab, straight):
     ratio = logged(lab.folder / "run")[3]["train/lr"] / logged(straight)[3]["train/lr"]
     assert ratio == pytest.approx(rate / old, rel=1e-6)
     output = lab.run("run", lab.system.validate, lab.system.wider, code=None, ranks=1)
-    assert re.search(r"error: .*(do not match|that this run does not train)", output), output[
-        -3000:
-    ]
+    assert re.search(r"error: .*(do not match|not trained now)", output), output[-3000:]
 
 
 @each("pi3", names=tuple(name for name in NAMES if SYSTEMS[name].init))

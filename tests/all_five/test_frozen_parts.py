@@ -60,13 +60,13 @@ def test_a_run_of_0_10_goes_on_adapting_them(train, tmp_path):
 @pytest.mark.parametrize(
     "name, words, remedy",
     [
-        ("moge", ["lora=2", "freeze_encoder=true"], "leave one out"),
+        ("moge", ["lora=2", "freeze_encoder=true"], "set only one of them"),
         ("moge", [f"model={json.dumps(V2)}", "checkpointing=features"], "checkpointing=false"),
         (
             "pi3",
             "lora=2 lora_layers=encoder* freeze_encoder=true keep_features=true".split()
             + ["data.augment=false"],
-            "out of lora_layers",
+            "from lora_layers",
         ),
     ],
 )

@@ -47,7 +47,7 @@ def fine_tune(rgbd, workspace, *more, code=0):
 
 def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path)
-    assert "own: metric depth" in output and "no loss has trained" not in output
+    assert "own: metric depth" in output and "received no gradient so far" not in output
     row = metrics(tmp_path)[1]
     assert row["loss/metric_scale"] > 0 and row["loss/normal_map"] > 0
     assert row["loss/mask"] > 0 and row["loss/preserve_normal"] == 0
@@ -58,10 +58,10 @@ def test_fine_tuning_moge_2_trains_metres_and_normals(rgbd, tmp_path):
 
 def test_depth_without_a_unit_preserves_the_scale_and_says_so(rgbd, tmp_path):
     output = fine_tune(rgbd, tmp_path, "--data.datasets.0.depth_unit", 0)
-    assert "own: relative depth" in output and "metric_scale is preserved" in output
+    assert "own: relative depth" in output and "distilling metric_scale" in output
     assert "loss/preserve_metric_scale" in metrics(tmp_path)[1]
     assert "metric AbsRel" not in output
-    assert "not available for this data or network: metric AbsRel" in log_of(tmp_path)
+    assert "not available for this data or model: metric AbsRel" in log_of(tmp_path)
 
 
 def test_the_losses_follow_the_heads_and_keep_what_was_typed():
@@ -99,7 +99,7 @@ def test_a_head_is_named_only_if_no_early_step_trains_it():
         sum(factor * model[name](torch.ones(1)) for name, factor in factors.items()).backward()
         unused.check(finished=False)
         assert len(lines) == (step >= STEPS - 1)
-    assert lines[0].startswith("WARNING: no loss has trained never so far")
+    assert lines[0].startswith("WARNING: never received no gradient so far")
 
 
 @pytest.mark.parametrize("every, warned", [(4, True), (2, False)])
@@ -128,7 +128,7 @@ def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
     options, heads = WITHOUT_LOSS[name]
     data = tiny_data(tmp_path_factory, name)
     output = script(*SYSTEMS[name].words(data, tmp_path, options, {"max_steps": 1, "workers": 0}))
-    assert f"no loss has trained {heads} so far" in output
+    assert f"WARNING: {heads} received no gradient so far" in output
 
 
 NEW = {
@@ -145,7 +145,7 @@ def test_init_allow_names_what_is_new_or_left_over(name, tmp_path, tmp_path_fact
     """The error's own advice makes the run start, from all other weights."""
     data = tiny_data(tmp_path_factory, name)
     words = lambda run: SYSTEMS[name].words(data, tmp_path / run, {"max_steps": 1, "workers": 0})
-    assert "no loss has trained" not in script(*words("old"))
+    assert "received no gradient so far" not in script(*words("old"))
     saved = checkpoint(tmp_path / "old", 1)
     new = NEW[name]
     kept = {key: value for key, value in saved["model"].items() if not key.startswith(f"{new}.")}

@@ -178,7 +178,7 @@ def test_a_signal_ends_a_long_video_and_keeps_its_frames(number, home, tmp_path)
     while not (tmp_path / "out/clip/depth/000003.npy").exists():
         assert process.running(wait=0.01), process.output()
     os.kill(process.pid, number)
-    assert process.end(130).splitlines()[-1] == "interrupted: the same command continues"
+    assert process.end(130).splitlines()[-1] == "interrupted: run the same command to resume"
     assert 3 < len(list(tmp_path.glob("out/clip/depth/*.npy"))) < 600
 
 
@@ -190,14 +190,14 @@ def test_the_same_command_continues_and_then_computes_anew(name, calls, home, tm
     """8 of a video's calls find the colour range."""
     words = command(name, home, tmp_path)
     network.fails = calls - 2
-    assert "interrupted: the same command continues" in script(*words, code=130)
+    assert "interrupted: run the same command to resume" in script(*words, code=130)
     done = [*tmp_path.glob("*/depth.npy"), *tmp_path.glob("*.pfm"), *tmp_path.glob("*/depth/*")]
     network.fails, network.calls = None, 0
-    assert "continuing" in script(*words)
+    assert "resuming" in script(*words)
     assert len(done) >= 2 and network.calls == calls - len(done)
     continued = results_in(tmp_path)
     network.calls = 0
-    assert "continuing" not in script(*words)
+    assert "resuming" not in script(*words)
     assert network.calls == calls and results_in(tmp_path) == continued
 
 
@@ -215,7 +215,7 @@ def test_another_job_does_not_continue(name, change, home, tmp_path, network):
         words += ["--iters", 2] if name == "stereo" else ["--fov_x", 70]
     for file in {"input": [*home.glob("left/*"), "clip.mp4"], "weights": [weights]}.get(change, []):
         os.utime(home / file, (0, 0))
-    assert "continuing" not in script(*words) and network.calls == calls
+    assert "resuming" not in script(*words) and network.calls == calls
 
 
 @pytest.mark.parametrize("name", ["moge", "stereo"])
@@ -249,7 +249,7 @@ def test_a_video_is_replaced_only_when_the_new_one_is_finished(home, tmp_path, n
     network.fails, network.calls = 18, 0
     script(*words, "--fov_x", 70, code=130)
     assert before.items() < results_in(tmp_path / "out").items()
-    assert "continuing" in script(*words, "--fov_x", 70)
+    assert "resuming" in script(*words, "--fov_x", 70)
     script(*words, "--fov_x", 70, "--out", tmp_path / "fresh")
     assert results_in(tmp_path / "out") == results_in(tmp_path / "fresh") != before
 
@@ -264,7 +264,7 @@ def test_without_room_for_both_a_video_is_replaced_after_its_first_frame(
     network.fails, network.calls = 9, 0
     script(*words, code=130)
     assert results_in(tmp_path) == before
-    assert "the earlier frames are replaced now" in script(*words)
+    assert "old frames are replaced now" in script(*words)
     assert results_in(tmp_path) == before
 
 
@@ -410,9 +410,9 @@ def test_pi3_splits_a_job_that_does_not_fit(home, tmp_path, monkeypatch):
     expected = np.load(tmp_path / "cameras.npz")["camera_to_world"]
     monkeypatch.setattr("common.runtime.memory.free_memory", lambda *_: 5.5e9)
     monkeypatch.setattr(chunks, "memory_of", lambda *_: 1e9)
-    assert "using parts of 5, which --chunk sets" in script(*words)
+    assert "using chunks of 5 (override with --chunk)" in script(*words)
     assert np.array_equal(np.load(tmp_path / "cameras.npz")["camera_to_world"], expected)
-    assert "WARNING: 7 images together may not fit" in script(*words, "--chunk", 7)
+    assert "WARNING: 7 images at once may not fit" in script(*words, "--chunk", 7)
 
 
 def plane(_, images, *__):
@@ -431,7 +431,7 @@ def test_pi3_warns_of_a_part_that_cannot_be_aligned(monkeypatch, capsys):
     images[6] = 0
     assert len(chunks.predict_parts(None, images, 4, 1, None)["points"]) == 10
     lines = capsys.readouterr().out.splitlines()
-    assert len(lines) == 1 and lines[0].startswith("WARNING: the part from image 6 on")
+    assert len(lines) == 1 and lines[0].startswith("WARNING: the chunk starting at image 6")
 
 
 def peak_of(function) -> tuple[int, object]:
@@ -536,7 +536,7 @@ def test_sift_runs_in_a_thread_and_with_scale_on_a_few_pairs(
     del words[options]  # --scale
     output = script(*words)
     assert len(threads) == pairs and threading.main_thread() not in threads
-    assert ("3 of the 8 pairs" in output) == (pairs == 3)
+    assert ("3 of 8 pairs" in output) == (pairs == 3)
 
 
 @pytest.mark.parametrize("count", [0, 5, 30, 600])

@@ -305,5 +305,5 @@ def test_samples_of_plain_py(system, name, painted, monkeypatch):
     if system == "pi3" and name != "12_bit":
         assert_right_and_whole(system, CHANGES[name], plain_samples(system, source, monkeypatch))
     elif name == "12_bit":  # where it cannot read the user's own image, it says so
-        with pytest.raises(ValueError, match=r"more than 8 bits: train\.py reads such images"):
+        with pytest.raises(ValueError, match=r"more than 8 bits: use train\.py for such images"):
             module(system, "plain").read_image(next(source.rglob("000.png")))

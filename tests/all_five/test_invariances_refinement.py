@@ -284,7 +284,7 @@ def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys)
     found, cameras = check_results(tmp_path, frames, 1e-4)
     np.testing.assert_allclose(found["points"], truth["points"], atol=1e-4 * truth["points"].max())
     assert cameras == {"zoom": VIEWS, "mixed": 2}.get(name, 1)
-    assert "give the network's points only" not in capsys.readouterr().out
+    assert "differs from the predicted points" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("name", ["off_centre", "fx_not_fy", "mixed"])
@@ -323,7 +323,10 @@ def test_points_that_fit_no_pinhole_camera_are_reported(tmp_path):
     invariances.write_image(tmp_path / "a.png", film("portrait")[0].image)
     words = [tmp_path / "a.png", "--checkpoint", "small", "--focal_per_view", "--out", tmp_path]
     said = script("pi3/infer.py", *words)
-    assert "WARNING: depth and intrinsics in cameras.npz" in said and "points.ply has them" in said
+    assert (
+        "WARNING: unprojected depth from cameras.npz" in said
+        and "points.ply has the exact points" in said
+    )
     assert "--focal_per_view has no effect" in said
 
 

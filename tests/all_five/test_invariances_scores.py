@@ -150,8 +150,8 @@ def test_pi3_leaves_out_what_a_tripod_does_not_define(score_pi3):
         assert 50 < found["auc@30"] < 95 and found["without_baseline"] == 100
         assert not {"rta@30", "sift_rta@30", "trans_deg", "ate", "rpe_trans"} & found.keys()
     assert scores["rpe_rot_deg"] > 1
-    assert "100 % of the pairs of views have no baseline" in screen
-    assert "ate and rpe_trans are left out" in screen
+    assert "100 % of the view pairs have no baseline" in screen
+    assert "skipping ate and rpe_trans" in screen
 
 
 def test_pi3_scores_repeated_views_by_rotation_unless_published():
@@ -216,9 +216,9 @@ def test_pi3_eval_sees_the_views_of_infer(tmp_path):
 def test_pi3_counts_what_it_leaves_out(score_pi3):
     _, _, screen = score_pi3(Change(), "--width", 112, "--max_depth", 3, "--max_frames", 3)
     share = np.mean([frame.depth >= 3 for frame in invariances.views(Change(), 4)[:3]])
-    assert f"{100 * share:.3g} % of the depth is left out: beyond 3 m" in screen
-    assert "1 frames after the first 3 are left out" in screen
-    with pytest.raises(ValueError, match="no score of --metrics depth"):
+    assert f"{100 * share:.3g} % of the depth is ignored: beyond 3 m" in screen
+    assert "skipped 1 frame after the first 3" in screen
+    with pytest.raises(ValueError, match="no results for --metrics depth"):
         score_pi3(Change(), "--width", 112, "--max_depth", 0.1, "--metrics", "depth")
 
 
@@ -275,7 +275,7 @@ def test_moge_scores_the_truth_perfectly(name, score_moge):
     for key, value in scores.items():
         best = float(key.endswith(("delta1", "f1")))
         assert abs(value - best) < (0.1 if key == "normal.mae" else 1e-3), key
-    assert "labels are left out" not in screen
+    assert "labels are ignored" not in screen
 
 
 @pytest.mark.parametrize("unit", UNITS)
@@ -292,8 +292,8 @@ def test_moge_leaves_out_what_the_data_does_not_define(score_moge):
     depth[::3, ::3] = 2.0
     scores, screen = score_moge(Change(), "--baselines", depth=depth)
     assert not [key for key in scores if key.startswith(("normal", "boundary"))]
-    assert "normal.mae is left out for 1 of 1 images: their depth is too sparse" in screen
-    assert "boundary.radius1_f1 is left out for 1 of 1 images" in screen
+    assert "normal.mae is not available for 1 of 1 images: their depth is too sparse" in screen
+    assert "boundary.radius1_f1 is not available for 1 of 1 images" in screen
 
 
 def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
@@ -310,9 +310,9 @@ def test_moge_scores_low_edges_perfectly_unless_published(score_moge, tmp_path):
 
 def test_moge_counts_what_it_leaves_out(score_moge):
     _, screen = score_moge(Change(), "--width", 96, "--height", 96)
-    share = re.search(r"([\d.]+) % of the labels are left out", screen)
+    share = re.search(r"([\d.]+) % of the labels are ignored", screen)
     assert float(share[1]) == pytest.approx(25, abs=1)
-    with pytest.raises(ValueError, match="nothing could be scored: no image has readable depth"):
+    with pytest.raises(ValueError, match="nothing could be evaluated: no image has readable depth"):
         score_moge(Change(), depth=np.full((192, 256), np.nan, np.float32))
 
 
@@ -356,7 +356,7 @@ def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch
     content, screen = evaluate(stereo.eval, invariances.write_pairs(tmp_path / "d", CHANGES[name]))
     for mean in ("per_image", "per_pixel"):
         assert set(content["small"][mean].values()) == {0}
-    assert "left out" not in screen
+    assert not re.search("left out|skipped|ignored|not available", screen)
 
 
 def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypatch):
@@ -366,20 +366,20 @@ def test_stereo_counts_labels_and_its_advice_holds(evaluate, tmp_path, monkeypat
     truth = np.stack([invariances.pair(change, time)[2] for time in (0.0, 1.0)])
     share = f"{100 * np.mean(truth >= 64):.3g} %"
     assert (
-        f"{share} of the labels are left out"
+        f"{share} of the labels are ignored"
         in evaluate(stereo.eval, data, "--max_disparity", 64)[1]
     )
     screen = evaluate(stereo.eval, data, "--scale", 1)[1]
-    assert f"{share} of the scored labels are out of its reach" in screen
+    assert f"{share} of the labels are outside the search range" in screen
     assert "--max_disp" not in screen
     advised = re.search(r"use --scale ([\d.]+)", screen)[1]
     assert "WARNING" not in evaluate(stereo.eval, data, "--scale", advised)[1]
     assert "WARNING" not in evaluate(stereo.eval, data, "--max_disp", 64)[1]
     assert "--max_disp 128 exceeds the 64 px" in evaluate(stereo.eval, data, "--max_disp", 128)[1]
-    with pytest.raises(ValueError, match="100 % of the labels are left out"):
+    with pytest.raises(ValueError, match="100 % of the labels are ignored"):
         evaluate(stereo.eval, data, "--max_disparity", 2)
     know_disparities(monkeypatch, change, np.nan)
-    with pytest.raises(ValueError, match="2 pairs are not finite"):
+    with pytest.raises(ValueError, match="non-finite disparities in 2 pairs"):
         evaluate(stereo.eval, data)
 
 
@@ -389,7 +389,7 @@ def test_stereo_counts_negative_labels(evaluate, tmp_path, monkeypatch):
     truth = np.load(data / "disparity/000.npy")
     truth[:96] *= -1
     np.save(data / "disparity/000.npy", truth)
-    assert "25 % of the labels are left out: they are negative" in evaluate(stereo.eval, data)[1]
+    assert "25 % of the labels are ignored: they are negative" in evaluate(stereo.eval, data)[1]
 
 
 def infer_stereo(capsys, data, out, *options):
@@ -410,7 +410,7 @@ def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
     camera = ["--intrinsics", tmp_path / "K.txt", "--baseline", baseline, "--z_far", "inf"]
     data = invariances.write_pairs(tmp_path / "d", change)
     screen = infer_stereo(capsys, data, tmp_path / "out", *camera, "--remove_invisible", 0)
-    assert "matches lie" not in screen
+    assert "feature matches" not in screen
     assert np.array_equal(cv2.imread(str(tmp_path / "out/000.pfm"), -1), truth)
     np.testing.assert_allclose(np.load(tmp_path / "out/000_depth.npy"), left.depth, 1e-5)
     content = (tmp_path / "out/000.ply").read_bytes().partition(b"end_header\n")[2]
@@ -484,7 +484,7 @@ def score_lbm(evaluate, tmp_path, monkeypatch):
 def test_lbm_scores_the_truth_perfectly(name, score_lbm):
     scores, screen = score_lbm(CHANGES[name])
     assert {scores[key] for key in lbm.eval.REPORTED} == {100} and scores["error"] < 1e-4
-    assert "left out" not in screen
+    assert not re.search("left out|skipped|ignored|not available", screen)
 
 
 def test_lbm_leaves_out_what_the_data_does_not_define(score_lbm):
@@ -494,9 +494,9 @@ def test_lbm_leaves_out_what_the_data_does_not_define(score_lbm):
     known[:, 3:] = False
     scores, screen = score_lbm(Change(), visible, known=known)
     assert scores["oa"] == 100 and scores["aj"] is None
-    assert "are left out: no point is visible after its query" in screen
-    assert "50 % of the labels are left out" in screen
-    with pytest.raises(ValueError, match="nothing could be scored"):
+    assert "(no point is visible after its query)" in screen
+    assert "50 % of the labels are ignored" in screen
+    with pytest.raises(ValueError, match="nothing could be evaluated"):
         score_lbm(Change(), visible[::-1])
 
 
@@ -558,14 +558,14 @@ def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
         assert scores[key] == pytest.approx(best.get(key, 1), abs=1e-4), key
     assert "reframe" not in screen
     if change:
-        assert scores["iou_color"] < 0.8 and "the overlaps leave out" in screen
+        assert scores["iou_color"] < 0.8 and "the overlap metrics ignore" in screen
 
 
 def test_mvdiff_overlaps_notice_a_mistake(score_mvdiff):
     scores, _ = score_mvdiff(generate=lambda batch: batch["targets"].roll(5, -1) / 2 + 0.5)
     assert scores["overlap_normal"] == pytest.approx(scores["iou_normal"], abs=0.03)
     assert scores["overlap_normal"] < 0.9
-    with pytest.raises(ValueError, match="nothing could be scored"):
+    with pytest.raises(ValueError, match="nothing could be evaluated"):
         score_mvdiff(generate=lambda batch: batch["targets"] * torch.nan)
 
 

@@ -30,7 +30,7 @@ def validated(name, tmp_path, tmp_path_factory, **options) -> list[str]:
 def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("common.log.Logger.image", fail)
     output = runs.script(*validated(name, tmp_path, tmp_path_factory, vis_every=1))
-    assert output.count("WARNING: a plot is left out") == 1 and "KeyError: 'broken'" in output
+    assert output.count("WARNING: skipped a plot") == 1 and "KeyError: 'broken'" in output
     assert "Best checkpoint: step 1" in output and read_weights(tmp_path)[1]["step"] == 1
 
 
@@ -38,7 +38,7 @@ def test_plots_that_fail_are_one_warning(name, tmp_path, tmp_path_factory, monke
 def test_moge_trains_without_its_plot_of_the_ground_truth(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr("moge.draw.write_image", fail)
     output = runs.script(*validated("moge", tmp_path, tmp_path_factory, vis_every=1))
-    assert output.count("WARNING: a plot is left out") == 1 and "Best checkpoint: step 1" in output
+    assert output.count("WARNING: skipped a plot") == 1 and "Best checkpoint: step 1" in output
 
 
 def test_unreadable_data_ends_only_the_optional_block():
@@ -54,7 +54,7 @@ def test_a_table_without_scores_is_an_error(name, tmp_path, tmp_path_factory, mo
         "common.validation.Validation._score", lambda *_: {"own": Result({}, {"sample": {}})}
     )
     output = runs.script(*validated(name, tmp_path, tmp_path_factory), code=2)
-    assert "error: the validation has no score" in output
+    assert "error: validation produced no metric" in output
     assert (tmp_path / "checkpoint/00000001.pt").exists()
 
 
@@ -101,7 +101,7 @@ def test_stereo_trains_and_validates_on_the_range_of_its_weights(tmp_path):
 def test_stereo_stops_at_once_if_no_held_out_label_is_in_range(tmp_path):
     output = stereo_from_small(tmp_path, {"train": [8], "val": [70]}, code=2)
     assert "100 % in 1 validation pair." in output
-    assert "error: the validation has no score" in output and "step 1/" not in output
+    assert "error: validation produced no metric" in output and "step 1/" not in output
 
 
 RANKS = """

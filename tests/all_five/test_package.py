@@ -211,7 +211,10 @@ def test_the_installed_package_fine_tunes_with_replay_and_a_reference(tmp_path):
     commands = [["-c", GENERATE], ["-m", "trainers3d.moge.train", *words.split()]]
     output = use(python, tmp_path / "place", commands)
     assert list((tmp_path / "place" / "scenes").rglob("image.jpg"))
-    assert "generated scenes to mix in" in log_of(tmp_path / "run") and "no `synth`" not in output
+    assert (
+        "generated scenes to mix in" in log_of(tmp_path / "run")
+        and "`synth` is missing" not in output
+    )
     scores = json.loads((tmp_path / "run" / "progress.json").read_text())["scores"]
     assert scores["0"]["reference"] and scores["1"]["reference"]
     assert "reference" in output.rpartition("before")[2]

@@ -661,7 +661,7 @@ def test_both_stages_of_mvdiff_start_from_stable_diffusion(hub, tmp_path_factory
     assert has_weights(second, first.state_dict())
     outputs = [p for key, p in second.named_parameters() if "joint_mid.to_out" in key]
     assert outputs and all(p.any() for p in outputs)  # they began at zero
-    assert "has not had stage 1" in refusal("mvdiff", data, tmp_path / "3", *words, name)
+    assert "needs stage 1" in refusal("mvdiff", data, tmp_path / "3", *words, name)
     assert "choose another OUT" in refusal("mvdiff", data, tmp_path / "1", *words, tmp_path / "1")
 
     words = ["--init", tmp_path / "2", "--steps", 0]  # as the published Wonder3D
@@ -719,7 +719,7 @@ def test_it_resumes_exactly(system, data, out):
     assert load(killed)["step"] == 1
     assert len(losses(train(system, data, killed, "--tiny", "--steps", 2).output)) == 1
     assert runs.difference(load(killed), load(out)) == []
-    assert "holds a run with tiny=True" in refusal(system, data, killed)
+    assert "contains a run with tiny=True" in refusal(system, data, killed)
 
 
 def test_a_resume_reports_a_new_length_and_hides_lost_steps(system, data, out, tmp_path):
@@ -992,7 +992,7 @@ def test_colours_of_more_than_8_bits_are_read_or_refused(bits, tmp_path):
     if bits == 16:
         assert np.array_equal(PLAIN["lbm"].read_image(tmp_path / "a.png"), levels)
     else:
-        with pytest.raises(ValueError, match="png has more than 8 bits: train"):
+        with pytest.raises(ValueError, match="png has more than 8 bits: use train"):
             PLAIN["lbm"].read_image(tmp_path / "a.png")
 
 
@@ -1113,8 +1113,8 @@ def test_sequences_as_the_readme_allows_them(names, tmp_path):
         ("intrinsics.txt", "50 52 31.5 23.5 0.1 0.1 0 0 0", "is not 3x3 or fx fy cx cy"),
         ("intrinsics.txt", "0.8 1.1 0.5 0.5", "the principal point is outside"),
         ("pose/1.txt", "0 0 0 0 0 0 1", "is not 4x4 or 3x4"),
-        ("pose/1.txt", "1,0;0,5", "not numbers and spaces"),
-        ("camera.json", "{}", "camera.json is not read here"),
+        ("pose/1.txt", "1,0;0,5", "not a table of numbers"),
+        ("camera.json", "{}", "camera.json is not supported by plain.py"),
     ],
 )
 def test_other_sequences_are_refused(file, text, words, tmp_path):
@@ -1132,7 +1132,7 @@ def test_a_folder_without_a_sample_is_named_and_replaced(name, stray, own):
     first = lambda: PLAIN[name].Samples(root, *options).load(0, np.random.default_rng(0), *more)
     expected = first()
     (root / stray).mkdir(parents=True)
-    with pytest.warns(UserWarning, match="0 is left out"):
+    with pytest.warns(UserWarning, match="skipping .*0: fewer than 2"):
         found = first()
     assert all(np.array_equal(found[key], expected[key]) for key in expected)
 

@@ -118,8 +118,8 @@ def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
     weights = find_weights(run)
     content = weights.read_bytes()
 
-    assert "the run is finished" in runs.script(*words)
-    assert "holds a finished run with" in runs.script(*words, "seed=5", code=2)
+    assert "the run already finished" in runs.script(*words)
+    assert "contains a finished run with" in runs.script(*words, "seed=5", code=2)
     assert scores(run) == before
     assert find_weights(run) == weights and weights.read_bytes() == content
 
@@ -143,7 +143,7 @@ def test_a_released_run_keeps_its_epoch_with_fewer_clips(data, tmp_path):
     expected = json.loads((home / "finished.json").read_text())
     (tmp_path / "exclude.txt").write_text("0001\n")
     output = runs.script(*words, "epochs=3", f"data.exclude={tmp_path}/exclude.txt")
-    assert "an epoch stays 2 steps; a pass over the data takes 1" in output
+    assert "keeping 2 steps per epoch; one pass over the data now takes 1" in output
     assert runs.metrics(home / "run")[6]["train/lr"] == pytest.approx(expected["rates"]["6"])
 
 
@@ -220,7 +220,7 @@ def test_a_run_keeps_the_meaning_of_stereo_augmentation(version, losses, data, t
     path.write_text(path.read_text().replace("stereo_augmentation: null", switch))
     for step, loss in enumerate(losses, 3):
         output = runs.script(*words, "data.stereo_augmentation=true", f"max_steps={step}")
-        assert ("as when this run began" in output) == (version == "f27ce82")
+        assert ("as when this run started" in output) == (version == "f27ce82")
         found = runs.metrics(home / "run")[step]["loss/loss"]
         assert found == pytest.approx(loss, rel=ROUNDING[str(step)])
 

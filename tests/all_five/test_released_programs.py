@@ -185,7 +185,7 @@ def beside_a_copy(program: str, version: str, name: str, folder: Path, *words: s
 
 def test_an_edited_forward_beside_a_teacher(second_stage):
     indoors = f"data.datasets.0.path={PROGRAMS}/copy_with_mask.py:Masked"  # no image has sky
-    assert "mask is preserved" in python(PROGRAMS / "edited_forward.py", *second_stage(), indoors)
+    assert "distilling mask" in python(PROGRAMS / "edited_forward.py", *second_stage(), indoors)
 
 
 def test_the_encoders_rate_in_a_second_stage(second_stage, tmp_path):
@@ -197,7 +197,7 @@ def test_the_encoders_rate_in_a_second_stage(second_stage, tmp_path):
 def test_the_normals_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_normals.py", *second_stage(normals=True))
     assert "section `base`" in runs.log_of(tmp_path / "run")
-    assert "no label of" not in output
+    assert "no loss for label type" not in output
 
 
 def test_each_worker_has_its_own_generator(one_step):

@@ -131,7 +131,7 @@ def test_without_internet_and_runs_that_began_at_random(
     assert set(starts(train(name, options, {switch: "true"})).values()) == {"new"}
     forget(tmp_path / "run", switch)
     for step in (2, 3):
-        assert "this run began with a random" in train(name, options, {"max_steps": step})
+        assert "this run started with a random" in train(name, options, {"max_steps": step})
         assert config.read(tmp_path / "run" / "config.yaml")[switch] is True
 
 
@@ -159,7 +159,7 @@ def test_a_moge_run_keeps_the_zoom_that_it_began_with(train, tmp_path, tmp_path_
         (tmp_path / "data.json").write_text(json.dumps({"data": {"datasets": [entry]}}))
         output = train("moge", {"config": tmp_path / "data.json", "max_steps": step}, options)
         stored = config.read(tmp_path / "run" / "config.yaml").data.datasets[0]
-        return stored.get("fov_range_relative"), "as when this run began" in output
+        return stored.get("fov_range_relative"), "as when this run started" in output
 
     assert zoom_after(1, before) == (None, False)
     assert zoom_after(2, today) == zoom_after(3, today) == (None, True)
@@ -205,7 +205,7 @@ def test_without_a_score_that_can_change_the_last_weights_count(train, tmp_path)
     x = {"model.network": "pi3x", "model.train_conf": "true", "conf_freeze": "false"}
     x |= {"model.metric_dim": 16, "model.metric_heads": 1, "model.conv_widths": "[32,32,32]"}
     x |= {"sky.ckpt": "null", "lora": 2, "lora_layers": "['pose_inject_blk.*']", "max_steps": 4}
-    assert "the last weights are used" in train("pi3", SYSTEMS["pi3"].validate, x)
+    assert "the final weights" in train("pi3", SYSTEMS["pi3"].validate, x)
     assert read_weights(tmp_path / "run")[1]["step"] == 4
 
 

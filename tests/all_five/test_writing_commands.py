@@ -651,7 +651,7 @@ def test_plain_refuses_weights_that_would_hide_its_own(system, other, start, tmp
     for name in other.split():
         stereo_trees.put(tmp_path / "out" / name, b"weights")
     code, output = start(f"{system}/plain.py {{data}}/{SETS[system]} out --tiny --steps 1")
-    assert code and "would hide the new weights" in output
+    assert code and "would shadow the new weights" in output
 
 
 def test_an_export_that_hides_a_run_is_named(start, tmp_path):

@@ -143,7 +143,7 @@ def steps(folder, *words, timeout: float = 800) -> list[dict]:
     """Figures of steps on an imagined GPU. An error of device, dtype or operator ends them."""
     words = [*words, "--out", folder / "figures.json"]
     output = run("bench/bench.py", *words, timeout=timeout)
-    assert "imagined H100" in output and "compile: not used" not in output
+    assert "simulated H100" in output and "compile: not used" not in output
     return json.loads((folder / "figures.json").read_text())["rows"]
 
 
@@ -234,7 +234,7 @@ def test_plan(monkeypatch):
     assert result["steps"] == 1000 and kept["gpu_hours"][0] == pytest.approx(hours)
     assert "needs a torch built for CUDA 12.6" in plan.screen(result)
     assert (kept["launches"], kept["waits"], kept["host_s"]) == (1, 3, [0.05, 0.2])
-    assert "the limit is the GPU" in plan.screen(result)
+    assert "the bottleneck is the GPU" in plan.screen(result)
     # Small batches are bound by the host, whose time does not grow with them
     small = plan.plan("pi3", [*words, "batch_size=4"], "h100", 1)["checkpointing"]["false"]
     assert small["kernels_s"] == pytest.approx(0.04) and small["step_s"][0] == pytest.approx(0.05)
@@ -261,7 +261,7 @@ def test_a_plan_with_compile_counts_the_generated_code(monkeypatch):
     for option, launches, mode in (("false", 100, "Without"), ("true", 40, "With")):
         result = plan.plan("pi3", [*words, f"compile={option}"], "h100", 1)
         assert [way["launches"] for way in result["checkpointing"].values()] == [launches] * 2
-        assert f"{mode} compile, the limit is" in plan.screen(result)
+        assert f"{mode} compile, the bottleneck is" in plan.screen(result)
     assert sizes == [8, 8]
 
 
@@ -329,8 +329,8 @@ def test_advice():
 @pytest.mark.parametrize(
     "need, answer",
     [
-        (10, "It fits. So does checkpointing=false, which is 1.25 times as fast."),
-        (20, "It fits. So may checkpointing=false, which is 1.25 times as fast."),
+        (10, "It fits. It also fits with checkpointing=false, which is 1.25 times as fast."),
+        (20, "It fits. It may also fit with checkpointing=false, which is 1.25 times as fast."),
         (30, "It fits."),
     ],
 )

@@ -142,14 +142,14 @@ def test_ranks_that_never_start_are_named():
     store = torch.distributed.HashStore()
     store.set_timeout(timedelta(seconds=0.1))
     store.set("token/2", "started")
-    with pytest.raises(TimeoutError, match=r"not all of 4 ranks have started \(missing: 1, 3\)"):
+    with pytest.raises(TimeoutError, match=r"not all 4 ranks have started \(missing: 1, 3\)"):
         rendezvous.own_store(store, 0, 4, time.monotonic() + 60)
 
 
 def test_a_first_rank_that_nobody_joins_ends_with_a_message(monkeypatch):
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     monkeypatch.setattr(os, "environ", variables)
-    with pytest.raises(dist.Failure, match=r"the ranks have not met at 127\.0\.0\.1:0 \(Timed out"):
+    with pytest.raises(dist.Failure, match=r"rendezvous at 127\.0\.0\.1:0 failed \(Timed out"):
         rendezvous.join(0.1)
 
 
@@ -314,7 +314,7 @@ def test_the_search_for_a_loss_scale_is_no_fault_of_the_samples():
 
     overflow(0)
     overflow(1)
-    assert lines[1].startswith("fp16 gradients overflow at step 1: the loss scale is lowered to 2,")
+    assert lines[1].startswith("fp16 gradients overflow at step 1: loss scale lowered to 2 ")
     with pytest.raises(dist.Failure, match=r"step 2, samples 0\.\.1"):
         overflow(2)
     assert guard.skipped == 3
@@ -400,7 +400,7 @@ def test_files_are_read_where_they_cannot_be_mapped(tmp_path, monkeypatch, capsy
     monkeypatch.setattr(mmap, "mmap", refuse)
     monkeypatch.setattr(torch.UntypedStorage, "from_file", refuse_as_torch)
     assert holds(Checkpoints(tmp_path).load(), 2)
-    assert "step 2, the best so far" in describe(tmp_path / "best.pt")
+    assert "step 2 (best so far)" in describe(tmp_path / "best.pt")
     weights, about = read_weights(tmp_path / "w.safetensors")
     assert weights["w"].tolist() == [1, 1] and about == {"config": {"width": 3}}
     assert storage.load_array(tmp_path / "a.npy").tolist() == [0, 1, 2]

@@ -199,7 +199,7 @@ def test_damaged_newest_is_reported_and_the_one_before_used(tmp_path, damage, fi
         (tmp_path / "latest.pt").unlink()
     said = []
     assert holds(Checkpoints(tmp_path, say=said.append).load("latest"), 2)
-    assert any(file in line and "before" in line for line in said)
+    assert any(file in line and "previous checkpoint" in line for line in said)
     for which in (3, "3", tmp_path / "00000003.pt"):
         with pytest.raises((ValueError, FileNotFoundError), match=file):
             Checkpoints(tmp_path).load(which)

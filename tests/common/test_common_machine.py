@@ -12,7 +12,7 @@ def test_a_card_without_code_is_refused_with_the_build_to_install():
     for capability in ((7, 5), (8, 0), (8, 9), (9, 0), (12, 1), (13, 0)):
         gpu.check_code("GPU", capability, NEWEST)
     with pytest.raises(
-        ValueError, match=r"no code for Tesla V100 \(compute capability 7\.0\).*cu126"
+        ValueError, match=r"does not support Tesla V100 \(compute capability 7\.0\).*cu126"
     ):
         gpu.check_code("Tesla V100", (7, 0), NEWEST)
 

@@ -22,7 +22,7 @@ TINY |= {"num_neighbors": 3, "top_k_regions": 3, "memory_size": 3}
 TINY |= {"dropout": 0.0, "random_memory_mask_drop": 0.0}
 WEIGHTS = {"classification": 3.0, "visibility": 1.0, "regression": 1.0, "uncertainty": 1.0}
 WEIGHTS |= {"candidates": 1.0}
-ON = "compile: on, for what is done in each frame"
+ON = "compile: on, for the per-frame step"
 
 
 @pytest.fixture(autouse=True)

@@ -525,7 +525,7 @@ def test_no_points_at_all():
 
 @pytest.mark.parametrize("query", [(0.5, 3, 3), (-1, 3, 3), (4, 3, 3), (0, float("nan"), 3)])
 def test_inference_refuses_queries_of_no_frame(query):
-    with pytest.raises(ValueError, match="whole frame of the video, 0 to 3"):
+    with pytest.raises(ValueError, match="integer frame index from 0 to 3"):
         small().eval().inference(clip(b=1)["video"], torch.tensor([[query]]))
 
 

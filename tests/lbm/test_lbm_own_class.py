@@ -152,8 +152,8 @@ def test_eval_names_unreadable_clips_and_needs_one_that_is_not(mine, tmp_path):
     (root / "0/frames/001.png").unlink()
     command = "lbm/eval.py", "--checkpoint", "small", "--data", root, "--no_check", "--limit"
     output = script(*command, 2)
-    assert "skipped clip 0: " in output and "1 videos (0 without" in output
-    assert "no video could be scored" in script(*command, 1, code=2)
+    assert "skipped clip 0: " in output and "1 video (0 with no" in output
+    assert "no video could be evaluated" in script(*command, 1, code=2)
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def test_black_and_dark_frames_of_a_stream_in_0_to_255_stay_dark(model):
         ([it / 255 for it in ARRAYS], "seems to be in 0..1"),
         ([it / 64 - 2 for it in BYTES], "far outside 0..1"),
         ([it * 256.0 for it in BYTES], "far outside"),
-        ([BYTES[0] / 255, BYTES[1].float()], "the darker ones before it were taken for 0..1"),
+        ([BYTES[0] / 255, BYTES[1].float()], "earlier, darker frames were interpreted as 0..1"),
     ],
 )
 def test_a_suspicious_range_gets_a_warning(model, frames, warning):

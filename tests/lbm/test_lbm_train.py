@@ -99,7 +99,7 @@ def test_tracks_of_a_video(clips, trained, tmp_path):
     assert len(list(read_video(video))) == 6
     words = f"--video {video} --checkpoint {trained} --grid 3 --out {tmp_path}/b".split()
     assert "9 points tracked through 6 frames" in script("lbm/infer.py", *words)
-    assert "give one video" in script("lbm/infer.py", *words[2:], code=2)
+    assert "pass one video" in script("lbm/infer.py", *words[2:], code=2)
 
 
 def two_nodes(clips, tmp_path, node):
@@ -209,7 +209,7 @@ def test_the_small_tracker_moves_to_a_pretrained_backbone(clips, tmp_path, monke
     words += ["--data.check", "false"]
     words += ["--model.input_size", "[64,96]"]
     output = script(*words, "--max_steps", 1)
-    share = re.search(r"features are imitated with an error of (\d+)%", output)
+    share = re.search(r"features distilled to a relative error of (\d+)%", output)
     assert share and int(share[1]) < 95
     assert "resumed at step 1" in script(*words, "--max_steps", 2)
     first, last = (checkpoint(tmp_path / "run", step)["model"] for step in (1, 2))
@@ -333,11 +333,11 @@ def test_points_lie_in_whole_frames_of_the_video(tmp_path):
         assert not video.has_frame(6)
     for text, message in (
         ("0, 1, 2\n1.5, 3, 4", "frame numbers, not 1.5"),
-        ("6, 1, 2", "frame 6 lies outside"),
-        ("-1, 1, 2", "frame -1 lies outside"),
+        ("6, 1, 2", "frame 6 is outside"),
+        ("-1, 1, 2", "frame -1 is outside"),
         ("0, nan, 2", "outside"),
         ("0, 1, 20", "outside the 20x10 frames"),
-        ("0, 0.5, 0.25", "fractions of the width and height, expected pixels"),
+        ("0, 0.5, 0.25", "normalised, expected pixels"),
     ):
         path.write_text(text)
         with pytest.raises(ValueError, match=rf"points\.csv.*{message}"):

@@ -99,9 +99,9 @@ def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     load_model(run).infer(frames, 1)
     load_model(run).infer(frames, 1, 20)
     words = "lbm/infer.py", data / "movi_f/0000/frames", "--checkpoint", run, "--grid", 1
-    assert "refined by OpenCV" in script(*words, "--out", tmp_path / "a", "--no_video")
+    assert "refined with OpenCV" in script(*words, "--out", tmp_path / "a", "--no_video")
     words += ("--no-refine", "--memory_size", 5)
-    assert "the network alone" in script(*words, "--out", tmp_path / "b", "--no_video")
+    assert "unrefined" in script(*words, "--out", tmp_path / "b", "--no_video")
     assert sizes == [3, 3, 20, 3, 5]
 
 
@@ -143,7 +143,7 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
     )
     for name, (clips, *options) in others.items():
         output = fine_tune(clips, refined, tmp_path / name, *options)
-        assert ("train_visibility=true turns" in output) == (name in ("labelled", "key points"))
+        assert ("disable: train_visibility=true" in output) == (name in ("labelled", "key points"))
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 

@@ -105,7 +105,7 @@ def follow(title: str, project) -> tuple[dict, dict]:
     apply(title, project)
     _, *words = shlex.split(commands(title)[0])
     output = run(*words, cwd=project)
-    assert all("its model differs" in line for line in re.findall("WARNING.*", output))
+    assert all("the checkpoint's model differs" in line for line in re.findall("WARNING.*", output))
     rows = metrics(project / words[words.index("--workspace") + 1])
     return rows[0], rows[max(rows)]
 

@@ -62,7 +62,7 @@ def test_the_commands_train(block, files):
         _, name, *words = command.split()
         words += SHORT.get(name, "").split()
         output = script(name, *words)
-        assert ("left out as uncertain" in output) == ("--labels" in words)
+        assert ("dropped as uncertain" in output) == ("--labels" in words)
     workspace = Path(words[words.index("--workspace") + 1])
     assert metrics(workspace)[1]["loss/loss"] > 0 and "\nval 1/1 " in output
     if "moge/infer.py" in block:  # the same depth and camera, but for the scale

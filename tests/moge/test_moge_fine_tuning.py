@@ -82,7 +82,7 @@ def test_what_a_copy_of_0_10_preserves(data, words, expected, images, lidar):  #
 
 def test_only_outputs_of_the_network_can_be_preserved():
     cfg = train.parse(["preserve=[normal]"])
-    with pytest.raises(ValueError, match="this network's outputs mask, or"):
+    with pytest.raises(ValueError, match=r"the model's outputs \(mask\), or"):
         preserve.outputs_to_preserve(weights.build(V1), cfg, None)
 
 
@@ -102,7 +102,7 @@ def test_the_preserving_losses():
 def test_a_preserved_mask_stays_as_it_is(lidar, tmp_path):
     words = ("data.replay=0", "val.datasets=[]", "max_steps=2", "ema=false", "preserve=mask")
     output = fine_tune("small", lidar, tmp_path, *words, "optimizer.params.0.weight_decay=0")
-    assert "mask is preserved in all images" in output
+    assert "distilling mask on all images" in output
     before, after = read_weights(weights.SMALL)[0], checkpoint(tmp_path, 2)["model"]
     for name, is_trained in (("0.0.weight", True), ("1.0.weight", False)):  # points, mask
         key = f"head.output_block.{name}"
@@ -128,7 +128,7 @@ def test_a_resumed_run_keeps_training_its_mask(lidar, tmp_path):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(preserve, "outputs_to_protect", lambda *arguments: [])
         fine_tune("small", lidar, tmp_path, *words, "max_steps=1")
-    assert "is preserved" not in fine_tune("small", lidar, tmp_path, *words, "max_steps=2")
+    assert "distilling" not in fine_tune("small", lidar, tmp_path, *words, "max_steps=2")
     assert metrics(tmp_path)[2]["loss/mask_l2"] > 0
 
 
@@ -247,7 +247,7 @@ def test_eval_gives_the_best_score_with_the_options_of_the_note(images, tmp_path
     words = ("data.replay=0", "val.keep=off", "val.images=1", "val.datasets.0.width=56", "steps=2")
     fine_tune("small", images, tmp_path, *words, "val.datasets.0.height=42")
     output = log_of(tmp_path)
-    (options,) = re.findall("eval.py gives the scores of the held-out images with (.*)", output)
+    (options,) = re.findall("eval.py reproduces the validation metrics with (.*)", output)
     assert options == "--split .val.txt --width 56 --height 42 --limit 1"
     words = ("moge/eval.py", "--checkpoint", tmp_path, "--data", images, *options.split())
     output = script(*words, "--no_check", "--out", tmp_path / "scores.json")
@@ -264,7 +264,9 @@ def test_the_note_names_the_precision_of_a_gpu_and_each_set(images):  # noqa: F8
     cfg = train.parse([])
     sets = [eval.open_set({"path": images, "name": "a"})]
     assert eval.validation_note(sets, cfg, torch.device("cpu")) == ""
-    assert eval.validation_note(sets, cfg, torch.device("cuda")).endswith("images with --fp16")
+    assert eval.validation_note(sets, cfg, torch.device("cuda")).endswith(
+        "validation metrics with --fp16"
+    )
     sets.append(eval.open_set({"path": images, "name": "b", "subset": 2}))
     expected = 'of a with its defaults, and of b with a --config file whose set has {"subset": 2}'
     assert eval.validation_note(sets, cfg, torch.device("cpu")).endswith(expected)

@@ -157,7 +157,7 @@ def test_anchors_prefer_thin_structures_and_stay_on_valid_pixels():
         ({"function": "no_such_loss", "weight": 1}, "needs a weight and a function"),
         ({"function": "normal_loss"}, "needs a weight"),
         (TABLE["synthetic"]["normal"] | {"params": {"beta": 1}}, "normal_loss has no 'beta'"),
-        ({**GLOBAL, "params": {"trunk": 1}}, "has no 'trunk', but align_resolution"),
+        ({**GLOBAL, "params": {"trunk": 1}}, "has no 'trunk'; available: align_resolution"),
     ],
 )
 def test_table_errors_name_the_entry(entry, message):
@@ -172,5 +172,7 @@ def test_label_types_and_heads_that_are_not_there():
             losses.check_table(TABLE | {"invalid": {}}, {label})
     output, batch = make_batch(["synthetic"])
     del output["normal"]
-    with pytest.raises(ValueError, match="a loss needs 'normal', and the model gives points, mask"):
+    with pytest.raises(
+        ValueError, match="a loss needs 'normal', but the model outputs points, mask"
+    ):
         losses.total_loss(output, batch, TABLE)

@@ -156,14 +156,14 @@ def test_ours_and_published_files_load_strictly(section, tmp_path, recwarn):
         for name, value in again.state_dict().items():
             assert torch.equal(value, state[name]), name
     other = "v2" if model.version == "v1" else "v1"
-    with pytest.raises(ValueError, match=f"is MoGe {model.version}, but {other} was asked for"):
+    with pytest.raises(ValueError, match=f"is MoGe {model.version}, but {other} was requested"):
         load_model(path, version=other)
     name, _ = state.popitem()
     torch.save({"model_config": section, "model": state}, path)
     with pytest.raises(ValueError, match=f"{name} is missing"):
         load_model(path)
     torch.save({"model": state}, path)
-    with pytest.raises(ValueError, match=r"m\.pt is no MoGe checkpoint"):
+    with pytest.raises(ValueError, match=r"m\.pt is not a MoGe checkpoint"):
         load_model(path)
 
 
@@ -177,7 +177,10 @@ def test_weights_to_start_from(tmp_path):
     with pytest.raises(ValueError, match=r"normal_head\.\S+ is unexpected"):
         load_weights(smaller, path, less, [])
     lines = load_weights(smaller, path, less, ["normal_head.*"])
-    assert "WARNING: its model differs from the config's: remap_output: exp -> linear" in lines
+    assert (
+        "WARNING: the checkpoint's model differs from the config's: remap_output: exp -> linear"
+        in lines
+    )
     assert torch.equal(smaller.neck.input_blocks[0].weight, model.neck.input_blocks[0].weight)
 
 
@@ -185,7 +188,9 @@ def test_weights_of_the_other_version_are_refused_with_a_remedy(tmp_path):
     """As with `--init base --model.num_tokens_range ...`, which takes the default network, a v1."""
     path = tmp_path / "m.pt"
     torch.save({"config": V2, "model": build(V2).state_dict()}, path)
-    with pytest.raises(ValueError, match=r"m\.pt is not a MoGe v1, .*: set no key of `model`"):
+    with pytest.raises(
+        ValueError, match=r"m\.pt does not match the MoGe v1 .*: remove the `model` overrides"
+    ):
         load_weights(build(V1), path, V1, [])
 
 
@@ -193,9 +198,9 @@ def test_older_names_and_wrong_values():
     older = {key: value for key, value in V1.items() if key != "num_tokens_range"}
     assert build(older | {"trained_area_range": [196000, 490000]}).num_tokens_range == (1000, 2500)
     wrong = [
-        (V1, {"num_tokens_range": [50, 20]}, "num_tokens_range .* two numbers"),
-        (V2, {"num_tokens_range": [48]}, "num_tokens_range .* two numbers"),
-        (V2, {"num_tokens_range": [0, 10]}, "num_tokens_range .* two numbers"),
+        (V1, {"num_tokens_range": [50, 20]}, "num_tokens_range .* expected .min, max"),
+        (V2, {"num_tokens_range": [48]}, "num_tokens_range .* expected .min, max"),
+        (V2, {"num_tokens_range": [0, 10]}, "num_tokens_range .* expected .min, max"),
         (V1, {"remap_output": "square"}, "remap_output is 'square'"),
         (V1, {"encoder": "dinov2_vitx14"}, "no DINOv2 named 'dinov2_vitx14'"),
         (V1, {"dim_upsample": [48, 32]}, "multiples of 32"),

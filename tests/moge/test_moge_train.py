@@ -168,10 +168,10 @@ def test_version_2_trains_and_is_fine_tuned_without_a_head(images, tmp_path):
     assert "normal_head" in output.splitlines()[-1] and "is unexpected" in output.splitlines()[-1]
     words += ["--init_allow", "['normal_head.*']"]
     output = script(*words, code=2)
-    assert output.splitlines()[-1].startswith("error: a loss needs 'normal', and the model gives")
+    assert output.splitlines()[-1].startswith("error: a loss needs 'normal', but the model outputs")
     words += ["--loss.synthetic.normal_map.function", "normal_loss"]
     train = words
-    assert "its model differs from the config's: normal_head" in script(*train)
+    assert "the checkpoint's model differs from the config's: normal_head" in script(*train)
 
     words = f"""--data {images} --split .val.txt --limit 1 --depth_unit 1 --width 56 --height 42
         --segmentation --sharp --out {tmp_path}/scores.json"""
@@ -203,17 +203,20 @@ WRONG = [
     ("--optimizer.type Magic", "optimizer.type is 'Magic'"),
     ("--optimizer.params.0.lr -1", "optimizer.params.0.lr is -1: it must be a number >= 0"),
     ('--optimizer.params [{"weight_decay":0}]', "optimizer.params.0.lr is None: it must be a"),
-    ("--optimizer.params.0.params.include [nothing*]", "no trainable parameter"),
+    ("--optimizer.params.0.params.include [nothing*]", "no remaining trainable parameter"),
     ("--model.remap_output cube", "remap_output is 'cube'"),
     ("--model.encoder dinov2_vitx14", "no DINOv2 named"),
     ("--model.dim_projection 3 --model.encoder null", "does not describe MoGe v1"),
-    ("--model_version v2", "this model is MoGe v1, but v2 was asked for"),
-    ("--enable_gradient_checkpointing some", "is 'some': on, off, backbone, head or features"),
-    ("--allow_random_backbone false", "would start from random weights: give --init"),
+    ("--model_version v2", "this model is MoGe v1, but v2 was requested"),
+    (
+        "--enable_gradient_checkpointing some",
+        "is 'some': use on, off, backbone, head or features",
+    ),
+    ("--allow_random_backbone false", "would start from random weights: pass --init"),
     (
         "--allow_random_backbone false --model.encoder dinov2_vitb14 --model.encoder_options null",
-        "download model.safetensors from https://huggingface.co/facebook/dinov2-base, and name the"
-        " file, by --backbone_weights",
+        "download model.safetensors from https://huggingface.co/facebook/dinov2-base, and pass its"
+        " path, by --backbone_weights",
     ),
     ("--backbone_weights no/such.pth", "no/such.pth: no such file"),
     ("--amp fp8", "amp must be"),
@@ -323,7 +326,7 @@ def test_inference_of_panoramas_and_of_what_it_cannot_use(images, straight, tmp_
     words = ("--checkpoint", straight, "--out", tmp_path / "out")
     assert call(infer.main, tmp_path / "panorama.png", *words, "--panorama") == 0
     assert np.load(tmp_path / "out/panorama/distance.npy").shape == wide.shape[:2]
-    with pytest.raises(ValueError, match="a panorama is twice as wide as high"):
+    with pytest.raises(ValueError, match="a panorama must have a 2:1 aspect ratio"):
         call(infer.main, photo, *words, "--panorama")
     for wrong in ("--fov_x 200", "--num_tokens 1", "--resolution_level 100", "--resize -5"):
         assert call(infer.main, photo, *words, *wrong.split()) == 2, wrong
@@ -366,7 +369,7 @@ def test_evaluation_of_several_sets_and_a_baseline_of_ones_own(images, tmp_path,
     words = f"""--config {tmp_path}/sets.json --baseline {tmp_path}/flat.py --limit 3
         --checkpoint small --fov_augmentation 3 --dump_pred --dump_gt --out {tmp_path}/both.json"""
     assert call(eval.main, *words.split()) == 0
-    assert "2 images left out" in capsys.readouterr().out
+    assert "skipped 2 images" in capsys.readouterr().out
     content = json.loads((tmp_path / "both.json").read_text())
     left_out = {row["image"] for row in content["per_image"] if "left_out" in row}
     assert left_out == {"val/0000", "val/0001"}

@@ -168,7 +168,7 @@ def test_normals_of_renderings_are_rotated_into_the_front_axes(rendered, tmp_pat
     assert np.array_equal(packed.normals, views.normals)
 
 
-@pytest.mark.parametrize("domain, words", [("normal", "is grey"), ("color", "outlines only")])
+@pytest.mark.parametrize("domain, words", [("normal", "is grey"), ("color", "silhouettes only")])
 def test_views_of_one_domain(domain, words, tmp_path, short, capsys):
     mesh = reconstruct(write_slab(tmp_path, domains=(domain,)))
     assert words in capsys.readouterr().out
@@ -302,7 +302,7 @@ def test_a_failed_mesh_does_not_stop_the_other_images(tmp_path, monkeypatch):
     monkeypatch.setattr("mvdiff.inference.results.foreground", lambda images, _: images[:, 0] > 2)
     shutil.copy(ROOT / "demo" / "object.png", tmp_path / "other.png")
     output = script(*INFER, tmp_path, "--mesh", "--image", tmp_path / "other.png", code=2)
-    assert "2 meshes left out" in output and output.count("the mask is empty") == 2
+    assert "skipped 2 meshes" in output and output.count("the mask is empty") == 2
 
 
 @pytest.mark.parametrize("words", [[*INFER, "{}", "--mesh"], [TOOL, "none", "--out", "{}/a.ply"]])

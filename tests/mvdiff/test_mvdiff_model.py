@@ -198,7 +198,7 @@ def test_conditions_may_be_shared():
 
 
 def test_one_domain_is_refused_by_cross_domain_attention():
-    with pytest.raises(ValueError, match="cross-domain attention joins normals and colours"):
+    with pytest.raises(ValueError, match="cross-domain attention needs both normals and colours"):
         small_unet()(**inputs(domains=1))
     assert small_unet(cd_attention_mid=False)(**inputs(domains=1))["prediction"].shape[1] == 1
 
@@ -356,7 +356,7 @@ def test_weights_that_do_not_fit_are_named(tmp_path, capsys):
     weights.part_file(tmp_path, "vae").unlink()
     with pytest.raises(FileNotFoundError, match=r"vae: no .safetensors or .bin file"):
         weights.load_part(AutoencoderKL, tmp_path, "vae")
-    with pytest.raises(FileNotFoundError, match=r"no such weights folder, with vae/ in it"):
+    with pytest.raises(FileNotFoundError, match=r"not a weights folder containing vae/"):
         weights.load_part(AutoencoderKL, tmp_path / "nowhere", "vae")
     (tmp_path / "unet" / "config.json").write_text("{")
     with pytest.raises(ValueError, match=r"config.json: not valid JSON"):
@@ -496,7 +496,7 @@ def test_schedules_that_cannot_be_sampled_are_refused():
         Diffusion(**zero).timesteps(10)
     velocity, x = Diffusion(**zero, prediction_type="v_prediction"), torch.zeros(1, 4, 2, 2)
     assert velocity.step(x + 1, velocity.timesteps(10)[0], x, 10, 0.0, None).isfinite().all()
-    for steps, message in ((0, "there must be 1 to 1000"), (1000, "start beyond the last")):
+    for steps, message in ((0, "must be between 1 and 1000"), (1000, "start beyond the last")):
         with pytest.raises(ValueError, match=message):
             Diffusion().timesteps(steps)
 

@@ -174,7 +174,7 @@ def test_two_stages_evaluation_and_inference(renders, tmp_path, go, script):
     words = f"--weights {two}/pipeline --unet {two}/checkpoint/00000002.pt --steps 1"
     (inputs / "cut.png").write_bytes(b"")  # the others go on
     output = script(infer.main, *words.split(), "--image", inputs, "--out", tmp_path / "a", code=2)
-    assert "1 images left out: " in output and "cut.png" in output
+    assert "skipped 1 image: " in output and "cut.png" in output
     published = ("--published_folders", "--quantise", "--out", tmp_path / "b")
     script(infer.main, *words.split(), inputs / "owl.png", *published)
     made = sorted(path.name for path in (tmp_path / "a" / "owl.png").iterdir())
@@ -412,16 +412,19 @@ def test_in_16_bit_with_checkpointing_and_a_frozen_trunk():
         ("--timestep_sharing view", "noise.timestep_sharing is 'view', it must be one of group"),
         ("--lr_scheduler cos", "lr_scheduler is 'cos', it must be one of constant"),
         ("--bg_color mauve", "background 'mauve' is not white"),
-        ("--pred_type mix", "set data.pred_type joint, which is mix"),
+        ("--pred_type mix", "set data.pred_type to joint (now mix)"),
         ("--condition_view front_left", "'front_left' is not one of the views"),
         ("--trainable_modules joint_middle", "no module's name ends with 'joint_middle'"),
         ("--val.objects 5", "all 5 objects would be held out: lower val.objects"),
-        ("--init nowhere", "nowhere: no such weights folder, with"),
-        ("--init null", "no weights for unet: give --init FOLDER"),
+        ("--init nowhere", "nowhere: not a weights folder containing"),
+        ("--init null", "no weights for unet: pass --init with"),
         ("--data.root no/such/data", "no/such/data: no such folder of renderings"),
-        ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no image in it"),
+        ("--val.pictures mvdiff/tiny/vae", "mvdiff/tiny/vae: no images found ("),
         ("--checkpoint 77", "00000077.pt is missing"),
-        ("--noise.one_step true --prediction_type epsilon", "set prediction_type v_prediction"),
+        (
+            "--noise.one_step true --prediction_type epsilon",
+            "unless prediction_type is v_prediction",
+        ),
         ("--from_scratch false", "mvdiff/tiny/unet: no .safetensors or .bin file with weights"),
     ],
 )
@@ -438,9 +441,9 @@ def test_a_mistake_gives_one_line_and_leaves_nothing(
     [
         ("--condition_view front_left", "'front_left' is not one of the views"),
         ("--steps 1001", "1001 sampling steps"),
-        ("--domain color", "cross-domain attention joins normals and colours"),
+        ("--domain color", "cross-domain attention needs both normals and colours"),
         ("--unet RUN/checkpoint/00000002_optimizer.pt", "00000002_optimizer.pt"),
-        ("--unet nowhere", "nowhere: no such weights folder, with unet/ in it"),
+        ("--unet nowhere", "nowhere: not a weights folder containing unet/"),
         ("--out RUN/config.yaml/x.json", "config.yaml"),
         ("--limit 0", "must be at least 1"),
     ],
@@ -463,10 +466,10 @@ def test_objects_that_cannot_be_read_are_told(renders, trained, tmp_path, script
     assert "mask_000_front.png: unreadable" in output and "2 of 5 objects cannot be used" in output
     words = f"--checkpoint {trained} --data {home} --steps 1 --guidance 1".split()
     output = script(evaluation.main, *words)
-    assert output.count("object left out") == 2 and "3 objects, 4 views" in output
+    assert output.count("skipped an object") == 2 and "3 objects, 4 views" in output
     for picture in home.glob("*/*/rgb_*.png"):
         picture.write_bytes(b"")
-    assert "not one object could be read" in refused(evaluation.main, *words)
+    assert "no object could be read" in refused(evaluation.main, *words)
 
 
 def test_truth_that_does_not_fit_together_is_not_scored(renders, trained, tmp_path, refused):
@@ -478,7 +481,7 @@ def test_truth_that_does_not_fit_together_is_not_scored(renders, trained, tmp_pa
         normals[..., 1] = 255 - normals[..., 1]
         Image.fromarray(normals).save(picture)
     line = refused(evaluation.main, "--checkpoint", trained, "--data", home)
-    assert "y points down" in line and "--no_check scores them anyway" in line
+    assert "y points down" in line and "--no_check skips this check" in line
     words = small(renders, tmp_path / "run", val__root=home, val__objects=2)[1:]
     assert "y points down" in refused(train.main, *words)
 

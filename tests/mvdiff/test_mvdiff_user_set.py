@@ -146,7 +146,7 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
     assert "val/normal_deg" in expected[3] and "loss/loss" in expected[3]
     assert (found[2], found[3]) == (expected[2], expected[3])
 
-    note = log_of(home).partition("eval.py reproduces these scores with ")[2]
+    note = log_of(home).partition("eval.py reproduces these metrics with ")[2]
     words = note.splitlines()[0].split()
     assert words == ["--data", f"{mine}:Objects", "--num_validation_samples", "2"]
     script("mvdiff/eval.py", "--checkpoint", f"{home}:3", *words, "--out", tmp_path / "scores.json")
@@ -248,7 +248,7 @@ def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch)
     monkeypatch.delattr("common.files.storage.wait_for")  # there is no folder to wait for
     words = ["--checkpoint", tmp_path / "good", "--data", root, "--steps", 1, "--guidance", 1]
     output = script("mvdiff/eval.py", *words)
-    assert f"object left out: {root}[2]" in output and "4 objects, 4 views" in output
+    assert f"skipped an object: {root}[2]" in output and "4 objects, 4 views" in output
 
 
 @pytest.mark.slow

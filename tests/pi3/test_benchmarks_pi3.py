@@ -111,7 +111,7 @@ def test_co3d_without_the_published_lists(evaluate, tmp_path, capsys):
     assert result.passes == [[5 + n for n in draws(55)[0]]]
     args = SimpleNamespace(kind="co3d", data=tmp_path / "raw", split="test", no_check=True)
     assert len(evaluation.open_checked(args)) == 2
-    assert "no CATEGORY_test.jgz: all frames count" in capsys.readouterr().out
+    assert "no CATEGORY_test.jgz: all frames are evaluated" in capsys.readouterr().out
 
 
 def test_re10k_without_its_list(evaluate, download, tmp_path):
@@ -238,7 +238,10 @@ def test_missing_and_damaged_files_are_reported(evaluate, download, tmp_path):
     (data / "scan4/depths/00000005.npy").unlink()
     (data / "scan9/cams/00000005_cam.txt").write_text("extrinsic 1 0")
     result = evaluate("dtu", data=data, code=1)
-    deviations = ["incomplete download: 2 of 22 sequences", "1 of 2 sequences could not be scored"]
+    deviations = [
+        "incomplete download: 2 of 22 sequences",
+        "1 of 2 sequences could not be evaluated",
+    ]
     assert result.benchmark["deviations"][1:] == deviations
     assert "scan4/depths/00000005.npy: no such file" in result.screen
     assert "00000005_cam.txt: not an MVSNet camera file" in result.screen

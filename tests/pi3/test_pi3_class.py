@@ -250,7 +250,7 @@ def test_a_broken_sequence_is_replaced_in_training_and_left_out_by_eval(home):
     assert reasons and all("OneBroken[1]" in line and "KeyError" in line for line in reasons)
     words = ["--data", name, "--no_check", "--metrics", "pose", "--width", 56]
     output = script("pi3/eval.py", "--checkpoint", "small", *words, code=1)
-    assert "left out: " in output and "2 sequences" in output
+    assert "skipped: " in output and "2 sequences" in output
 
 
 def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):

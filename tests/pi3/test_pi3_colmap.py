@@ -122,7 +122,7 @@ def test_images_are_upright_and_whole_and_points_have_their_colours(tmp_path):
     Image.open(SHELF[4]).save(files[4], exif=zoomed)
     (tmp_path / "a/cut.jpg").write_bytes(b"cut")
     output = export([tmp_path / "a/cut.jpg", *files], tmp_path / "out", "--conf", 0.5, code=2)
-    assert "1 images left out" in output and "unrefined cameras" in output
+    assert "skipped 1 image" in output and "unrefined cameras" in output
     assert "--conf has no effect" in output and "points.ply has 2000 of" in output
 
     model = model_in(tmp_path / "out")
@@ -155,7 +155,7 @@ def test_cut_outs_keep_their_alpha_and_names_become_ascii(tmp_path):
     for file, source in zip(files, SHELF, strict=False):
         Image.fromarray(np.dstack([read_image(source), alpha])).save(file)
     output = export(files, tmp_path / "out")
-    assert "2 renamed, as splatting tools need ASCII names: Küche to Kuche_2.png" in output
+    assert "2 renamed because splatting tools need ASCII names: Küche to Kuche_2.png" in output
     model = model_in(tmp_path / "out")
     names = [model.images[number].name for number in (1, 2, 3)]
     assert names == ["Kuche_2.png", "kuche.png", "u53a8u623f.png"]
@@ -177,12 +177,12 @@ def test_a_video_into_a_used_folder(tmp_path):
     assert [(it.width, it.height) for it in model_in(out).cameras.values()] == [(120, 160)]
 
     assert "would be overwritten" in export([images], out, code=2)
-    assert "is named 2 times" in export([SHELF[0], SHELF[0]], out, code=2)
+    assert "is listed 2 times" in export([SHELF[0], SHELF[0]], out, code=2)
     (images / "mine.jpg").write_bytes(b"mine")
     assert "mine.jpg was not written by --colmap" in export(SHELF[:2], out, code=2)
     assert len(list(images.iterdir())) == 3
     output = script("pi3/infer.py", SHELF[0], "--checkpoint", "small", "--out", out)
-    assert "colmap is from an earlier call" in output
+    assert "colmap is from an earlier run" in output
 
 
 def test_a_refinement_without_matches_says_so_on_a_gpu(tmp_path):
@@ -190,7 +190,7 @@ def test_a_refinement_without_matches_says_so_on_a_gpu(tmp_path):
         write_image(tmp_path / f"in/{name}.png", np.full((48, 64, 3), 90, np.uint8))
     words = [tmp_path / "in", "--checkpoint", "small", "--refine", "--colmap", "--amp", "on"]
     output = run("pi3/infer.py", *words, "--out", tmp_path, gpu="h100")
-    assert "too few matches" in output and "refined by OpenCV" not in output
+    assert "too few feature matches" in output and "refined with OpenCV" not in output
     assert "no effect" not in output and model_in(tmp_path).num_images() == 2
 
 

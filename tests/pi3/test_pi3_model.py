@@ -394,7 +394,7 @@ def test_only_the_confidence_head_may_be_missing(tmp_path):
     torch.save(source.state_dict(), path)
     model = tiny(train_conf=True)
     before = copy.deepcopy(model.conf_decoder.state_dict())
-    assert "the confidence head is new" in load_weights(model, path)[1]
+    assert "the confidence head is newly initialised" in load_weights(model, path)[1]
     for name, value in model.conf_decoder.state_dict().items():
         assert torch.equal(value, before[name])
     load_weights(model, path, conf_init="point_decoder")
@@ -544,9 +544,9 @@ def test_intrinsics_follow_the_image_into_its_view():
     # Half a pixel to the right of the centre, as the published weights expect
     assert rays[0, 60, 90].tolist() == pytest.approx([1 / 100, 1 / 100], abs=1e-6)
     for known, message in (
-        ({"poses": some_poses(1)}, "1 entries for 2 images"),
-        ({"poses": [2 * some_poses(1)[0], None]}, r"poses\[0\] holds no rotation"),
-        ({"depths": [np.ones((60, 60)), None]}, "does not show an image"),
+        ({"poses": some_poses(1)}, "has length 1, expected 2"),
+        ({"poses": [2 * some_poses(1)[0], None]}, r"poses\[0\] has an invalid rotation"),
+        ({"depths": [np.ones((60, 60)), None]}, "does not match an image"),
     ):
         with pytest.raises(ValueError, match=message):
             known_views([(60, 90), (60, 130)], (180, 120), **known)
@@ -566,7 +566,7 @@ def test_conditions_are_loaded_when_they_are_needed(tmp_path):
         model.infer(images, **known)["points"], whole.infer(images, **known)["points"]
     )
     assert count(model) == count(whole)
-    with pytest.raises(ValueError, match="without the networks for conditions"):
+    with pytest.raises(ValueError, match="without the conditioning layers"):
         Pi3X(**X_SIZES, conditions=False).infer(images, **known)
 
 
@@ -574,7 +574,7 @@ def test_pi3x_starts_from_pi3(tmp_path):
     source = tiny(train_conf=True)
     torch.save(source.state_dict(), tmp_path / "pi3.pt")
     model = tiny_x()
-    assert "of Pi3" in load_weights(model, tmp_path / "pi3.pt")[1]
+    assert "initialised from Pi3" in load_weights(model, tmp_path / "pi3.pt")[1]
     for name, value in source.state_dict().items():
         if not name.startswith(("point_head", "conf_head")):
             assert torch.equal(model.state_dict()[name], value), name

@@ -162,7 +162,7 @@ def test_the_third_stage_trains_without_a_sky_network(frames, tmp_path, monkeypa
     words += [f"init={tmp_path / 'model.pt'}", "model.train_conf=true"]
     run_script(monkeypatch, train, *TRAIN, *words)
     output = capsys.readouterr().out
-    assert "reprojection inliers" in output and "the confidence head is new" in output
+    assert "reprojection inliers" in output and "the confidence head is newly initialised" in output
     assert (tmp_path / "run" / "checkpoint" / "00000001.pt").exists()
 
 
@@ -174,7 +174,7 @@ def test_all_that_is_missing_is_named_at_once(tmp_path, monkeypatch):
     for text in (
         "ckpts/Pi3/model.safetensors: no such file",
         "init=yyfz233/Pi3",
-        "get SegFormer from",
+        "download SegFormer from",
         "not set: data.scannet.root, data.co3d.root, data.folder.root",
     ):
         assert text in str(caught.value), text

@@ -94,7 +94,7 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     assert "no depth (supervises only the cameras)" in converted and "0 problems" in checked
     assert not list((tmp_path / "data").rglob("depth"))
     assert "1 of 1 sequences have no depth" in trained and "epipolar inliers" in trained
-    assert "no loss has trained point_decoder, point_head" in trained
+    assert "WARNING: point_decoder, point_head" in trained
     row = metrics(tmp_path / "out" / "poses")[1]
     assert row["loss/translation"] > 0 and row["loss/rotation"] > 0 and row["loss/points"] == 0
     assert "median rotation error" in trained and "point error" not in trained
@@ -104,7 +104,7 @@ def test_the_commands_of_the_manual(posed, tmp_path):
     words = ["--data", posed, "--pictures", tmp_path, "--out", tmp_path / "scores.json"]
     output = script("pi3/eval.py", "--checkpoint", "small", "--width", 56, *words)
     scores = json.loads((tmp_path / "scores.json").read_text())["all"]
-    assert "only its cameras are scored" in output and "abs_rel" not in scores
+    assert "only its poses are evaluated" in output and "abs_rel" not in scores
     assert scores["ate"] > 0 and (tmp_path / "my_poses_map.png").exists()
 
 

@@ -53,9 +53,9 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
     words = ["pi3/infer.py", home / "data/one/color", "--checkpoint", home / "run", "--out"]
     output = script(*words, tmp_path / "a")
     assert "settings: refine on (from the weights), edge none (from the weights)" in output
-    assert "refining them" in output and "100% of the points kept" in output
+    assert "refining with" in output and "100% of the points kept" in output
     output = script(*words, tmp_path / "b", "--no-refine")
-    assert "refine off (option)" in output and "refining them" not in output
+    assert "refine off (option)" in output and "refining with" not in output
 
 
 def test_eval_prints_the_figures_of_the_table(home, tmp_path):
@@ -117,8 +117,8 @@ def x(home):
 def test_what_the_data_cannot_judge_is_preserved_also_after_a_resume(home, x, tmp_path):
     words = [*JOINT, f"init={x}", "data.folder.metres=false"]
     output = fit(home / "data", tmp_path / "a", *words)
-    assert "confidence is preserved" in output and "metric_scale is preserved" in output
-    assert "no loss has trained" not in output
+    assert "distilling confidence" in output and "distilling metric_scale" in output
+    assert "received no gradient so far" not in output
     terms = [metrics(tmp_path / "a")[step]["loss/preserved_scale"] for step in (1, 2, 3)]
     assert terms[0] < 1e-10 < terms[2]
     first, last = read_weights(x)[0], checkpoint(tmp_path / "a", 3)["model"]
@@ -134,7 +134,7 @@ def test_sky_and_metres_in_the_data_train_both(home, x, tmp_path):
     (tmp_path / "mine.py").write_text(SOURCE)
     output = fit(f"{tmp_path}/mine.py:masked", tmp_path / "run", *JOINT, f"init={x}", "max_steps=1")
     row = metrics(tmp_path / "run")[1]
-    assert "preserved" not in output and row["loss/confidence"] > 0 and row["loss/metric"] > 0
+    assert "distilling" not in output and row["loss/confidence"] > 0 and row["loss/metric"] > 0
 
 
 def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
@@ -152,9 +152,9 @@ def test_the_preserved_scale_is_the_teachers_size_of_the_scene():
 def test_batches_above_clip_loss_are_named_early(home, tmp_path):
     more = ["clip_loss=0.001", "iters_per_epoch=7", "val.samples.folder=0"]
     output = fit(home / "data", tmp_path, *more)
-    assert "100% of the batches in the first 5 steps gave no gradient" in output
-    assert "above clip_loss (0.001)" in output and "no loss has trained" not in output
-    assert output.count("gave no gradient") == 1
+    assert "100% of the batches in the first 5 steps produced no gradient" in output
+    assert "above clip_loss (0.001)" in output and "received no gradient so far" not in output
+    assert output.count("produced no gradient") == 1
 
 
 def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatch, capsys):
@@ -163,7 +163,9 @@ def test_plain_names_clip_loss_and_keeps_the_settings(home, tmp_path, monkeypatc
     words = [home / "data", tmp_path, "--tiny", "--steps", 1, "--init", home / "init.pt"]
     monkeypatch.setattr("sys.argv", ["plain.py", *map(str, words)])
     plain.main()
-    assert "1 of 1 batches gave no gradient, as their loss is above" in capsys.readouterr().out
+    assert (
+        "1 of 1 batches produced no gradient because their loss is above" in capsys.readouterr().out
+    )
     assert load_model(tmp_path).inference_settings == STORED
 
 

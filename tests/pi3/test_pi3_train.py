@@ -193,7 +193,10 @@ def test_pi3x_trains_with_known_cameras_and_depth(
     words = ["--checkpoint", whole, sequence / "image_left", "--out", tmp_path / "out"]
     capsys.readouterr()
     call(monkeypatch, inference, *words, "--conditions", tmp_path / "known", "--edge", "none")
-    assert "known for 3 images: depth of 3, intrinsics of 3, poses of 2" in capsys.readouterr().out
+    assert (
+        "conditions for 3 images: depth of 3, intrinsics of 3, poses of 2"
+        in capsys.readouterr().out
+    )
     depth = np.load(tmp_path / "out" / "cameras.npz")["depth"]
     truth = reader.depth(reader.read(0, 0).depth)
     assert np.median(depth[0]) == pytest.approx(np.median(truth[truth > 0]), rel=0.5)
@@ -232,7 +235,7 @@ def test_three_stages_by_the_users_commands(make, tmp_path, monkeypatch, capsys)
     torch.save({"meta": {}, "state_dict": weights | golden.filled(shapes)}, sky)
     more = [*sizes, f"model.ckpt={folder['highres']}", f"sky.ckpt={sky}", "validate_every=1"]
     output = stage("conf", *more, "model.conf_init=point_decoder", steps=3)
-    assert "the confidence head is new, conf_init point_decoder" in output
+    assert "the confidence head is newly initialised (conf_init point_decoder)" in output
     after = checkpoint(folder["conf"], 3)["model"]
     for name in before:
         assert torch.equal(after[name], before[name]), name
@@ -265,7 +268,7 @@ def test_validation_pictures_tensorboard_evaluation_and_inference(
     images = scenes / "scene000/scene000/Easy/P000/image_left"
     words = ["--checkpoint", folder, images, "--out", tmp_path / "out", "--pixel_limit", "3000"]
     call(monkeypatch, inference, *words, "--edge", "none", "--chunk", "2", "--overlap", "1")
-    assert "3 images of 70x42" in capsys.readouterr().out
+    assert "3 images at 70x42" in capsys.readouterr().out
     stored = np.load(tmp_path / "out" / "cameras.npz")
     R = stored["camera_to_world"][:, :3, :3]
     assert np.abs(R @ R.transpose(0, 2, 1) - np.eye(3)).max() < 1e-4
@@ -419,15 +422,15 @@ def test_evaluation_names_what_it_leaves_out(sequences, tmp_path, monkeypatch, c
     with pytest.raises(SystemExit):
         call(monkeypatch, evaluation, *words, "--out", out)
     output = capsys.readouterr().out
-    assert "left out: b: " in output and "b/color/001.jpg" in output and "2 sequences" in output
+    assert "skipped: b: " in output and "b/color/001.jpg" in output and "2 sequences" in output
     assert list(json.loads(out.read_text())["sequences"]) == ["a", "c"]
     shutil.rmtree(sequences / "b")
     for i in range(4):
         write(sequences / f"a/depth/{i:03d}.png", np.zeros((96, 128), np.uint16))
     call(monkeypatch, evaluation, *words[:-1], "depth", "--align", "median")
     output = capsys.readouterr().out
-    assert "a: no score for depth: no valid depth" in output and "depth AbsRel (%)" in output
-    with pytest.raises(ValueError, match="no sequence of 5 usable frames"):
+    assert "a: cannot evaluate depth: no valid depth" in output and "depth AbsRel (%)" in output
+    with pytest.raises(ValueError, match="no sequence with at least 5 usable frames"):
         call(monkeypatch, evaluation, *words, "--min_frames", "5")
 
 
@@ -547,11 +550,11 @@ def test_inference_options(sequences, tmp_path, monkeypatch, capsys):
     assert b"element vertex 50" in (out / "points.ply").read_bytes()
     write(folder / "portrait.jpg", np.zeros((128, 96, 3), np.uint8))
     infer(folder, "--interval", "3")
-    assert "1 images differ in size from the first one: cropped" in capsys.readouterr().out
+    assert "cropped 1 image to the aspect ratio of the first image" in capsys.readouterr().out
     with pytest.raises(ValueError, match="cannot open this video"):
         infer(out / "points.ply")
     (folder / "004.jpg").write_bytes(b"cut")
-    with pytest.raises(ValueError, match=r"^1 images left out: .*004\.jpg: not a readable"):
+    with pytest.raises(ValueError, match=r"^skipped 1 image: .*004\.jpg: not a readable"):
         infer(folder / "000.jpg", folder / "004.jpg", folder / "003.jpg")
     assert np.load(out / "cameras.npz")["names"].tolist() == ["000", "003"]
 

@@ -266,7 +266,7 @@ def test_images_without_the_other_view_are_counted(three, capsys):
     (three / "right/rgb/._0001.png").write_bytes(b"\0\5\26\7")
     pairs = infer.find_pairs(three / "left/rgb", three / "right/rgb")
     assert [pair.name for pair in pairs] == ["0000", "0002"]
-    assert "1 images lack the other view: 0001" in capsys.readouterr().out
+    assert "skipped 1 image without the other view: 0001" in capsys.readouterr().out
 
 
 def test_data_sets_are_not_written_over(three):
@@ -292,7 +292,7 @@ def test_pairs_that_are_not_rectified_are_told(scene, tmp_path, capsys):
     words = ("--checkpoint", "small", "--iters", 1)
     views = tmp_path / "im0.png", tmp_path / "im1.png"
     assert call(infer.main, *views, "--out", tmp_path, *words) == 0
-    assert "matches lie 8.0 rows apart" in capsys.readouterr().out
+    assert "matches are 8.0 rows apart" in capsys.readouterr().out
     assert call(eval.main, "--data", tmp_path, *words) == 0
     assert "disp0.pfm: the pair is not rectified" in capsys.readouterr().out
     out = tmp_path / "scores.csv"
@@ -324,11 +324,11 @@ def test_pairs_beyond_the_range_of_the_network_run_smaller():
 
     assert eval.choose_scale(model, (240, 500), 50.0) == (1, "")
     scale, why = eval.choose_scale(model, (240, 500), farthest)
-    assert scale < 0.64 and "matches lie up to 100 px apart: run at 0.45" in why
+    assert scale < 0.64 and "disparities up to 100 px: running at scale 0.45" in why
     # Coarse to fine reaches twice as far
     assert eval.choose_scale(model, (240, 500), farthest, coarse_to_fine=True) == (1, "")
     scale, why = eval.choose_scale(model, (240, 500), farthest, asked=1.0)
-    assert scale == 1 and "are looked for up to 64 px: --scale 0.45 finds them" in why
+    assert scale == 1 and "search range is 64 px: use --scale 0.45" in why
 
 
 # ------------------------------------------------------------------------------ what counts as data

@@ -146,9 +146,9 @@ def test_networks_that_cannot_be_are_refused():
 def test_images_that_do_not_fit_are_refused():
     left, right = images()
     for pair in ((left[..., :60], right[..., :60]), (left, right[..., :32])):
-        with pytest.raises(ValueError, match="multiple of 32"):
+        with pytest.raises(ValueError, match="multiples of 32"):
             tiny()(*pair)
-    with pytest.raises(ValueError, match="corr_levels 4 needs 64 pixels"):
+    with pytest.raises(ValueError, match=r"corr_levels 4 needs .* at least 64 px"):
         tiny(corr_levels=4)(left, right)
 
 

@@ -249,7 +249,7 @@ def test_a_mixture_with_replay_and_validation_keeps_further_keys(
         *"loss.stereo.box.function=box_loss vis_every=2 num_vis_images=3".split(),
     )
     assert output.count("WARNING: 'box' of") == 1
-    assert f"validation pair left out: {file}:Damaged[1]: " in output
+    assert f"skipped a validation pair: {file}:Damaged[1]: " in output
     sources = set()
     for batch in seen[-2:]:
         for path, has_box, box in zip(batch["path"], batch["has_box"], batch["box"], strict=True):
@@ -282,7 +282,7 @@ def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypa
     held_out = f"val.datasets=[{{path: '{file}:Labelled'}}, {{path: '{file}:Pairs'}}]"
     more = "steps=1 val.pairs=1 vis_every=1 num_vis_images=1".split()
     output = train(f"{file}:Labelled", tmp_path, held_out, *more)
-    assert "Pairs has no 'box': the network is validated without that input" in output
+    assert "Pairs has no 'box': validating without that input" in output
     trained, drawn, validated, lacking = calls
     assert trained[0] and trained[2].shape == (2, 64, 64) and drawn[2].shape == (1, 64, 64)
     assert validated[2].nonzero()[[0, -1]].tolist() == [[0, 32, 52], [0, 61, 81]]  # padded by 12
@@ -345,7 +345,7 @@ def test_mistakes_show_when_the_set_is_opened(name, message, file):
         ("tools/data.py pack {} {out}", "`pack` works only on files"),
         ("tools/data.py index {}", "`index` works only on files"),
         ("tools/data.py check {} --codec div:2", "`codec` applies only to files"),
-        ("eval.py --data {} --benchmark eth3d", "--benchmark reads a data set's own files"),
+        ("eval.py --data {} --benchmark eth3d", "--benchmark needs the original dataset"),
     ],
 )
 def test_what_needs_files_is_refused(command, message, file, tmp_path):

@@ -85,7 +85,7 @@ def test_points_beyond_z_far_are_counted(tmp_path):
     words = [*PAIR.split(), "--out", tmp_path, "--intrinsics", tmp_path / "K.txt"]
     output = script(*words, "--denoise_radius", 1)
     depth = np.load(tmp_path / "left_depth.npy")
-    assert f"left out: {(depth > 10).sum()} beyond 10 m" in output and "--z_far" in output
+    assert f"points removed: {(depth > 10).sum()} beyond 10 m" in output and "--z_far" in output
     assert "--denoise_radius has no effect: it needs --denoise_cloud 1" in output
     output = script(*words, "--z_far", "inf")
     assert f"left.ply: {(depth > 0).sum()} points" in output and "--z_far" not in output

@@ -44,8 +44,8 @@ def evaluate(place, weights, *more) -> tuple[float, str]:
 
 def test_the_table_names_the_options_that_reproduce_it(place):
     (note,) = [line for line in (place / "run/log.txt").open() if "eval.py reproduces" in line]
-    assert "without the refinement" in note
-    options = note.split("these scores with ")[1].split()
+    assert "unrefined" in note
+    options = note.split("these metrics with ")[1].split()
     assert options == "--no-refine --scale 1 --max_disparity 64".split()
     best = min(row["val/epe"] for row in metrics(place / "run").values())
     assert evaluate(place, place / "run", *options)[0] == pytest.approx(best, rel=1e-6)
@@ -101,7 +101,7 @@ def test_the_table_of_best_weights_without_settings_names_their_iterations(place
     content = torch.load(best, weights_only=True)
     torch.save({key: value for key, value in content.items() if key != "inference"}, best)
     train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
-    assert "eval.py reproduces these scores with --iters 2 --scale 1" in log_of(place / "earlier")
+    assert "eval.py reproduces these metrics with --iters 2 --scale 1" in log_of(place / "earlier")
 
 
 def test_plain_keeps_the_settings_of_its_init(place):

@@ -194,7 +194,10 @@ WRONG = [
     ("--batch_size many", "'batch_size' must be of type int"),
     ("--data.image_sizes [[100,64]]", "multiples of 32"),
     ("--data.area_range [9000,9999]", "has an effect only if data.image_sizes is null"),
-    ("--optimizer.lr 1", "has no effect, as every group has its own: set optimizer.params.0.lr"),
+    (
+        "--optimizer.lr 1",
+        "has no effect because each group sets its own: set optimizer.params.0.lr",
+    ),
     ("--data.datasets.0.label_type depth", "label_type 'depth'"),
     ("--data.image_augmentation [blur]", "unknown augmentation {'blur'}"),
     ("--loss.stereo.sequence.function l7", "loss.stereo.sequence: KeyError('l7')"),
@@ -202,7 +205,7 @@ WRONG = [
     ("--lr_scheduler.type Magic", "lr_scheduler.type is 'Magic'"),
     ("--lr_scheduler.params.lr_lambda __import__('os')", "is not allowed"),
     ("--optimizer.type Magic", "optimizer.type is 'Magic'"),
-    ("--optimizer.params.0.params.include [nothing*]", "no trainable parameter"),
+    ("--optimizer.params.0.params.include [nothing*]", "no remaining trainable parameter"),
     ("--model.max_disp 50", "max_disp 50 must be a multiple of 32"),
     ("--model.vit_size vits", "download depth_anything_v2_vits.pth from https://huggingface.co/"),
     ("--model.vitsize vits", "did you mean 'model.vit_size'"),
@@ -214,7 +217,7 @@ WRONG = [
     ("--checkpoint 77", "00000077.pt is missing"),
     ("--init STRAIGHT --model.corr_levels 4", "the checkpoint has corr_levels=2"),
     ("--init PARTIAL", "is missing"),
-    ("--init OTHER", "those of Depth Anything go to vit_checkpoint"),
+    ("--init OTHER", "pass Depth Anything weights as vit_checkpoint"),
 ]
 
 
@@ -245,7 +248,7 @@ def test_corrupt_images_are_replaced_and_counted(pairs, tiny, tmp_path):
     val = f"[{{name: val, path: {root}}}]"
     output = runs.script(*tiny("run"), *words.split(), "--val.datasets", val)
     assert output.count("bad sample replaced") == 1 and str(image) in output
-    assert output.count("validation pair left out") == 1
+    assert output.count("skipped a validation pair") == 1
     last = metrics(tmp_path / "run")[5]
     assert last["train/bad_samples"] >= 1 and np.isfinite(last["val/epe"])
 
@@ -321,7 +324,7 @@ def test_evaluation_by_the_rules_of_a_set(pairs, straight, tmp_path, capsys):
     assert call(eval.main, *words, "--no_check") == 0  # the truth was made three times as large
     output = capsys.readouterr().out
     assert "papers report bp2" in output and "the network searches up to 32" in output
-    assert "of 1 pairs, which have no such mask, all pixels count" in output
+    assert "all pixels for 1 pair without an occlusion mask" in output
 
 
 def test_the_score_is_that_of_the_result(straight, tmp_path):
@@ -382,7 +385,7 @@ def test_inference_refuses_what_it_cannot_use(pairs, straight, tmp_path):
     words = ("--checkpoint", straight, "--out", tmp_path / "out", "--iters", 1)
     with pytest.raises(ValueError, match="60x50, but the left image is 128x96"):
         call(infer.main, left, small, *words)
-    with pytest.raises(ValueError, match="no image has the same name"):
+    with pytest.raises(ValueError, match="no matching file names in the two folders"):
         call(infer.main, left.parent, tmp_path, *words)
     assert call(infer.main, left, *words) == 2
     output = run("stereo/infer.py", left, "nowhere.png", *words, code=2)
@@ -402,9 +405,9 @@ def test_exchanged_views_and_converging_cameras_are_noticed(pairs, straight, tmp
             left, right = tmp_path / "left.png", tmp_path / "right.png"
         words = ("--checkpoint", straight, "--iters", 1, "--out", tmp_path / "out")
         assert call(infer.main, left, right, *words) == 0
-        assert f"WARNING: {Path(left).stem}: matches lie" in (told := capsys.readouterr().out)
+        assert f"WARNING: {Path(left).stem}: feature matches" in (told := capsys.readouterr().out)
         assert word in told
-    assert "matches lie up to 4 px to the right" in told and "--x_offset 6 finds them" in told
+    assert "negative disparities of up to 4 px" in told and "use --x_offset 6" in told
 
 
 def test_views_in_one_folder_are_paired(tmp_path):
@@ -416,7 +419,7 @@ def test_views_in_one_folder_are_paired(tmp_path):
         pairs = infer.find_pairs(*(tmp_path / folder for folder in folders))
         views = [(Path(pair.left).stem, Path(pair.right).stem) for pair in pairs]
         assert views == [("left000000", "right000000"), ("left000001", "right000001")]
-    with pytest.raises(ValueError, match="no image has the same name in both"):
+    with pytest.raises(ValueError, match="no matching file names in the two folders"):
         infer.find_pairs(tmp_path / "left", tmp_path / "left")
 
 

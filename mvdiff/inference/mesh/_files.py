@@ -66,5 +66,5 @@ def read_mesh(path: Path) -> "Trimesh":
     with storage.blame(path, "cannot be read as a mesh"):
         mesh = trimesh.load_mesh(path, skip_materials=True)
     if not mesh.area > 0:
-        raise ValueError(f"{path}: no triangles: name a mesh, not a point cloud")
+        raise ValueError(f"{path}: no triangles: pass a mesh, not a point cloud")
     return mesh

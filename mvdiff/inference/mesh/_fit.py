@@ -132,7 +132,7 @@ def _bounding_box(outlines: Tensor, cameras: Cameras) -> tuple[Tensor, Tensor]:
     hull = _visual_hull(empty_grid(-corner, corner, IMAGE_WIDTH / 64), outlines, cameras)
     near = hull.nodes()[hull.distances < 1]  # thin parts may lie between the nodes
     if len(near) == 0:
-        raise ValueError("no point lies inside all six outlines: the views must show one object")
+        raise ValueError("no point lies inside all six silhouettes: the views must show one object")
     return near.amin(0) - BOX_MARGIN, near.amax(0) + BOX_MARGIN
 
 

@@ -27,7 +27,7 @@ def score(mesh: "Trimesh", truth: "Trimesh") -> dict[str, float]:
 
     longest_side = truth.extents.max()
     if np.abs(mesh.bounds - truth.bounds).max() > MAX_MISMATCH * longest_side:
-        remedy = "the ground truth must be in the axes and unit of the mesh, see --help"
+        remedy = "the ground truth must use the same axes and units as the mesh, see --help"
         print(f"WARNING: the bounding boxes of the mesh and the ground truth differ: {remedy}")
     points = sample_surface(mesh, SAMPLES, seed=0)[0]
     true_points = sample_surface(truth, SAMPLES, seed=1)[0]

@@ -23,7 +23,7 @@ def clean_up(grid: Grid) -> Grid:
     distances = np.pad(grid.distances.cpu().numpy(), 1, constant_values=1)
     labels = np.zeros(distances.shape, int)
     if not ndimage.label(distances < 0, output=labels):
-        raise ValueError("no shape fits: the views disagree, or the object is too thin")
+        raise ValueError("no shape found: the views disagree, or the object is too thin")
     volumes = np.bincount(labels.ravel())
     volumes[0] = 0  # the outside
     is_kept = volumes >= MIN_PIECE * volumes.max()

@@ -37,10 +37,10 @@ def read_views(folder: Path) -> Views:
     """
     folder = storage.open_root(folder)
     if not storage.is_dir(folder):
-        raise FileNotFoundError(f"{folder}: no such folder: name the folder with an object's views")
+        raise FileNotFoundError(f"{folder}: no such folder: pass the folder with an object's views")
     files = {kind: _find_files(folder, kind) for kind in ("mask", "normals", "rgb")}
     if not files["normals"] and not files["rgb"]:
-        remedy = "name the folder of one object"
+        remedy = "pass the folder of one object"
         inner = storage.list_folders(folder)
         if inner:
             remedy += f", such as {folder / inner[0]} or a folder in it"
@@ -60,7 +60,7 @@ def read_views(folder: Path) -> Views:
         normals = normals / lengths[..., None].clip(min=1e-6)
         normals = _to_front_axes(folder, normals * clean[..., None])
     else:
-        print(f"WARNING: {folder}: no normal maps, so the shape follows the outlines only")
+        print(f"WARNING: {folder}: no normal maps, so the shape is fitted to the silhouettes only")
         normals = np.zeros((*masks.shape, 3), np.float32)
 
     if "rgb" in images:
@@ -96,7 +96,7 @@ def _read_images(files: dict[str, list[Path]]) -> dict[str, np.ndarray]:
         size = f"{image.width} x {image.height} pixels"
         if image.size != usual:
             others = f"the other views have {usual[0]} x {usual[1]}"
-            raise ValueError(f"{path}: {size}, but {others}: give all views the same size")
+            raise ValueError(f"{path}: {size}, but {others}: all views must have the same size")
         if image.width != image.height:
             raise ValueError(f"{path}: {size}: the views must be square")
     images = {}
@@ -157,7 +157,7 @@ def _check_outlines(folder: Path, masks: np.ndarray) -> None:
         mask = grown[VIEWS.index(view)]
         mirrored = grown[VIEWS.index(opposite), :, ::-1]
         if (mask & mirrored).sum() < MIN_OVERLAP * (mask | mirrored).sum():
-            faults.append(f"the outlines of {view} and {opposite} are not mirror images")
+            faults.append(f"the silhouettes of {view} and {opposite} are not mirror images")
     if faults:
         azimuths = ", ".join(map(str, AZIMUTHS.values()))
         cause = f"the views are poor, or not from orthographic cameras at {azimuths} degrees"
@@ -178,9 +178,9 @@ def _to_front_axes(folder: Path, normals: np.ndarray) -> np.ndarray:
         cosines = np.einsum("vhwi,vi->vhw", candidate, CAMERAS[..., 2])
         facing[name] = (cosines > 0).sum() / known
     best = max(facing, key=lambda name: facing[name])
-    evidence = f"{facing[best]:.0%} face their camera"
+    evidence = f"{facing[best]:.0%} of the normals face their camera"
     if facing[best] < MIN_FACING:
-        cause = "they are poor, or in other axes than x right, y up, z to the viewer"
+        cause = "they are inaccurate, or do not use the axes x right, y up, z towards the viewer"
         print(f"WARNING: {folder}: assuming normals in {best}, but only {evidence}: {cause}")
     else:
         print(f"{folder}: the normals are in {best} ({evidence})")
