@@ -73,7 +73,7 @@ class LabelDigest:
             if sum(map(os.path.getsize, paths)) > MAX_LABEL_BYTES:
                 return self._skip(f"they exceed {MAX_LABEL_BYTES / 1e9:g} GB")
             self._known = fingerprints(Path(), paths, self._known)
-        except (OSError, ValueError) as error:
+        except Exception as error:  # a user's own reader may raise any kind
             return self._skip(str(error))
         return content_digest(self._known) if self._known else ""
 

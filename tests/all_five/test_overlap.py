@@ -168,6 +168,9 @@ def test_a_reader_that_fails_does_not_stop_the_run(tmp_path):
     broken = opened(tmp_path, 0)._replace(files=SampleFiles(1, lambda: SimpleNamespace().images))
     (line,) = check(files_in(tmp_path / "val", [b"a"]), broken)
     assert line.startswith("WARNING: could not list the images")
+    lines = []
+    assert LabelDigest([SampleFiles(1, tuple, broken.files.images)], lines.append)() == ""
+    assert "no attribute 'images'" in lines[0]
 
 
 def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
