@@ -136,7 +136,10 @@ def _look_up(source: str | Path, locate: _Locate, before: float) -> list[Origin]
             own |= {"license": UNKNOWN, "remark": "Its card was not downloaded, and may add terms."}
         return [own, *earlier]
     if file.name == "model_best_bp2.pth" and "config" not in about:  # ours have one
-        return [own, licences.FOUNDATION_STEREO | _text_for(file)]
+        text = _text_for(file)
+        if not repo and text and "NVIDIA" not in text[licences.TEXT]:  # that of the user's project
+            return [dict(_LOCAL), licences.FOUNDATION_STEREO]
+        return [own, licences.FOUNDATION_STEREO | text]
     for place, meant in _BY_HAND.items():
         if file.match(place) and (known := licences.published(meant)):
             return [known | _text_for(file) | {"remark": "Judging by the file's name."}]

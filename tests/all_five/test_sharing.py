@@ -367,6 +367,8 @@ def test_the_published_file_of_stereo_is_non_commercial(tmp_path):
     assert data.license_link == "https://github.com/NVlabs/FoundationStereo"
     again = lambda: convert("stereo", tmp_path / "model_best_bp2.pth", tmp_path / "out")
     assert f"no licence text found for non-commercial-research ({data.license_link})" in again()
+    (tmp_path / "LICENSE").write_text("MIT, for the project that the file was downloaded into.\n")
+    assert "no licence text" in again() and not (tmp_path / "out/LICENSE").exists()
     (tmp_path / "LICENSE").write_text("NVIDIA's terms.\n")
     assert "no licence text" not in again()
     assert (tmp_path / "out/LICENSE").read_text() == "NVIDIA's terms.\n"
