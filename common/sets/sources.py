@@ -287,8 +287,8 @@ class Sources:
             for part in ("", "train", "val", "kubric"):
                 index.forget(folder / part)
         if self.unchanged:
-            count = f"{self.unchanged} of {len(self.all)} source{'s' * (len(self.all) > 1)}"
-            print(f"{count} unchanged, not converted again")
+            share = f"{self.unchanged} of {len(self.all)} source{'s' * (len(self.all) > 1)}"
+            print(f"{share} unchanged, not converted again")
 
     def _undo(self, size: int, new_folders: list[Path]) -> None:
         """Forget a command that has converted nothing, so that a mistake cannot move the split."""
@@ -331,9 +331,8 @@ class Sources:
         for source in self.all:
             sides[source.recording or source.name].add(source.side)
         warn_of_moves(folder, moves)
-        warn_of_one_recording(
-            [it for it, found in sides.items() if BOTH in found or len(found) > 1]
-        )
+        divided = [name for name, found in sides.items() if BOTH in found or len(found) > 1]
+        warn_of_one_recording(divided)
 
         self._ever_trained.update(*(entry.trained_images() for entry in self.entries.values()))
         moved = {name for names in moves.values() for name in names}
@@ -348,9 +347,8 @@ class Sources:
 
 def _read_files(source: Source, earlier: Mapping[str, list]) -> None:
     files = {**source.images, **source.others}
-    for key in (
-        progress_bar(files, source.given, unit="file", delay=1) if len(files) > 99 else files
-    ):
+    is_large = len(files) >= 100  # a bar for each stereo pair would cost more than its files
+    for key in progress_bar(files, source.given, unit="file", delay=1) if is_large else files:
         source.entry.files[key] = _fingerprint(files[key], earlier.get(key))
     source.entry.images = [image for image in map(source.image_id, source.images) if image]
 
@@ -366,16 +364,13 @@ def _fingerprint(path: Path | str, earlier: list | None) -> list:
 
 
 def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
-    """The entry that the source has the most images of, if these are more than half of its own."""
+    """The entry that best matches a source, which must contain more than half of its images."""
     images = set(source.entry.images)
 
     def rank(entry: Entry) -> tuple[float, bool, bool]:
         own = set(entry.images)
-        return (
-            len(own & images) / max(len(own), 1),
-            entry.given == source.given,
-            not entry.is_missing,
-        )
+        shared = len(own & images) / max(len(own), 1)
+        return shared, entry.given == source.given, not entry.is_missing
 
     best = max(entries, key=rank, default=None)
     return best if best and rank(best)[0] > 0.5 else None

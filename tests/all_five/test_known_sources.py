@@ -9,6 +9,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
+import pi3_downloads
 import pytest
 import runs
 
@@ -301,6 +302,23 @@ def test_a_second_source_of_pairs_gets_advice_that_works(project):
     first.rename(project.source / "first")
     project.convert()
     assert before.items() < project.samples().items()
+
+
+@pytest.mark.parametrize("system", ["moge"])
+def test_a_public_layout_continues_and_is_not_converted_again(project, monkeypatch):
+    def add_one(journal, *arguments, real=Journal.add):
+        real(journal, *arguments)
+        raise KeyboardInterrupt
+
+    pi3_downloads.WRITERS["scannet"](project.source)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Journal, "add", add_one)
+        project.convert(val=0)
+    first = project.samples()
+    assert "continuing" in project.convert(val=0)
+    whole = project.samples()
+    assert len(first) == 2 and first.items() < whole.items()
+    assert "unchanged" in project.convert(val=0) and project.samples() == whole
 
 
 @pytest.mark.parametrize("system", ["moge"])
