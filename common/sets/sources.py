@@ -31,6 +31,7 @@ from ..files.outputs import RECORDS, Item, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
 from ..runtime.bars import progress_bar
 from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one_recording
+from .verdict import Finding
 
 _RECORD = f"{RECORDS}/sources.jsonl"
 _STAYING = "the converted samples stay until you delete them, or convert into a new folder"
@@ -93,6 +94,11 @@ class Source:
         contents = [(key, size, value) for key, (size, _, value) in self.entry.files.items()]
         text = json.dumps([__version__, contents, self.options, more], default=str, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def as_note(finding: Finding) -> list:
+    """A finding for `Sources.finish`, so that it can be reported again: `Finding(name, *note)`."""
+    return [float(finding.fit), finding.fault, finding.setting, bool(finding.proven), finding.error]
 
 
 def has_record(out: Path) -> bool:

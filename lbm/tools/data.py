@@ -42,6 +42,7 @@ from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recordings
 from common.sets.proof import Proof, compare, note_left_out
+from common.sets.sources import as_note
 from common.sets.user_set import is_class
 
 from ..command_line import SHARED, clips_in, videos_beside
@@ -217,7 +218,7 @@ def _convert_videos(
     reused = {it: it.entry.notes.get("entry") for it in current & scored}
     reused = {source: name for source, name in reused.items() if name in entries}
     results = {source: source.entry.notes for source in current}
-    failed, findings, stored = {}, [], {}
+    failed, stored = {}, {}
 
     def videos() -> Iterator[bytes]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -237,7 +238,6 @@ def _convert_videos(
                     error.args = (failed[source],)
                     raise
                 continue
-            findings.append(verdict.guard(str(folder), agreement.check, video, tracks, visible))
             trained = {VAL: 0, BOTH: len(video) * 2 // 3}.get(source.side or "", len(video))
             starts = _starts(visible[:trained].any(1), converted.frames, converted.stride)
             if source not in current:
@@ -246,9 +246,9 @@ def _convert_videos(
                 except ValueError as error:
                     failed[source] = converted.with_earlier(folder, str(error))
                     continue
-                source.entry.notes = {}
-                if not findings[-1].fault:  # otherwise the next conversion reports it again
-                    sources.finish(source, converted.job_of(folder), **results[source])
+                finding = verdict.guard(str(folder), agreement.check, video, tracks, visible)
+                results[source]["finding"] = as_note(finding)
+                sources.finish(source, converted.job_of(folder), **results[source])
             first = trained if has_held_out else 0  # frame of the TAP-Vid file
             if first < len(video):
                 stored[source] = f"{source.name}_end" if first else source.name
@@ -275,9 +275,10 @@ def _convert_videos(
         video_file.write(path, chain(kept(path, dropped), [first], parts, of_failed()))
     for source, name in stored.items():
         source.entry.notes["entry"] = name
-    done = [results[source] for source in sources.all if source in results]
-    clips = [clip for result in done for clip in result["clips"]]
-    faults = [fault for result in done for fault in result["faults"]]
+    done = [source for source in sources.all if source in results]
+    clips = [clip for source in done for clip in results[source]["clips"]]
+    faults = [fault for source in done for fault in results[source]["faults"]]
+    findings = [verdict.Finding(str(it.path), *results[it]["finding"]) for it in done]
     return clips, [*failed.values(), *faults, *verdict.after_converting(findings)]
 
 

@@ -45,7 +45,7 @@ from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recor
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
-from common.sets.sources import Source, Sources, files_below
+from common.sets.sources import Source, Sources, as_note, files_below
 from common.sets.user_set import is_class
 
 from ..augment import plan_crop
@@ -286,6 +286,7 @@ def convert(
             )
             if sources.is_current(capture, item):
                 problems += capture.entry.notes["problems"]
+                findings.append(verdict.Finding(str(capture.path), *capture.entry.notes["finding"]))
                 continue
             try:
                 finding, lines = _convert_capture(
@@ -299,8 +300,7 @@ def convert(
                 continue
             problems += lines
             findings.append(finding)
-            if not finding.fault:  # otherwise the next conversion reports it again
-                sources.finish(capture, item, problems=lines)
+            sources.finish(capture, item, problems=lines, finding=as_note(finding))
         if len(errors) == len(found):
             raise errors[0]
     proof.report()

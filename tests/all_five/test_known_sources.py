@@ -9,9 +9,9 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-import pi3_downloads
 import pytest
 import runs
+from test_pi3_data import write_scannet
 
 from common.files import storage
 from common.files.disk import tell_once
@@ -304,13 +304,24 @@ def test_a_second_source_of_pairs_gets_advice_that_works(project):
     assert before.items() < project.samples().items()
 
 
+@pytest.mark.parametrize("system", ["lbm", "pi3"])
+def test_a_doubt_about_an_unchanged_source_is_repeated(project, monkeypatch):
+    doubt = verdict.Finding("a", np.float32(0.1), "the labels look odd")
+    monkeypatch.setattr(verdict, "guard", lambda *_: doubt)
+    monkeypatch.setattr(pi3_tool, "examine_each", lambda *_: [doubt])
+    project.add("a", "b")
+    assert "look odd" in project.convert()
+    before = project.samples()
+    assert "look odd" in project.convert() and project.samples() == before
+
+
 @pytest.mark.parametrize("system", ["moge"])
 def test_a_public_layout_continues_and_is_not_converted_again(project, monkeypatch):
     def add_one(journal, *arguments, real=Journal.add):
         real(journal, *arguments)
         raise KeyboardInterrupt
 
-    pi3_downloads.WRITERS["scannet"](project.source)
+    write_scannet(project.source)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(Journal, "add", add_one)
         project.convert(val=0)
