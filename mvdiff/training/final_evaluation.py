@@ -32,12 +32,13 @@ def final_evaluation(
         return validate(generate, objects, cfg, device, say=state.log.text)
 
     def score(settings: Settings) -> list[Result]:
-        steps, guidance, eta = ((usual | settings)[key] for key in ("steps", "guidance", "eta"))
+        options = (settings.get(key, usual[key]) for key in ("steps", "guidance", "eta"))
+        steps, guidance, eta = options
         unet = state.ema or state.model
         return [evaluate(sampler(unet, frozen, steps, guidance, eta, state.dtype))]
 
     def describe(settings: Settings) -> str:
-        settings = usual | settings
+        settings = {**usual, **settings}
         return f"{plural(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
 
     return Refinement(

@@ -15,7 +15,7 @@ from common.state import TrainState
 
 from ..baselines import sgbm
 from ..dataset import StereoSet
-from ..eval import Method, predictor, validate
+from ..eval import predictor, validate
 from ..weights import SETTINGS
 
 _PAIRS = FEW  # of each held-out set, at most, which bounds the time
@@ -43,7 +43,7 @@ def _score(
     return [_validate(method, state, sets, cfg) for method in methods]
 
 
-def _validate(method: Method, state: TrainState, sets: list[StereoSet], cfg: Config) -> Result:
+def _validate(method: Any, state: TrainState, sets: list[StereoSet], cfg: Config) -> Result:
     cfg = Config(cfg)
     cfg.val.pairs = min(cfg.val.pairs or _PAIRS, _PAIRS)
     cfg.data.max_disparity = float("inf")  # infer.py shrinks a pair to reach large disparities

@@ -217,7 +217,7 @@ def test_the_installed_package_fine_tunes_with_replay_and_a_reference(tmp_path):
     )
     scores = json.loads((tmp_path / "run" / "progress.json").read_text())["scores"]
     assert scores["0"]["reference"] and scores["1"]["reference"]
-    assert "reference" in output.rpartition("before")[2]
+    assert "reference depth AbsRel (%)" in output
 
 
 @pytest.mark.parametrize("arguments", ["", "add_help=False", "\n    add_help=False,\n"])

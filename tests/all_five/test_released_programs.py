@@ -190,13 +190,13 @@ def test_an_edited_forward_beside_a_teacher(second_stage):
 
 def test_the_encoders_rate_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_rate.py", *second_stage(trained_blocks=None))
-    assert "section `base`" in runs.log_of(tmp_path / "run")
+    assert "config preset: base" in runs.log_of(tmp_path / "run")
     assert "decoder's learning rate" not in output
 
 
 def test_the_normals_in_a_second_stage(second_stage, tmp_path):
     output = python(PROGRAMS / "second_stage_normals.py", *second_stage(normals=True))
-    assert "section `base`" in runs.log_of(tmp_path / "run")
+    assert "config preset: base" in runs.log_of(tmp_path / "run")
     assert "no loss for label type" not in output
 
 

@@ -222,7 +222,8 @@ def test_replay_and_val_keep_take_classes_and_the_loss_gets_every_key(mine, tmp_
     options |= {"val__keep": f"{mine}:Labelled", "val__first": "true"}
     output = script(*words(mine.with_name("files"), tmp_path, **options))
     assert f"'number' of {mine}:Labelled is missing in some training samples" in output
-    assert "AJ, 4 reference" in output
+    assert "reference AJ (%)" in output
+    assert json.loads((tmp_path / "progress.json").read_text())["count"]["reference"] == 4
     sets = [name for batch in batches for name in batch["set"]]
     assert set(sets) == {"own", "replay"}
     assert torch.cat([it["has_number"] for it in batches]).tolist() == [

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from runs import ROOT, generated, metrics, script
+from runs import ROOT, generated, log_of, metrics, script
 from test_mvdiff_train import small
 
 from common.weights import read_weights
@@ -143,12 +143,13 @@ def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_
     options = {"val__objects": 1, "steps": 1, "validate_every": 1, "noise__one_step": "true"}
     words = without(small(renders, tmp_path / "a", **options), "val.steps")
     output = script(*words)
-    assert "val.steps is 1" in output and "--steps" not in output.partition("eval.py repro")[2]
+    (note,) = [line for line in log_of(tmp_path / "a").splitlines() if "eval.py repro" in line]
+    assert "val.steps is 1" in output and "--steps" not in note
     assert sampling(tmp_path / "a") == sampling(tmp_path / "a" / "pipeline") == (1, 2)
 
     output = script(*small(renders, tmp_path / "b", seed=3, **options))
     assert "WARNING: validation with steps 2: the weights were trained to sample in 1" in output
-    assert "--num_validation_samples 1 --steps 2 --seed 3" in output
+    assert "--num_validation_samples 1 --steps 2 --seed 3" in log_of(tmp_path / "b")
 
 
 def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monkeypatch):
@@ -158,9 +159,9 @@ def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monke
         earlier.setattr("mvdiff.inference.settings.settings_of_run", lambda *_: {})
         earlier.setattr("mvdiff.inference.settings.validate_as_trained", lambda *_: None)
         script(*words, "--max_steps=1")
-    output = script(*words)
+    script(*words)
     assert sampling(f"{tmp_path / 'run'}:2") == (50, 2)
-    assert "--num_validation_samples 1 --steps 2 --guidance 1.0" in output
+    assert "--num_validation_samples 1 --steps 2 --guidance 1.0" in log_of(tmp_path / "run")
 
 
 @pytest.mark.parametrize("name, steps", [("base", 1), ("small", 50)])

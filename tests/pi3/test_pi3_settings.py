@@ -7,7 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
-from runs import ROOT, checkpoint, metrics, script
+from runs import ROOT, checkpoint, log_of, metrics, script
 from test_pi3_class import SOURCE, fit
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import WIDTHS
@@ -39,7 +39,7 @@ def home(tmp_path_factory):
     words = [folder / "data", folder / "run", f"init={folder}/gone.pt", "data.folder.z_far=5"]
     fit(*words, "max_steps=1")
     (folder / "gone.pt").unlink()
-    (folder / "said.txt").write_text(fit(*words))
+    fit(*words)
     return folder
 
 
@@ -59,7 +59,7 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
 
 
 def test_eval_prints_the_figures_of_the_table(home, tmp_path):
-    said = (home / "said.txt").read_text()
+    said = log_of(home / "run")
     assert "--table" in said and "--no-refine" in said
     words = ["pi3/eval.py", "--checkpoint", home / "run", "--no_check", "--metrics", "pose"]
     output = script(*words, "--data", home / "data/val", "--out", tmp_path / "scores.json")
