@@ -43,7 +43,7 @@ def test_a_calibration_for_other_pairs_is_searched_once(tmp_path, monkeypatch):
     write_entries(tmp_path / "calib.json", 5)
     choices = spy(monkeypatch, calibration, "choose")
     for n in range(20):
-        with pytest.raises(ValueError, match=r"calib\.json: it has 5 cameras"):
+        with pytest.raises(ValueError, match=r"calib\.json: 5 cameras match"):
             calibration.read_camera(tmp_path / "calib.json", f"other{n}")
     assert choices.call_count <= 2
 

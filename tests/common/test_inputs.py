@@ -77,7 +77,7 @@ def test_a_table_in_any_form(tmp_path, kind):
 def test_what_is_no_table_or_matrix_is_named(tmp_path):
     path = tmp_path / "a.txt"
     path.write_text("x y z\n0 1O0 2\n0 1 2\n")
-    with pytest.raises(ValueError, match=r"a\.txt, line 2: .*'1O0'.* is not 3 numbers"):
+    with pytest.raises(ValueError, match=r"a\.txt, line 2: expected 3 numbers, got .*'1O0'"):
         tables.read_table(path, 3)  # a typing error is no header
     faults = {"#DIV/0!;1;2": "'#DIV/0!'", "3;1": "expected 3 cells, got 2", ";1;2": "'', '1'"}
     for row, fault in faults.items():
@@ -226,5 +226,5 @@ def test_photographs_of_a_telephone(tmp_path):
     path.write_bytes(path.read_bytes()[:300])
     with pytest.raises(ValueError, match=r"IMG_1\.HEIC: not a readable image.*: save as JPEG"):
         io.read_image(path)
-    with pytest.raises(ValueError, match=r"IMG_1\.HEIC: no video, .*: save as JPEG"):
+    with pytest.raises(ValueError, match=r"IMG_1\.HEIC: neither a video nor .*: save as JPEG"):
         next(io.read_video(path))

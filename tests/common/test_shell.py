@@ -44,7 +44,7 @@ def test_the_advice_for_an_old_file_can_be_pasted(name, tmp_path, monkeypatch):
 def test_the_hint_at_a_missing_index_can_be_pasted(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("-my set").mkdir()
-    with pytest.raises(FileNotFoundError, match=r"data\.py index '\./-my set' writes one"):
+    with pytest.raises(FileNotFoundError, match=r"run .*data\.py index '\./-my set'$"):
         read_index("./-my set")
 
 

@@ -103,7 +103,7 @@ PIXELS = [[110, 0, 64], [0, 110, 48], [0, 0, 1]]
 DAMAGE = {
     "no depth": (lambda f: (f / "depth.png").unlink(), "depth.png"),
     "plain millimetres": (put_depth, "depth.png: .*near and far.*data.py convert"),
-    "8 bits": (lambda f: put_depth(f, np.uint8, near="1", far="2"), "depth.png: .*16 bits"),
+    "8 bits": (lambda f: put_depth(f, np.uint8, near="1", far="2"), "depth.png: not a 16-bit"),
     "wrong range": (lambda f: put_depth(f, near="3", far="2"), "depth.png: near 3.0, far 2.0"),
     "no number": (lambda f: put_depth(f, near="x", far="2"), "depth.png: .*'x'"),
     "no camera": (lambda f: (f / "meta.json").write_text("{}"), "meta.json: no key 'intrinsics'"),

@@ -139,7 +139,9 @@ def test_a_camera_that_looks_straight_down_is_no_mistake():
 
 def test_depth_in_millimetres_with_fractions_needs_its_scale(tmp_path):
     source = room(tmp_path / "room", "a.npy", METRES * 1000)
-    with pytest.raises(ValueError, match=r"beyond 2.98e\+03 m, .* 2.98 m with --depth_scale 1000"):
+    with pytest.raises(
+        ValueError, match=r"depth is 2.98e\+03 m, .* 2.98 m with --depth_scale 1000"
+    ):
         call(tools.main, "convert", source, tmp_path / "out")
     call(tools.main, "convert", source, tmp_path / "out", "--depth_scale", "1000")
     check_room(readers.read_instance(tmp_path / "out/room/a"))
@@ -226,7 +228,7 @@ def test_cameras_as_programs_write_them(tmp_path):
     check_room(readers.read_instance(tmp_path / "out/room/a"))
     for fault in ('{"fx": NaN, "fy": 50, "cx": 31.5, "cy": 23.5}', '{"fx": 50}', "[50, 50]"):
         (source / "camera.json").write_text(fault)
-        with pytest.raises(ValueError, match=r"camera\.json: .*camera matrix"):
+        with pytest.raises(ValueError, match=r"camera\.json: .*fx fy cx cy as intrinsics"):
             call(tools.main, "convert", source, tmp_path / "out2")
 
 

@@ -419,7 +419,10 @@ def test_check_covers_every_split_and_goes_on_after_a_bad_scene(tmp_path: Path):
     shutil.copytree(rooms / "scene0001_00", rooms / "scene0002_00")
     shutil.rmtree(rooms / "scene0001_00/color")
     output = check(rooms)
-    assert "scene0700_00/depth/3.png" in output and "scene0001_00: 0 usable frames" in output
+    assert (
+        "scene0700_00/depth/3.png" in output
+        and "scene0001_00: needs 2 usable frames, has 0" in output
+    )
     assert "scannet train: 2 sequences, scannet test: 1 sequence; 2 problems" in output
     own = tmp_path / "own"
     for name in ("a", "b"):

@@ -405,7 +405,7 @@ def sequences(tmp_path, monkeypatch):
 def test_a_damaged_file_of_known_cameras_is_named_not_left_out(tmp_path):
     (tmp_path / "pose").mkdir()
     (tmp_path / "pose/a.txt").write_text("1 0 0")
-    with pytest.raises(ValueError, match=r"pose/a\.txt: 3 numbers"):
+    with pytest.raises(ValueError, match=r"pose/a\.txt: a pose needs .*, got 3"):
         inference.read_conditions(tmp_path, {"a": (56, 84, 3)}, (84, 56))
 
 

@@ -430,7 +430,7 @@ def test_exchanged_or_turned_files_are_told(scene, tmp_path, what):
     assert call(tools.main, "check", tmp_path, "--out", tmp_path / "sheet.png") == 1
     source = open_set(tmp_path)[0]
     if what in PROVEN:
-        with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*data.check false"):
+        with pytest.raises(ValueError, match=rf"disp0.pfm: .*{what}.*data.check=false"):
             source.check(64)
     else:
         assert re.search(rf"WARNING: .*disp0.pfm: .*{what}", source.check(64))

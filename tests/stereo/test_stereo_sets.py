@@ -253,7 +253,7 @@ def test_a_truth_cut_short_is_named(form, rest, tmp_path):
 
 def test_hdf5_files_are_checked_before_memory_is_taken(tmp_path):
     data = SPRING.read_bytes()
-    with pytest.raises(ValueError, match="no array 'depth', but disparity"):
+    with pytest.raises(ValueError, match="array 'depth' not found; available: disparity"):
         decode_hdf5(data, "depth")
     with pytest.raises(OSError, match="truncated"):
         decode_hdf5(data[:-1])
