@@ -59,7 +59,7 @@ from .draw import held_out_row
 from .formats.agreement import check_set
 from .formats.extra_inputs import further_inputs, input_keys_of
 from .formats.instances import Instances, open_instances, refuse_class
-from .inference.network import add_model_options, model_options, open_model
+from .inference.network import add_model_options, model_options, naming_num_tokens, open_model
 from .metrics import compute_metrics, fov_x
 from .model import MoGe
 from .nets.geometry import depth_to_points
@@ -667,7 +667,8 @@ def main() -> None:
         with progress_bar(None, entry["name"], mine, unit="image", disable=dist.rank() > 0) as bar:
             for first in range(0, len(images), part):
                 entry["images"] = images[first : first + part]
-                rows += score(methods, entry, *arguments)
+                with naming_num_tokens(args):
+                    rows += score(methods, entry, *arguments)
                 bar.update(len(images[: first + part : world]) - bar.n)  # those left out
                 save(args, sets, rows)
     scored = [row for row in rows if row["method"] == method and "left_out" not in row]

@@ -1,6 +1,8 @@
 """The options that eval.py and infer.py share, and the network that they select."""
 
 import argparse
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
@@ -8,6 +10,7 @@ import torch
 from common import config, dist
 from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
+from common.runtime.memory import is_exhausted
 from common.zoo.messages import tell_weights
 from common.zoo.pretrained import included
 
@@ -49,3 +52,14 @@ def model_options(args: argparse.Namespace, device: torch.device) -> dict:
     dtype = dist.autocast_dtype(args.amp, device) if device.type == "cuda" else None
     size = {"resolution_level": args.resolution_level, "num_tokens": args.num_tokens}
     return size | {"use_fp16": False, "dtype": dtype}
+
+
+@contextmanager
+def naming_num_tokens(args: argparse.Namespace) -> Iterator[None]:
+    """If the block runs out of memory with --num_tokens, a ValueError that names the option."""
+    try:
+        yield
+    except Exception as error:
+        if args.num_tokens and is_exhausted(error):
+            raise ValueError(f"out of memory: lower --num_tokens from {args.num_tokens}") from None
+        raise

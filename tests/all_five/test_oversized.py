@@ -2,6 +2,7 @@
 
 import pytest
 from runs import script
+from systems import tiny_data
 
 from synth.__main__ import main as synth
 from synth.meshes import read_mesh
@@ -44,3 +45,9 @@ def test_a_script_names_the_option(words, tmp_path):
     output = script(*words.split(), "--checkpoint", "small", "--out", tmp_path / "a.onnx", code=2)
     error = output.splitlines()[-1]
     assert error.startswith("error: ") and f"lower {words.split()[-2]}" in error
+
+
+def test_moge_s_evaluation_names_the_option(tmp_path_factory):
+    words = "--data", tiny_data(tmp_path_factory, "moge"), "--num_tokens", 10**14
+    error = script("moge/eval.py", *words, "--checkpoint", "small", code=2).splitlines()[-1]
+    assert error.startswith("error: ") and "lower --num_tokens" in error
