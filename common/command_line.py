@@ -189,13 +189,17 @@ def _idle_in_all(cfg: Config) -> Iterator[Idle]:
         yield "data.replay_from", "data.replay is 0"
 
 
-def section_lines(cfg: Config) -> Iterator[str]:
+def preset_lines(cfg: Config) -> Iterator[str]:
     """Which section of the config files applies, if they have any."""
     section = cfg.get("init_section", "auto")
     if section == "none":
         yield "config preset: none (using the defaults for published weights)"
     elif section != "auto":
         yield f"config preset: {section} (for init={cfg.init})"
+
+
+def kept_lines(cfg: Config) -> Iterator[str]:
+    """Which options a resumed run keeps, although the config file has changed."""
     if kept := [key for key in cfg.kept if not is_typed(cfg, key)]:
         reason = (
             "own.yaml has changed since the run started, and only the command line can override"
@@ -222,3 +226,11 @@ def _is_after_steps(cfg: Config, epochs: Given) -> bool:
     """Whether a file sets `epochs` alone, and nothing sets `steps` later."""
     sets_both = any(it.key == "steps" and it.file == epochs.file for it in cfg.given)
     return not sets_both and not is_overridden(cfg, epochs, "steps")
+
+
+# ------------------------------------------------------------------------------ released names
+
+
+def section_lines(cfg: Config) -> Iterator[str]:
+    yield from preset_lines(cfg)
+    yield from kept_lines(cfg)

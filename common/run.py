@@ -26,7 +26,7 @@ from torch import nn
 
 from . import config, data, dist, source
 from .checkpoint import Checkpoints
-from .command_line import section_lines, warnings_of
+from .command_line import kept_lines, preset_lines, warnings_of
 from .files import pickled
 from .log import Logger
 from .resume import backups
@@ -80,9 +80,9 @@ class Run:
         if cfg.parse_as_new and not self.resumed_folder:
             _replace_recipe(cfg, cfg.parse_as_new())
             self.command = command_of(cfg, kinds.free)
-        for line in section_lines(cfg):  # options that override the config file are no detail
-            (self.log.text if "keeps its" in line else self.log.detail)(line)
-        for line in warnings_of(cfg):
+        for line in preset_lines(cfg):
+            self.log.detail(line)
+        for line in [*kept_lines(cfg), *warnings_of(cfg)]:
             self.log.text(line)
         self._start_kind: Source = found_in
         self.is_new = self._start_kind in ("none", "elsewhere")
@@ -450,5 +450,6 @@ def _began_with_file(record: Record) -> bool:
 
 # ------------------------------------------------------------------------------ released names
 
+from .command_line import section_lines  # noqa: F401
 from .resume import backups as aside  # noqa: F401
 from .training import launch_log as launch, rank_check as ranks  # noqa: F401
