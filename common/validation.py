@@ -365,6 +365,10 @@ class Validation:
                 self.blend(last)
         self._log_best(last)
         self.checkpoints.wait()
+        _, _, final = self._settings_in_words()
+        if progress.compared.get("settings", final) != final:  # changed since the run last ended
+            progress.compared = {}
+            match_settings(self.checkpoints, self.state.inference)
         if self.refinement and self._needs_final_evaluation():
             without = "its final evaluation, and keeps its settings"
             with self.log.counting("final evaluation"), self._optional(self._warn_without(without)):
@@ -403,6 +407,7 @@ class Validation:
             before, best = (means_of(results[it], self.measures) for it in (0, progress.best))
             found = Comparison(progress.best, len(results[0][0].samples), before, best)
             found.has_same_settings = True
+            found.settings = refinement.describe(self.state.inference)
             found.refine = "refined" in best
             if refinement.baseline:
                 found.baseline = means_of([refinement.baseline()], self.measures)["alone"]
@@ -412,8 +417,9 @@ class Validation:
             is_scored = self.measures[0].name in best["alone"]
             progress.compared = dist.gather(asdict(found) if is_scored else {})[0]
             self.log.detail(f"final evaluation: {progress.compared}")
-        if progress.compared and progress.initial.get("refine"):
+        if progress.compared:
             chosen = {"refine": progress.compared["refine"]}
+            chosen = chosen if progress.initial.get("refine") else {}
             match_settings(self.checkpoints, self.state.inference | chosen)
 
     def blend(self, last_step: int) -> None:
@@ -463,6 +469,9 @@ class Validation:
             picture = self.compare(list(dict.fromkeys(shown)))
             if picture is not None:
                 self.log.image(last, "val/before_best_last", picture)
+            elif self.columns and self.cfg.val.drawn and self._can_draw:
+                reason = "an earlier picture in vis/ is missing or has other columns"
+                self.log.text(f"skipped val/before_best_last: {reason}")
 
     def draw(
         self, step: float, own: dict[int, list[np.ndarray]], names: dict[int, str] | None = None

@@ -40,6 +40,7 @@ class Comparison:
     refine: bool = True
     baseline: _Means = field(default_factory=dict)
     has_same_settings: bool = False  # up to 0.12, `before` had those of the initial weights
+    settings: str = ""  # of both, from `Refinement.describe`
 
     def choose(self, measures: Sequence[Measure], deciding: Sequence[str] = ()) -> None:
         """Keep the refinement unless it is worse, by the summed relative changes of the first

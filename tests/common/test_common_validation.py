@@ -10,9 +10,10 @@ import torch
 
 from common import config
 from common.checkpoint import Checkpoints
-from common.images import read_image
+from common.images import read_image, write_image
 from common.log import Logger
 from common.scoring.history import Measure, Progress, Result
+from common.scoring.refinement_ablation import Refinement
 from common.state import new_state
 from common.validation import Validation, chosen
 
@@ -239,3 +240,37 @@ def test_scores_of_other_labels_are_set_aside(resumes, labels, steps, tmp_path):
     progress = run.end()
     assert list(map(int, progress["scores"])) == steps and progress["best"] == 10
     assert (tmp_path / "earlier_1/progress.json").exists() == (labels == "b")
+
+
+@pytest.mark.parametrize("guidance", [1, 5])
+def test_the_table_and_the_best_weights_follow_changed_settings(guidance, tmp_path, capsys):
+    """The validation uses guidance 1, so that its stored scores remain valid."""
+    for step, given in ((0, 3), (10, guidance)):
+        run = Run(tmp_path, step)
+        run.validation.state.inference = {"guidance": given}
+        run.validation.refinement = Refinement(
+            dict,
+            lambda it, at=run.model.weight: [Result({"error": it["guidance"] - at.item()}, {})],
+            describe=lambda it: f"guidance {it['guidance']}",
+            validated={"guidance": 1},
+        )
+        run.validation.start(step, 10)
+        if not step:
+            run.at(10, 0.5)
+        capsys.readouterr()
+        run.end()
+    output = capsys.readouterr().out
+    assert f"guidance {guidance}" in output and {1: "9.500", 5: "4.500"}[guidance] in output
+    assert stored(tmp_path).about["inference"] == {"guidance": guidance}
+
+
+def test_pictures_that_cannot_be_joined_are_reported(tmp_path, capsys):
+    run = Run(tmp_path)
+    run.validation.start(0, 10)
+    run.at(10, 9.0)
+    run.end()
+    write_image(tmp_path / "vis/step_00000000/val_samples.png", np.zeros((9, 9, 3), np.uint8))
+    again = Run(tmp_path, step=10)
+    again.validation.start(10, 10)
+    again.end()
+    assert capsys.readouterr().out.count("skipped val/before_best_last") == 1
