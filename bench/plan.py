@@ -31,11 +31,12 @@ from common.config import Config
 MEMORY = (51.7 / 56.4, 35 / 22.5)  # LBM: 51.7 GB; Pi3, first stage: at most 35 GB
 TIME = (1.0, 1.68 / 0.356)  # LBM: two days on H800 for 103,000 steps, with all that a run does
 HOST = (1.0, 4.0)  # shares of the counted time of the host: some 5 to 20 us a launch
-CALIBRATION = """\
-Estimated, not measured: memory and kernels were counted. Ranges show how far off such counts were:
-  memory   official LBM: 56.4 GB counted, 51.7 published; official Pi3: 22.5, at most 35
-  time     official LBM on H800: 0.36 s a step counted, 1.68 by the published length of its run
-More in docs/planning.md."""
+CALIBRATION = (
+    "Estimated, not measured: memory and kernels were counted. Ranges show the error of past "
+    "estimates:\n  memory   official LBM: 56.4 GB counted, 51.7 published; official Pi3: 22.5, at "
+    "most 35\n  time     official LBM on H800: 0.36 s a step counted, 1.68 from its published "
+    "training time\nMore in docs/planning.md."
+)
 CONTEXT = 1.5  # GB that CUDA, its libraries and NCCL take before the first tensor
 
 UNITS = {"lbm": "clips", "stereo": "pairs", "moge": "images", "pi3": "images", "mvdiff": "objects"}
@@ -237,7 +238,7 @@ def screen(result: dict) -> str:
         mark = "<- this command" if way == result["configured"] else ""
         lines.append(f"{line}{row['waits']:<6}{mark}".rstrip())
     configured = result["checkpointing"][result["configured"]]
-    kernels = f"The kernels of a step take at least {configured['kernels_s']:.2g} s"
+    kernels = f"GPU kernel time per step is at least {configured['kernels_s']:.2g} s"
     mode = "With" if result.get("compile") else "Without"
     lines += ["", f"{kernels}. {mode} compile, the bottleneck is {limit(configured)}."]
     if result["gpu_needs"]:

@@ -32,6 +32,7 @@ from .files.images import write_image
 from .runtime import shell, system
 from .runtime.bars import is_terminal
 from .runtime.errors import reason_of
+from .runtime.words import plural
 
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
 _MAX_LOSSES = 2**16  # that wait on the device for a log line; a longer window is read in parts
@@ -172,7 +173,7 @@ class Logger:
 
         steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} {self.unit}s"
         if self.samples > cfg.batch_size:
-            processes = f"{dist.world_size()} processes" if dist.world_size() > 1 else "1 process"
+            processes = plural(dist.world_size(), "process", "processes")
             steps += (
                 f" (batch size {cfg.batch_size} x {processes} x accumulation {cfg.accumulation})"
             )

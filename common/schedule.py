@@ -59,7 +59,7 @@ def evaluate(expression: str, **names: float) -> float:
                     result, condition = piece.elts
                     if value(condition):
                         return value(result)
-                raise ValueError("no condition of Piecewise holds")
+                raise ValueError("no condition of Piecewise is true")
             case ast.Call(func=ast.Name(id=name), args=arguments, keywords=[]) if name in FUNCTIONS:
                 return float(FUNCTIONS[name](*[value(argument) for argument in arguments]))
         known = ", ".join([*FUNCTIONS, "Piecewise", *names])

@@ -27,6 +27,7 @@ from .dist import split_like
 from .files import pickled
 from .files.mapped import load_safetensors, read_metadata, save_safetensors
 from .runtime.errors import misfit
+from .runtime.words import plural
 from .zoo import hub, lora, pretrained
 from .zoo.find import find_weights
 from .zoo.hub import Network, source_of
@@ -158,7 +159,7 @@ def fit_weights(
             example = f", as in {option}={','.join(parts)}" if len(parts) <= 5 else ""
             named += f"; to skip mismatched layers, list them in {option}{example}"
         fault = f"the weights in {origin} do not match the model{misfit(own, weights)}"
-        raise ValueError(f"{fault}, {len(wrong)} differences: {named}")
+        raise ValueError(f"{fault}, {plural(len(wrong), 'difference')}: {named}")
     fitting = [name for name in own if name not in differences]
     values = {name: split_like(weights[name], own[name]) for name in fitting}
     model.load_state_dict(values, strict=False)

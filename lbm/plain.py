@@ -311,7 +311,7 @@ class Samples(Dataset):
             if (self.folders[at] / "frames").is_dir():
                 return self.folders[at]
             warnings.warn(f"skipping {self.folders[at]}: frames/ not found", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
     def load(self, index: int, rng: np.random.Generator) -> dict[str, np.ndarray]:
         """A random clip: "video" (T, H, W, 3) uint8, "tracks" (T, N, 2) in pixels, "visible" and

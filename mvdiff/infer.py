@@ -230,7 +230,7 @@ def _write(
         write_views(new, images, domains, views, args.background, args.published)
         write_image(new / "grid.png", grid(condition, images, domains, views))
         count = len(domains) * len(views)
-        tqdm.write(f"{folder}: {count} views of {args.size} x {args.size}, and grid.png")
+        tqdm.write(f"{folder}: {plural(count, 'view')} of {args.size} x {args.size}, and grid.png")
         if args.mesh:
             with noting(without_mesh):
                 add_mesh(new, images.device)

@@ -375,7 +375,7 @@ class Samples(Dataset):
             if self.suffix(self.folders[at]):
                 return self.folders[at]
             warnings.warn(f"skipping {self.folders[at]}: rgb_000_front.png not found", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
     def load(
         self, index: int, rng: np.random.Generator, domains: tuple[str, ...]

@@ -15,8 +15,8 @@ _HINTS = {
     "schedule": "pi3 has a fixed schedule, cosine without warm-up; see rate_at in train.py",
     "ema": "pi3 keeps no moving average of the weights",
     "optimizer": "pi3 always uses AdamW, with --lr, --encoder_lr, --weight_decay and --betas",
-    "exclude": "each dataset has its own list of sequences to skip, such as data.folder.exclude",
-    "scored": "each dataset has its own number of validation samples, such as val.samples.folder",
+    "exclude": "each data set has its own list of sequences to skip, such as data.folder.exclude",
+    "scored": "each data set has its own validation size, such as val.samples.folder",
     "size": "data.resolution sets the width and height",
     "augmentation": "data.augment turns augmentation on or off",
     "pretrained": "encoder_weights sets the encoder's pretrained weights, with load_vggt=false",
@@ -93,7 +93,7 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
     if not cfg.model.train_conf:
         yield "loss.confidence conf_* sky.normalize", "model.train_conf is off"
     elif "confidence" in (cfg.preserve or ()):
-        yield ("loss.confidence conf_target", "the confidence is distilled: see `preserve`")
+        yield "loss.confidence conf_target", "the confidence is distilled: see `preserve`"
     if cfg.cycle_momentum and cfg.betas[1] == cfg.defaults.betas[1]:
         yield "betas", "cycle_momentum sets the first beta"
 

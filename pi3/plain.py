@@ -372,7 +372,7 @@ class Samples(Dataset):
             if self.has_two_frames(at):
                 return at
             warnings.warn(f"skipping {self.folders[at]}: fewer than 2 usable frames", stacklevel=1)
-        raise ValueError(f"{self.folders[index]}: the dataset is gone: is its disk mounted?")
+        raise ValueError(f"{self.folders[index]}: the data set is gone: is its disk mounted?")
 
     def shape(self, index: int) -> tuple[int, int]:
         """Width and height of a sequence's first image."""

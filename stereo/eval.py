@@ -279,7 +279,7 @@ def main() -> None:
         outputs.check([item])
     if is_class(args.data) and args.dataset != "auto":
         option = "--benchmark" if args.benchmark else "--dataset"
-        raise ValueError(f"{args.data}: {option} needs the original dataset: pass its folder")
+        raise ValueError(f"{args.data}: {option} needs the original data set: pass its folder")
     device = dist.start(chosen=args.device)
     is_ignored = args.amp in ("bf16", "fp16") and device.type != "cuda"
     if dist.is_main() and is_ignored and not args.benchmark:  # which has a note of its own

@@ -154,7 +154,7 @@ def _compare_data_code(first: _Rank, other: _Rank) -> None:
     only_theirs = [name for name in theirs if theirs[name] not in mine.values()]
     if only_mine and only_theirs:
         names = [name.removeprefix("data/") for name in dict.fromkeys(only_mine + only_theirs)]
-        fault = f"the dataset code differs between {first} and {other}"
+        fault = f"the data set code differs between {first} and {other}"
         raise ValueError(f"{fault}, in {source.listed(names)}: use the same files on all nodes")
 
 

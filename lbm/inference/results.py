@@ -18,6 +18,7 @@ from common.files.video import Mp4Writer
 from common.images import write_image
 from common.inference import progress
 from common.runtime.io_threads import ahead, in_threads
+from common.runtime.words import plural
 
 from ..draw import Drawing, colours
 from .csv_tracks import write_csv
@@ -86,8 +87,8 @@ class Results:
         """Write all that is asked for. found: the result of `track`."""
         tracks, visible, uncertainty = found.values()
         share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
-        points = f"{len(self.queries)} points"
-        print(f"{points} tracked through {len(tracks)} frames; {share:.0%} visible")
+        points = plural(len(self.queries), "point")
+        print(f"{points} tracked through {plural(len(tracks), 'frame')}; {share:.0%} visible")
         try:
             with self._staging as stack:
                 if not self.is_drawn:

@@ -17,6 +17,7 @@ from common.draw import colorize
 from common.files.video import Frame, Mp4Writer, VideoReader
 from common.inference import progress
 from common.runtime.io_threads import ahead, in_threads
+from common.runtime.words import plural
 
 from ..draw import disparity_limits
 
@@ -94,7 +95,7 @@ def write_video(
     np.save(folder / "times.npy", times)
     files = "depth_vis.mp4, times.npy" + ", depth/NNNNNN.npy" * maps
     view = f"field of view {fov['fov_x']} x {fov['fov_y']} degrees"
-    return f"{len(times)} frames of {width} x {height} pixels, {view}: {files}"
+    return f"{plural(len(times), 'frame')} of {width} x {height} pixels, {view}: {files}"
 
 
 def _estimate_fov(path: Path, samples: list[np.ndarray], infer: Infer) -> float:

@@ -101,7 +101,7 @@ def guess_mask(pixels: np.ndarray) -> tuple[np.ndarray, str]:
     _, differs = cv2.threshold(distance, 0, 1, cv2.THRESH_BINARY | cv2.THRESH_OTSU)
     mask = largest_part(differs)
     if border_of(differs).mean() > 0.05:
-        return (255 * mask, "the background is not plain, and may be mistaken for the object")
+        return 255 * mask, "the background is not plain, and may be mistaken for the object"
     has_other_hue = np.linalg.norm(lab[..., 1:] - background[1:], axis=-1) > 8
     shadow = (mask > 0) & smooth_from_border(lab[..., 0], has_other_hue)
     shadow &= lab[..., 0] < background[0]

@@ -28,7 +28,7 @@ from ..weights import read_network
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
 _REASONS = {
     "confidence": "there are no sky masks (sky.ckpt)",
-    "metric_scale": "no dataset has metric depth",
+    "metric_scale": "no data set has metric depth",
 }
 _Tensors = dict[str, Tensor]
 _Loss = Callable[..., _Tensors]  # of out, batch, the terms' weights and further options

@@ -628,7 +628,7 @@ def test_weights_that_do_not_fit_are_reported_whole():
         fit_weights(module, bad)
     assert all(name in str(error.value) for name in names)
     assert same(dict(module.state_dict()), before)
-    with pytest.raises(ValueError, match="1 differences: old"):
+    with pytest.raises(ValueError, match="1 difference: old"):
         fit_weights(module, bad, allow=["a.*", "b.*"])
     assert sorted(fit_weights(module, bad, allow=["*"])) == sorted(names)
     expected = {**good, "a.weight": before["a.weight"], "b.bias": before["b.bias"]}

@@ -183,7 +183,7 @@ def test_a_workspace_on_each_node_gets_a_warning_at_the_first_launch(home):
 
 
 def test_the_file_of_a_data_set_is_compared(home):
-    fault = f"the dataset code differs {BETWEEN}, in edited.py"
+    fault = f"the data set code differs {BETWEEN}, in edited.py"
     assert results(home, "data_code") == 2 * [f"{fault}: use the same files on all nodes"]
 
 

@@ -703,7 +703,7 @@ def test_weights_that_do_not_fit_are_named(tmp_path):
     state = small().state_dict()
     del state["backbone.proj1.bias"]
     torch.save(state, tmp_path / "partial.pt")
-    with pytest.raises(ValueError, match=r"1 differences: backbone\.proj1\.bias is missing"):
+    with pytest.raises(ValueError, match=r"1 difference: backbone\.proj1\.bias is missing"):
         load_weights(small(), tmp_path / "partial.pt")
     torch.save(small(input_size=(64, 64)).state_dict(), tmp_path / "size.pt")
     with pytest.raises(ValueError, match=r"for input_size \[64, 64\], the model has \[384, 512\]"):

@@ -273,7 +273,7 @@ def test_published_files_load_by_name(tmp_path):
     assert model.feature.mono_dim == 32 and model.max_disp == 320
     state.popitem()
     torch.save({"model": state}, path)
-    with torch.device("meta"), pytest.raises(ValueError, match=r"1 differences: .* is missing"):
+    with torch.device("meta"), pytest.raises(ValueError, match=r"1 difference: .* is missing"):
         load_model(path, "meta")
 
 
