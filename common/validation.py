@@ -383,7 +383,7 @@ class Validation:
         describe = self.refinement.describe
         final = self.state.inference
         initial = describe(self.progress.initial) if self.progress.initial else ""
-        return initial, describe(final | self.refinement.validated), describe(final)
+        return initial, describe({**final, **self.refinement.validated}), describe(final)
 
     def _needs_final_evaluation(self) -> bool:
         """Whether infer.py will run the result otherwise than the validation has."""
