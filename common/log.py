@@ -443,7 +443,7 @@ class Logger:
         seconds = time.perf_counter() - self.began
         if self.bar:
             self.bar.update(step - self.bar.n)
-        elif step > self.first_step and seconds - self.printed > max(5, seconds / 20):
+        elif step > self.seen_step and seconds - self.printed > max(5, seconds / 20):
             self.print_step(step, self._step_fields(step, self._loss_so_far(), self.waited))
 
     def _loss_so_far(self) -> float:

@@ -147,7 +147,7 @@ def score(
     rows, pictures, names = [], {}, {}
     frames, seconds = 0, 0.0
     first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
-    for name, sample in progress_bar(videos, f"evaluate {dataset}", unit="video", disable=not bar):
+    for name, sample in progress_bar(videos, "evaluate", unit="video", disable=not bar):
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
         points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])

@@ -274,6 +274,15 @@ def test_a_slow_training_prints_its_speed_before_the_first_regular_line(tmp_path
     assert "step 7/10  loss" in capsys.readouterr().out
 
 
+def test_no_line_without_a_loss_follows_a_long_validation(tmp_path, capsys):
+    logger = started(tmp_path, 4)
+    logger.step(5, state(), Counts())
+    capsys.readouterr()
+    logger.began -= 60
+    logger.begin_step(5)
+    assert capsys.readouterr().out == ""
+
+
 def test_a_validation_before_the_first_step_does_not_count_as_a_step(tmp_path, capsys):
     logger = started(tmp_path)
     logger.began -= 100
