@@ -72,7 +72,7 @@ def beside(path: str, name: str) -> str:
 def refuse_mixture(option: Given, count: int, keys: Sequence[str]) -> None:
     """ValueError if the config has several data sets. keys: those to use instead of the option."""
     if count > 1:
-        fault = f"'{option.name}' sets a single dataset, but the config mixes {count}"
+        fault = f"'{option.name}' sets a single data set, but the config mixes {count}"
         more = " and so on" if len(keys) > 3 else ""
         raise ValueError(f"{fault}: set {', '.join(keys[:3])}{more}")
 
@@ -201,9 +201,7 @@ def preset_lines(cfg: Config) -> Iterator[str]:
 def kept_lines(cfg: Config) -> Iterator[str]:
     """Which options a resumed run keeps, although the config file has changed."""
     if kept := [key for key in cfg.kept if not is_typed(cfg, key)]:
-        reason = (
-            "own.yaml has changed since the run started, and only the command line can override"
-        )
+        reason = "own.yaml has changed since the run started; only the command line overrides"
         yield f"config: the run keeps its {', '.join(kept)}: {reason} these"
 
 

@@ -626,7 +626,7 @@ def main() -> None:
         way_out = "" if args.no_check else "--no_check skips this check"
         sets = [open_set(entry, way_out, published=False) for entry in entries]
         if is_class(args.data) and args.split != KEYS["split"] and dist.is_main():
-            print("--split has no effect: all items of a dataset class are evaluated")
+            print("--split has no effect: all items of a data set class are evaluated")
 
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)
     folders = [entry["path"] for entry in sets]

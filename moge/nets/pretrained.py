@@ -86,7 +86,7 @@ def download(repository: str, files: Sequence[str]) -> Path:
         except Exception as error:  # whatever the HTTP library raises
             reason = type(error).__name__
             if is_cached(file):  # huggingface_hub does not look there when a proxy refuses
-                print(f"{repository}: download failed, using the cached {file} ({reason})")
+                print(f"{repository}: using the cached {file}; download failed ({reason})")
                 return Path(hf_hub_download(repository, file, local_files_only=True))
             if not isinstance(error, errors.EntryNotFoundError):
                 break

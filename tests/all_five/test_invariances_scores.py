@@ -177,7 +177,7 @@ def test_a_pi3_run_on_a_tripod_keeps_its_measure(first_format, tmp_path, monkeyp
         patch.setattr("common.run.FORMAT", first_format)
         runs.script(*words, "max_steps=1")
     said = runs.script(*words, "max_steps=2")
-    assert "do not match" not in said and not re.search(r"\bnan\b", said)
+    assert "re-evaluating" not in said and not re.search(r"\bnan\b", said)
     progress = json.loads((tmp_path / "run/progress.json").read_text())
     last, best = (progress["scores"][str(step)]["own"] for step in (2, progress["best"]))
     assert (last["auc@30"] > 20) == ("trans_deg" not in last) == (first_format == 7)

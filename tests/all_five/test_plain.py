@@ -1098,7 +1098,7 @@ def test_sequences_as_the_readme_allows_them(names, tmp_path):
         np.save(path, metres) if suffix == ".npy" else Image.fromarray(metres).save(path)
     samples = PLAIN["pi3"].Samples(tmp_path, (48, 64), 4)
     assert [file.stem for file in samples.files[0]] == [*names, "200"]
-    with pytest.warns(UserWarning, match="left out, such as .*200.jpg") as warned:
+    with pytest.warns(UserWarning, match="skipped, such as .*200.jpg") as warned:
         drawn = [samples.choose(samples.files[0], np.random.default_rng(n), 4) for n in range(9)]
     assert len(warned) == 1 and all({file.stem for file in it} == set(names) for it in drawn)
     sample = samples[0]

@@ -476,7 +476,7 @@ def test_benchmark_with_fixed_frames(tmp_path, monkeypatch, capsys):
     assert scores["delta"] == 100 and scores["AbsRel"] < 3e-3
     frames.write_text('{"row": [2, 3, 0], "lost": [1, 2]}')
     assert call(benchmark.main, *words) == 1
-    assert "not comparable\nleft out: lost: " in capsys.readouterr().out
+    assert "not comparable\nskipped: lost: " in capsys.readouterr().out
 
 
 def test_benchmark_sizes():

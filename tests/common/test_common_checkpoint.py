@@ -121,7 +121,7 @@ def test_the_copy_is_taken_at_once(tmp_path):
 
 
 def test_foreign_types_are_refused_with_their_place(tmp_path):
-    with pytest.raises(TypeError, match=r"optimizer\.a\[1\]\.path holds a PosixPath"):
+    with pytest.raises(TypeError, match=r"optimizer\.a\[1\]\.path contains a PosixPath"):
         Checkpoints(tmp_path).save_parts(1, {"": {}, "optimizer": {"a": [0, {"path": Path("x")}]}})
     value = checkpoint.snapshot({"b": np.float32(2), "c": (1, [torch.Size([2])])})
     assert type(value["b"]) is float and value["c"] == (1, [(2,)])

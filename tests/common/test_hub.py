@@ -107,7 +107,10 @@ def test_a_model_means_its_weights(models):
         (errors.RepositoryNotFoundError, "no such file or folder, and no such model"),
         (errors.RevisionNotFoundError, "no such model or revision"),
         (errors.GatedRepoError, "request access at https://huggingface.co/owner/name"),
-        (errors.EntryNotFoundError, "name one of the files at https://huggingface.co/owner/name"),
+        (
+            errors.EntryNotFoundError,
+            "specify one of the files at https://huggingface.co/owner/name",
+        ),
     ],
 )
 def test_what_cannot_be_fetched_is_told_in_a_line(error, words, monkeypatch):
