@@ -443,7 +443,7 @@ def test_bad_files_are_named(root, tmp_path):
         mask.unlink()
     with pytest.raises(ValueError, match=r"_000_front.png: no alpha channel and no masks"):
         make(home).load("aaa0", np.random.default_rng(0))
-    message = "condition_view 'left' is none of the views: front, front"
+    message = "condition_view 'left' is not one of the views: front, front"
     with pytest.raises(ValueError, match=message):
         make(home, num_views=2, condition_view="left")
     (folder / "rgb_000_front.png").unlink()  # the first object: the layout is found from the next
