@@ -82,7 +82,7 @@ class HeldOut:
             trained = {id_of(image): sample for sample, image in alike}
             for sample, known in self._among(trained.keys()):
                 found.setdefault(sample, f" (same image as {trained[known]})")
-        self._warn(found, "also trained on", HELD_OUT)
+        self._warn(found, "trained on", HELD_OUT)
 
     def check_earlier(self, ids: Iterable[ImageId], when: str) -> None:
         """Warn of those with one of these images, which were trained on at that time."""

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..runtime.bars import phase
+from ..runtime.words import plural
 
 BAD = 0.5  # labels fit badly if less than this share of the points agrees with them,
 GOOD = 0.8  # and well from this share on
@@ -142,7 +143,7 @@ def decide(findings: Collection[Finding], way_out: str) -> list[str]:
     lines = []
     for group in groups(findings):
         fault = group[0].describe() if way_out else group[0].fault
-        count = f"{len(group)} of {len(findings)} checked"
+        count = f"{len(group)} of {plural(len(findings), 'checked sample')}"
         lines.append(f"WARNING: {count} may be wrong: {names_of(group)}: {fault}")
     return lines + failures(findings)
 

@@ -380,7 +380,7 @@ def test_a_full_disk_ends_the_job_at_once(name, home, tmp_path, monkeypatch, net
 
 
 def test_a_long_list_of_faults_is_cut_short(capsys):
-    assert in_one_line(list("abcdefg")) == "a; b; c; d; e; and the 2 listed above"
+    assert in_one_line(list("abcdefg")) == "a; b; c; d; e; and 2 more, listed above"
     assert capsys.readouterr().out == "f\ng\n"
 
 

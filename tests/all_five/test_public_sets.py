@@ -130,7 +130,7 @@ def test_wai_cameras_are_looked_up_key_by_key(root, views):
     change(folder, edit)
     assert error_of_points(WAI(folder), views) < 1e-3
     for key, value, message in (
-        ("camera_convention", "opengl", "camera_convention 'opengl', only opencv"),
+        ("camera_convention", "opengl", "camera_convention is 'opengl', but only opencv"),
         ("camera_model", "OPENCV_FISHEYE", "run map-anything's undistort stage first"),
         ("k1", 0.1, "run map-anything's undistort stage first"),
         ("fl_y", None, "scene_meta.json: "),

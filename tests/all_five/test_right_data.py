@@ -286,7 +286,10 @@ def listed(tools, root, *words):
 def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path):
     root = write_pi3(tmp_path / "set", [walk(), inverted(walk())])
     (line,) = pi3_agreement.check([RGBDFolder(root)])
-    assert "1 of 2 checked may be wrong" in line and "sequence s1: the poses are world-to" in line
+    assert (
+        "1 of 2 checked samples may be wrong" in line
+        and "sequence s1: the poses are world-to" in line
+    )
     section = {"root": root, "exclude": listed(pi3_tools, root, "--samples", 1)}
     assert open_split("folder", section, "train").sequences == [root / "s0"]
     with pytest.raises(ValueError, match=r"set data.folder.poses=world_to_camera \(--no_check"):
@@ -306,7 +309,9 @@ def test_moge_names_and_excludes_a_bad_image(tmp_path):
     frames = [synth.moge.view(0, index, (120, 160)) for index in range(6)]
     frames[2] = frames[2] | {"depth": frames[2]["depth"][::-1]}
     root = write_moge(tmp_path / "set", frames)
-    assert f"1 of 6 checked may be wrong: {root}/002: depth is upside down" in moge_line(root)
+    assert f"1 of 6 checked samples may be wrong: {root}/002: depth is upside down" in moge_line(
+        root
+    )
     line = moge_line(root, exclude=listed(moge_tools, root))
     assert "5 images" in line and "WARNING" not in line
 
@@ -339,7 +344,7 @@ def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
     with pytest.raises(ValueError, match=r"swapped \(.*--no_check"):
         call(stereo_eval.main, *words)
     assert call(stereo_eval.main, *words, "--dataset", "kitti15") == 0
-    assert "WARNING: 1 of 1 checked may be wrong" in capsys.readouterr().out
+    assert "WARNING: 1 of 1 checked sample may be wrong" in capsys.readouterr().out
 
 
 def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp_path):
@@ -363,7 +368,7 @@ def test_mvdiff_names_and_excludes_a_bad_object_and_stops_for_a_bad_set(tmp_path
     exchanged = views | {"left": views["right"], "right": views["left"]}
     root = write_mvdiff(tmp_path / "set", [views, exchanged, views])
     line = MultiViewDataset(str(root), resolution=48).check()
-    assert "1 of 3 checked may be wrong" in line and "s1: views are swapped" in line
+    assert "1 of 3 checked samples may be wrong" in line and "s1: views are swapped" in line
     invalid = listed(mvdiff_tools, root, "--resolution", 48)
     assert list(list_objects(root, None, invalid)) == ["s0", "s2"]
     shutil.copytree(root / "s1", root / "s3")

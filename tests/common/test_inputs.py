@@ -96,7 +96,7 @@ def test_what_is_no_table_or_matrix_is_named(tmp_path):
     with pytest.raises(ValueError, match=r"a\.txt: a pose needs .*, got 5"):
         tables.read_pose(path)
     path.write_text("500 0 0 0 500 0 0 0 1")
-    with pytest.raises(ValueError, match=r"a\.txt: cx and cy are 0, .* the centre of the image"):
+    with pytest.raises(ValueError, match=r"a\.txt: cx and cy are 0, .* the image centre"):
         tables.read_camera(path)
     path.write_text("Frame 12\n1 0 0 5 0 1 0 6 0 0 1 7")
     assert tables.read_pose(path)[:, 3].tolist() == [5, 6, 7, 1]

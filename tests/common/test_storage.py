@@ -139,7 +139,7 @@ def test_what_is_missing_is_named(address, store, tmp_path):
     store.client.delete_object(Bucket=BUCKET, Key=f"{tmp_path.name}/00000.tar")
     with pytest.raises(FileNotFoundError, match=rf"{address}/00000\.tar"):
         storage.read_bytes(root / "a" / "1.png")
-    with pytest.raises(FileNotFoundError, match=r"nothing: no shards\.json"):
+    with pytest.raises(FileNotFoundError, match=r"nothing: shards\.json not found"):
         storage.open_root(f"s3://{BUCKET}/nothing")
     shard = tmp_path / "packed" / "00000.tar"
     shard.write_bytes(shard.read_bytes()[:700])

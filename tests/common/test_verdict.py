@@ -44,7 +44,9 @@ def test_scenes_come_from_the_whole_set_and_more_after_a_suspicion():
 def test_a_few_bad_scenes_are_named_without_an_order():
     drawn = list(verdict.sample(100, scenes(lambda _: RIGHT)))
     (line,) = decide(100, lambda item: WRONG if item in drawn[:2] else RIGHT)
-    assert line.startswith(f"WARNING: 2 of 16 checked may be wrong: s{drawn[0]}, s{drawn[1]}: ")
+    assert line.startswith(
+        f"WARNING: 2 of 16 checked samples may be wrong: s{drawn[0]}, s{drawn[1]}: "
+    )
     assert "set " not in line
 
 
@@ -53,7 +55,7 @@ def test_a_few_bad_scenes_are_named_without_an_order():
 )
 def test_a_set_that_is_half_bad_gets_a_warning(is_bad):
     (line,) = decide(100, lambda item: WRONG if is_bad(item) else RIGHT)
-    assert "of 16 checked may be wrong" in line
+    assert "of 16 checked samples may be wrong" in line
 
 
 @pytest.mark.parametrize(

@@ -350,7 +350,7 @@ def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     assert "WARNING: renderings of 48 pixels are" in make(home, resolution=64).check()
     for file in home.glob("*/*/normals_*.png"):
         Image.fromarray(np.asarray(Image.open(file))[..., ::-1]).save(file)
-    with pytest.raises(ValueError, match=r"renders, object aaa0: of the normals, red and blue"):
+    with pytest.raises(ValueError, match=r"renders, object aaa0: in the normal maps, red and blue"):
         make(home).check()
     assert len(check(make(home), tmp_path / "sheet.png")) == 5
 
@@ -383,7 +383,8 @@ def test_photographs_of_a_turntable_become_views(tmp_path, alpha, capfd):
     words = ("convert", tmp_path / "photos", tmp_path / "out", "--resolution", SIZE, "--clockwise")
     assert call(tools.main, *words) == 0
     output = capfd.readouterr().out
-    assert "ball: skipped masks or depth maps: 12, such as 0" in output
+    count = "12 masks or depth maps" if alpha else "masks or depth maps: 12"
+    assert f"ball: skipped {count}, such as 0" in output
     assert "ball: skipped 1 image (first: 12.dng" in output
     for view in ("front", "right", "back", "left"):
         got = np.asarray(Image.open(tmp_path / "out/bal/ball" / f"rgb_000_{view}.png")).astype(int)

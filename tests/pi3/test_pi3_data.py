@@ -390,7 +390,7 @@ def test_tartanair_that_is_broken(tmp_path: Path):
         write(folder / f"depth_left/{i:06d}_left_depth.npy", depth)
     write(folder / "pose_left.txt", np.tile([0, 0, 0, 0, 0, 0, 1.0], (2, 1)))
     reader = TartanAir(tmp_path)
-    with pytest.raises(ValueError, match=r"pose_left\.txt has 2 lines, none for 2"):
+    with pytest.raises(ValueError, match=r"pose_left\.txt has 2 lines, none for frame 2"):
         reader.frame(0, 2)
     with pytest.raises(ValueError, match=r"frame 1: no depth in the view"):  # all sky
         Mixture([reader], [1.0]).view(reader, 0, 1, SIZE, False, np.random.default_rng(0))

@@ -441,7 +441,7 @@ def test_a_code_that_images_do_not_tell_must_be_set(tmp_path):
     d = np.full((100, 120), 9, np.uint8)
     for name, content in {"left": plain, "right": plain, "disp_left": d}.items():
         put(tmp_path / f"{name}.png", content)
-    with pytest.raises(ValueError, match=r"disp_left.png: cannot tell .* set `codec`"):
+    with pytest.raises(ValueError, match=r"disp_left.png: cannot infer .* set `codec`"):
         list_pairs(tmp_path)
     assert list_pairs(tmp_path, codec="div:3")[0].codec == "div:3"
 
@@ -454,7 +454,7 @@ def test_each_pair_of_a_folder_may_have_a_code_of_its_own(scene, tmp_path):
         put(folder / "disp_left.png", CODES[codec](scene["truth"]))
     assert [pair.codec for pair in list_pairs(tmp_path)] == ["div:2", "div:4"]
     (source,) = open_set(tmp_path)
-    assert str(source).endswith("2 pairs, disparities as div:2 or div:4")
+    assert str(source).endswith("2 pairs, disparity codec: div:2 or div:4")
     told = source.check(64)
     assert "of feature matches agree with the ground truth" in told and "WARNING" not in told
     assert "and values of 8 px or more are ignored" in source.check(8)
@@ -473,7 +473,7 @@ def test_files_repaired_in_their_places_are_looked_at_anew(scene, tmp_path, caps
 def test_folders_inside_the_path_are_named(pairs):
     """Nested sets are taken, too: the log says so, and what flips lack."""
     (source,) = open_set(pairs, stereo_augmentation=["flipping"])
-    assert str(source).endswith("6 pairs in train, val, disparities as fsd")
+    assert str(source).endswith("6 pairs in train, val, disparity codec: fsd")
     source.pairs = [pair._replace(right_disparity="") for pair in source.pairs]
     assert "pairs without right disparity are not flipped" in str(source)
 
@@ -541,8 +541,8 @@ def test_images_without_a_partner_are_faults(good, capsys):
     for words in (("check", "--out", good / "sheet.png"), ("convert", good.parent / "out")):
         assert call(tools.main, words[0], good, *words[1:]) == 1
         output = capsys.readouterr().out
-        assert "left/rgb/0001.png: no right image for it" in output
-        assert "left/rgb/0002.png: no disparities for it" in output
+        assert "left/rgb/0001.png: no right image found for this pair" in output
+        assert "left/rgb/0002.png: no disparities found for this pair" in output
         assert re.search(r"problems? in 3 pairs", output)
     (source,) = open_set(good)
     assert ": 1 pair" in str(source) and "WARNING: skipped 2 (first: " in str(source)
@@ -681,7 +681,7 @@ def test_a_folder_without_pairs_is_refused_at_once(good, gone):
     [
         ({"wieght": 2}, "'wieght'"),
         ({"format": "kity"}, "format 'kity'.*sceneflow"),
-        ({"image_augmentation": ["jiterring"]}, "'jiterring'}, but .*jittering"),
+        ({"image_augmentation": ["jiterring"]}, "'jiterring'}: use .*jittering"),
         ({"split": "val"}, "split 'val'"),
         ({"jitter": "wild"}, "mild or raft"),
     ],

@@ -309,7 +309,7 @@ def test_pairs_that_do_not_fit_into_the_memory_run_smaller(monkeypatch):
     scale = eval.fitting_scale(model, (3000, 4000))
     needed = [eval.memory_of(model, (3000 * part, 4000 * part)) for part in (scale, 1.06 * scale)]
     assert needed[0] <= whole / 4 < needed[1] and eval.fitting_scale(model, (480, 640)) == 1
-    with pytest.raises(ValueError, match=rf"4000x3000 pixels .* --scale {scale:.2f} fits"):
+    with pytest.raises(ValueError, match=rf"4000x3000 pixels .*: use --scale {scale:.2f}"):
         eval.fitting_scale(model, (3000, 4000), scale=1.0)
 
 
