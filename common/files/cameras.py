@@ -232,7 +232,7 @@ def camera_of(section: Section, path: str | Path) -> Camera:
         has_centre = lambda K: K[:2, 2].any() and not K[2, :2].any()
         K = matrix_of(numbers, has_centre, f"{path}: the camera matrix values")[:3, :3].copy()
     else:
-        raise ValueError(f"expected 3 x 3 values or fx fy cx cy as intrinsics, got {len(numbers)}")
+        raise ValueError(f"a camera matrix needs 3 x 3 values or fx fy cx cy, got {len(numbers)}")
     K[[0, 1], [0, 1]] = abs(K[[0, 1], [0, 1]])  # negative where y points up: the same camera
     if not (np.isfinite(K).all() and min(K[0, 0], K[1, 1]) >= 10):
         raise ValueError(f"not a camera matrix in pixel units: {K.tolist()}")

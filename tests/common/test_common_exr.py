@@ -54,7 +54,7 @@ def test_depth_of_blender_in_all_its_forms(tmp_path):
     assert np.array_equal(read_exr(path), z)
     for channels, message in (
         (colours, "channels B, G, R, expected only one"),
-        (layers, "channels ViewLayer.Combined.B, .*, expected one"),
+        (layers, "channels ViewLayer.Combined.B, .*, expected only one"),
         ({"Depth.left.Z": z, "Depth.right.Z": z}, "several depth layers, Depth.left, Depth.right"),
     ):
         path.write_bytes(exr_bytes(channels))

@@ -203,7 +203,7 @@ def test_a_million_sequences_are_read_only_where_they_are_chosen(home, tmp_path)
     assert read()[8:] == [f"{sample['sequence']} {number}" for number in sample["frames"]]
     fit(name, tmp_path)
     words = "--limit 1 --metrics pose --views 2 --no_check".split()
-    assert "1 sequences" in script("pi3/eval.py", "--checkpoint", tmp_path, "--data", name, *words)
+    assert "1 sequence" in script("pi3/eval.py", "--checkpoint", tmp_path, "--data", name, *words)
     assert len(read()) < 70
 
 
@@ -258,7 +258,7 @@ def test_a_sequence_with_a_lost_pose_is_checked_and_scored(home):
     (line,) = agreement.check([find_reader(name)])
     assert "reprojection inliers" in line and "cannot tell" not in line
     words = ["--data", name, "--no_check", "--metrics", "pose", "--width", 56]
-    assert "1 sequences" in script("pi3/eval.py", "--checkpoint", "small", *words)
+    assert "1 sequence" in script("pi3/eval.py", "--checkpoint", "small", *words)
 
 
 def test_float_millimetres_are_not_blamed_on_the_poses(home):
