@@ -222,7 +222,7 @@ def main() -> None:
     add("--no_check", "--unchecked", dest="unchecked", action="store_true", help=words)
     add("--limit", type=positive, help="evaluate only the first LIMIT videos")
     add("--chunk", type=positive, help="track at most CHUNK points at a time, to limit memory")
-    add("--baselines", action="store_true", help="also evaluate Lucas-Kanade and points never move")
+    add("--baselines", action="store_true", help="also evaluate Lucas-Kanade and static points")
     add("--out", type=Path, help="results file: .json, or .csv with one row per video")
     args = parse_with_benchmark(parser, BENCHMARKS)
     args.memory_size = args.memory_size or MEMORY_SIZE.get(args.dataset)

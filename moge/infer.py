@@ -143,7 +143,7 @@ def _parse_arguments() -> argparse.Namespace:
     network.add_argument("--checkpoint", "--pretrained", help=INFER_NAMES)
     network.add_argument("--onnx", help="run an ONNX file from export.py instead")
     add("-o", "--out", "--output", required=True, type=Path, help="output folder")
-    words = "also save the confident tracks to this folder as training data"
+    words = "also save the confident depth to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--panorama", action="store_true", help="treat the images as 2:1 equirectangular panoramas")
     fov = config.number(float, 1, 179)

@@ -134,7 +134,7 @@ def parse_arguments() -> argparse.Namespace:
     words = "run an ONNX file from export.py instead; it fixes --iters and --max_disp"
     network.add_argument("--onnx", help=words)
     add("--out", "--out_dir", required=True, type=Path, help="output folder")
-    words = "also save the confident tracks to this folder as training data"
+    words = "also save the confident disparities to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
     words = "file format of the disparity; default: pfm"
     add("--format", default="pfm", choices=["pfm", "png", "npz"], help=words)

@@ -73,9 +73,8 @@ def _entries_below(node: yaml.Node, place: str, seen: set[int]) -> Iterator[tupl
     seen.add(id(node))
     is_list = isinstance(node, yaml.SequenceNode)
     items = list(enumerate(node.value)) if is_list else [(k.value, v) for k, v in node.value]
-    repeats_keys = len({str(key) for key, _ in items}) < len(
-        items
-    )  # as a flat list of cameras does
+    keys = {str(key) for key, _ in items}
+    repeats_keys = len(keys) < len(items)  # as a flat list of cameras does
     for key, value in items:
         if isinstance(value, yaml.ScalarNode):
             yield None if repeats_keys else place, f"{key}: {value.value}"

@@ -166,7 +166,7 @@ def main() -> None:
     parser.add_argument("--clips", type=config.number(int, 1), default=500)
     parser.add_argument("--frames", type=config.number(int, 2), default=10)
     parser.add_argument("--height", type=config.number(int, 32), default=192, help="frame height")
-    parser.add_argument("--width", type=config.number(int, 32), default=256, help="frame height")
+    parser.add_argument("--width", type=config.number(int, 32), default=256, help="frame width")
     parser.add_argument("--seed", type=int, default=0)
     add_overwrite(parser)
     args = parser.parse_args()

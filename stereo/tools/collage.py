@@ -182,7 +182,7 @@ def main() -> None:
     parser.add_argument("--photos", type=Path, nargs="+", required=True, help="folders of images")
     parser.add_argument("--pairs", type=config.number(int, 1), default=1000)
     parser.add_argument("--height", type=config.number(int, 32), default=128, help="image height")
-    parser.add_argument("--width", type=config.number(int, 32), default=224, help="image height")
+    parser.add_argument("--width", type=config.number(int, 32), default=224, help="image width")
     parser.add_argument("--seed", type=int, default=0)
     add_overwrite(parser)
     args = parser.parse_args()
