@@ -310,9 +310,14 @@ def convert(
 
 
 def _as_source(name: str, folder: Path, out: Path, images: Path | None, options: tuple) -> Source:
+    """Photographs outside a COLMAP project may be shared, so it is recognised by its poses."""
     photos, others = files_below(folder, out)
-    if images:
-        photos |= {f"--images/{key}": path for key, path in files_below(images, out)[0].items()}
+    projects = colmap.find_projects(folder)
+    if images or not all(project.images.is_dir() for project in projects):
+        for files in files_below(images or folder.parent / "images", out):
+            others |= {f"../{key}": path for key, path in files.items()}
+        poses = (key for key in others if Path(key).name in ("images.bin", "images.txt"))
+        photos = photos or {key: others[key] for key in poses}
     return Source(name, folder, photos, others, options)
 
 

@@ -375,6 +375,28 @@ def test_photographs_beside_the_model(frames, tmp_path):
     assert np.array_equal(first_shot(source, images=tmp_path / "photos").image, frames[0][0])
 
 
+def test_convert_follows_photographs_beside_the_model(frames, tmp_path):
+    source = write_colmap(tmp_path / "in/colmap", frames[:3], "txt")
+    (source / "images").rename(tmp_path / "in/images")
+    out = tmp_path / "out"
+    call(tools.main, "convert", source, out)
+    write_image(tmp_path / "in/images/photo 0.png", np.zeros_like(frames[0][0]))
+    call(tools.main, "convert", source, out)
+    assert not read_image(min(out.glob("colmap/color/*"))).any()
+    call(tools.main, "convert", source.rename(tmp_path / "in/renamed"), out)
+    assert not (out / "renamed").exists()
+
+
+def test_models_that_share_a_folder_of_photographs_are_told_apart(frames, tmp_path):
+    photos = (write_colmap(tmp_path / "in/a", frames[:4], "txt") / "images").rename(tmp_path / "p")
+    words = "convert", tmp_path / "in", tmp_path / "out", "--images", photos
+    call(tools.main, *words)
+    shutil.rmtree(tmp_path / "in/a")
+    shutil.rmtree(write_colmap(tmp_path / "in/b", frames[:2], "txt") / "images")
+    call(tools.main, *words)
+    assert [len(list(tmp_path.glob(f"out/{name}/color/*"))) for name in "ab"] == [4, 2]
+
+
 def test_photographs_that_telephones_store_lying(frames, tmp_path):
     """COLMAP saw them upright; and others as they were before they were cut."""
     source = write_colmap(tmp_path, frames[:4], "txt")
