@@ -105,6 +105,16 @@ def has_record(out: Path) -> bool:
     return (out / _RECORD).exists()
 
 
+def read_entries(out: Path) -> Iterator[Entry]:
+    """The lines of a set's record, except damaged ones."""
+    for line in read_lines(out / _RECORD):
+        try:
+            entry = Entry(**line)
+        except TypeError:
+            continue
+        yield entry
+
+
 def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
     """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
     inner = source_paths(out, folder)[1]
@@ -138,11 +148,14 @@ class Sources:
         self._ever_trained: set[int] = set()
         self._moved: set[Source] = set()
         self.entries: dict[str, Entry] = {}
-        for line in read_lines(self._record):
-            entry = self.entries[line["name"]] = Entry(**line)
-            self._saved[entry.name] = hash(repr(line))
+        for entry in read_entries(outputs.folder):
+            self.entries[entry.name] = entry
+            self._saved[entry.name] = hash(repr(vars(entry)))
             self._ever_trained |= entry.trained_images()
-        for name in [name for name in stored if name not in self.entries]:
+        unknown = [name for name in stored if name not in self.entries]
+        if unknown and has_record(outputs.folder):
+            print(f"{self._record} has no entry for {some_of(unknown)}: matching by name instead")
+        for name in unknown:
             paths = outputs.recorded_source(Item(name)) or []
             self.entries[name] = Entry(name, name, paths, side=stored[name])
         self.absent = dict(self.entries)  # those that are not among the sources
@@ -198,21 +211,21 @@ class Sources:
         namesake = self.absent.get(name)
         if namesake and not namesake.files:
             self._match(source, namesake)
-        elif namesake and namesake.given == name and not self._is_in_root(namesake):
+        elif namesake and namesake.given == name and not self.is_in_root(namesake):
             del self.absent[name]
         elif name in self.entries:
             numbered = (f"{name}_{number}" for number in count(2))
             return next(it for it in numbered if it not in self.entries)
         return name
 
-    def _is_in_root(self, entry: Entry) -> bool:
+    def is_in_root(self, entry: Entry) -> bool:
         return any(f"{path}/".startswith(f"{self._root}/") for path in entry.paths[:1])
 
     def _is_gone(self, entry: Entry) -> bool:
         """Whether an absent entry's source is missing, as opposed to another command's."""
         places = (os.path.join(self.outputs.folder.resolve(), path) for path in entry.paths)
         is_there = any(storage.is_dir(path) or storage.is_file(path) for path in places)
-        return bool(entry.paths) and (self._is_in_root(entry) or not is_there)
+        return bool(entry.paths) and (self.is_in_root(entry) or not is_there)
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
         """Give each source a side. rule: the sides of some sources in a first conversion."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from common.files import storage
 from common.files.outputs import Item, OtherSource, Outputs, source_paths
 from common.sets.held_out import TRAIN, VAL, first_held_out
-from common.sets.sources import Source, Sources, has_record
+from common.sets.sources import Source, Sources, read_entries
 
 from ..formats.layouts import Pair
 from ..formats.names import read_names
@@ -18,7 +18,7 @@ _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
 def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) -> Sources:
     """The pairs as sources, each with a side and a number. InTheWay if they cannot be written."""
     out = outputs.folder
-    listed = {} if has_record(out) else _read_names(out)
+    listed = _unrecorded(out)
     folders = {Path(pair.left).parent for pair in pairs}
     root = getattr(pairs, "root", None) or Path(os.path.commonpath(folders))
     stored = {name: side for name, (side, _) in listed.items()}
@@ -62,6 +62,14 @@ def _read_names(out: Path) -> dict[str, tuple[str, int]]:
     return listed
 
 
+def _unrecorded(out: Path) -> dict[str, tuple[str, int]]:
+    """Those of `_read_names` that the record lacks, because it is missing or damaged."""
+    notes = {entry.name: entry.notes for entry in read_entries(out)}
+    taken = {place for numbers in notes.values() for place in numbers.items()}
+    listed = _read_names(out).items()
+    return {name: place for name, place in listed if name not in notes and place not in taken}
+
+
 def _stored(sources: Sources) -> dict[str, str]:
     """{name: side} of the known pairs that the converted set contains."""
     out = sources.outputs.folder
@@ -83,8 +91,8 @@ def _check(sources: Sources, item: Item, folders: set[Path]) -> None:
     outputs = sources.outputs
     recorded = outputs.recorded_source(item) or [""]
     is_same = any(source_paths(it, outputs.folder)[0] == recorded[0] for it in folders)
-    others = {name for name, entry in sources.absent.items() if entry.paths}
-    others -= {entry.name for entry in sources.missing}
+    absent = sources.absent.values()
+    others = {entry.name for entry in absent if entry.paths and not sources.is_in_root(entry)}
     if (is_same or sources.is_recognised) and others.isdisjoint(sources.stored):
         outputs.relocate(item)
     try:

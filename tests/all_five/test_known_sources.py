@@ -235,6 +235,22 @@ def test_a_set_without_a_record_of_sources_keeps_its_split(project, val, held_ou
     assert project.held_out() == held_out
 
 
+@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("damage", ["all", "end", "foreign"])
+def test_a_damaged_record_does_not_move_the_split(project, damage):
+    project.add("b", "c")
+    project.convert()
+    before = project.contents()
+    record = project.out / ".written/sources.jsonl"
+    kept = [line for line in record.read_text().split("\n") if '"name": "b' in line]
+    lines = {"all": ["\0\0"], "end": [*kept, '{"name": "c'], "foreign": ["{}", "[1]", "2"]}
+    record.write_text("\n".join(lines[damage]))
+    project.add("a", "z")
+    output = project.convert()
+    assert project.held_out() == ["c"] and before.items() < project.contents().items()
+    assert "sources.jsonl has no entry for" in output and "has no entry" not in project.convert()
+
+
 @pytest.mark.parametrize("system", ALL)
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("stop", ["SIGINT", "SIGKILL"])
@@ -330,6 +346,19 @@ def test_a_public_layout_continues_and_is_not_converted_again(project, monkeypat
     whole = project.samples()
     assert len(first) == 2 and first.items() < whole.items()
     assert "unchanged" in project.convert(val=0) and project.samples() == whole
+
+
+@pytest.mark.parametrize("system", ["stereo"])
+def test_one_shared_scene_does_not_replace_the_pairs_of_a_deleted_source(project):
+    project.add("a", "b")
+    project.convert()
+    before = project.samples()
+    shutil.rmtree(project.source)
+    project.source = project.source.with_name("second")
+    project.add("b", "c")
+    with pytest.raises(ValueError, match="replace it with --overwrite"):
+        project.convert()
+    assert project.samples() == before
 
 
 @pytest.mark.parametrize("system", ["moge"])
