@@ -248,7 +248,7 @@ def main() -> None:
         measure(*args.systems, args.open, args.samples, args.cores)
         return
     if args.cores:
-        print("| recipe | files | a step on a GPU takes | shortest step, s | CPU ms each | cores |")
+        print("| recipe | files | samples/GPU step | min step, s | CPU ms/sample | cores needed |")
         print("|---" * 6 + "|")
         for name, recipe in RECIPES.items():
             if recipe.system in args.systems:

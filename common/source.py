@@ -253,7 +253,7 @@ def _code_at(path: Path) -> Code:
     archive = path if path.is_file() else _trained_with(path)
     if archive is None:
         remedy = "pass the workspace of a run trained after version 0.9, or its archive"
-        raise ValueError(f"{path} has no record of its code: {remedy}")
+        raise ValueError(f"{path} has no source code snapshot: {remedy}")
     return _unpack(archive)
 
 

@@ -201,7 +201,7 @@ class Validation:
             yield
 
     def _warn_without(self, what: str) -> Callable[[str], None]:
-        return lambda reason: self.log.text(f"WARNING: the run ends without {what}: {reason}")
+        return lambda reason: self.log.text(f"WARNING: could not finish {what}: {reason}")
 
     def _score(self, path: Path | None = None) -> dict[str, Result]:
         """The results of the model's weights, or of those in a file."""
@@ -361,7 +361,7 @@ class Validation:
         starts = dist.gather((self.checkpoints.folder / "start.pt").exists())
         if progress.forgets(last) and progress.allowed > 0 and starts[0]:
             self.log.text("interpolating initial and final weights to reduce forgetting")
-            with self._optional(self._warn_without("further weight interpolation")):
+            with self._optional(self._warn_without("weight interpolation")):
                 self.blend(last)
         self._log_best(last)
         self.checkpoints.wait()
@@ -370,7 +370,7 @@ class Validation:
             progress.compared = {}
             match_settings(self.checkpoints, self.state.inference)
         if self.refinement and self._needs_final_evaluation():
-            without = "its final evaluation, and keeps its settings"
+            without = "the final evaluation (inference settings are unchanged)"
             with self.log.counting("final evaluation"), self._optional(self._warn_without(without)):
                 self._evaluate_final(self.refinement, step)
         if dist.is_main():

@@ -90,7 +90,7 @@ class LBM(nn.Module):
             raise ValueError(f"input_size {list(input_size)}: {sides}")
         least = 4 * num_heads
         if embed_dim % least:
-            raise ValueError(f"embed_dim {embed_dim} must be a multiple of 4 x num_heads, {least}")
+            raise ValueError(f"embed_dim {embed_dim} must be a multiple of 4 x num_heads = {least}")
         if num_layers < 2:
             raise ValueError(f"num_layers {num_layers}: there must be at least 2")
         if in_channels not in (3, 4):

@@ -548,7 +548,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with NAME/frames/ and NAME/NAME.npy")
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    parser.add_argument("--init", help="LBM weights to fine-tune: file, OUT or owner/model/file")
+    parser.add_argument("--init", help="LBM weights: file, run folder or owner/model/file")
     parser.add_argument("--resnet18", help="ImageNet weights of the backbone: file or owner/model")
     words = "start from random weights, and download nothing"
     parser.add_argument("--allow_random_backbone", action="store_true", default=None, help=words)

@@ -112,7 +112,7 @@ class MoGe(nn.Module):
     def _as_batch(self, key: str, value: object, single: bool) -> object:
         """A further input of `infer` as it is in a batch: a tensor on the device, or a list."""
         if key not in self.input_keys:
-            raise TypeError(f"infer() has no argument '{key}', nor is it in the model's input_keys")
+            raise TypeError(f"infer() got an unexpected argument '{key}' (not in model.input_keys)")
         if isinstance(value, np.ndarray | np.generic | int | float):
             value = torch.from_numpy(np.array(value, order="C"))
         if isinstance(value, Tensor):

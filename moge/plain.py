@@ -661,7 +661,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with .index.txt")
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    parser.add_argument("--init", help="a DINOv2, or a MoGe to fine-tune: file, OUT or owner/model")
+    parser.add_argument("--init", help="DINOv2 or MoGe weights: file, run folder or owner/model")
     parser.add_argument("--label_type", choices=PATCH_LEVELS, help="depth source; sets the losses")
     parser.add_argument("--depth_unit", type=float, help="metres per unit of depth, for MoGe-2")
     parser.add_argument("--steps", type=int, help="total optimizer steps")

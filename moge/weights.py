@@ -142,7 +142,7 @@ def tell_tokens(model: MoGe, num_tokens: int | None, resolution_level: float = 9
 def initial_weights(model: MoGe, cfg, say: Callable[[str], None]) -> None:
     """Load what a new run starts from, by the config, and say so."""
     if cfg.init:
-        lines = unused_weights(cfg, ["backbone_weights"], "init has an encoder")
+        lines = unused_weights(cfg, ["backbone_weights"], "init provides the encoder")
         lines += load_weights(model, cfg.init, cfg.model, cfg.init_allow)
         origins = fitting(model, read_network(cfg.init)[0], cfg.init)
     else:
@@ -200,7 +200,7 @@ def arguments_of(about: dict, name: str | Path) -> dict:
         kind, arguments = kind_and_arguments(about["model_config"])
         known = inspect.signature(kind).parameters
         return {key: value for key, value in arguments.items() if key in known}
-    raise ValueError(f"{name} is not a MoGe checkpoint: describe it in the config's `model`")
+    raise ValueError(f"{name} is not a MoGe checkpoint: set its architecture under `model`")
 
 
 def all_arguments(section: dict) -> dict:

@@ -166,8 +166,8 @@ def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
         remedy = "pass --condition_view front"
         raise ValueError(f"{cause}, but --mesh and --published need the front view: {remedy}")
     if args.mesh and args.views != VIEWS:
-        cause = f"this model has {len(args.views)} of the six cameras that a mesh needs"
-        raise ValueError(f"{args.unet or args.checkpoint}: {cause}: use another, or omit --mesh")
+        cause = f"a mesh needs all six standard views, but this model has {len(args.views)}"
+        raise ValueError(f"{args.unet or args.checkpoint}: {cause}: switch models or omit --mesh")
 
 
 def _read(
@@ -230,7 +230,7 @@ def _write(
         write_views(new, images, domains, views, args.background, args.published)
         write_image(new / "grid.png", grid(condition, images, domains, views))
         count = len(domains) * len(views)
-        tqdm.write(f"{folder}: {plural(count, 'view')} of {args.size} x {args.size}, and grid.png")
+        tqdm.write(f"{folder}: wrote grid.png and {plural(count, 'view')} at {args.size} px")
         if args.mesh:
             with noting(without_mesh):
                 add_mesh(new, images.device)

@@ -574,7 +574,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with PART/NAME/rgb_000_front.png")
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    weights = "Stable Diffusion, or a Wonder3D to fine-tune: folder, OUT or owner/model"
+    weights = "Stable Diffusion or Wonder3D weights: pipeline folder, run folder or owner/model"
     parser.add_argument("--init", help=weights)
     parser.add_argument("--stage", type=int, choices=(1, 2), default=1, help="training stage")
     parser.add_argument("--steps", type=int, help="total optimizer steps")

@@ -367,7 +367,7 @@ def _keep_pipeline(pipeline: Path, run: Run) -> None:
     elif run.is_first and pipeline.is_dir():
         earlier = backups.next_folder(pipeline.parent)
         backups.copy([pipeline], earlier)
-        run.log.text(f"pipeline was not created by a run, so it was backed up to {earlier}")
+        run.log.text(f"backed up the existing pipeline/ folder to {earlier}")
 
 
 def _build_validation(

@@ -102,7 +102,7 @@ class Pi3(nn.Module):
         sizes["head"] = (head_dim, head_heads)
         for part, (dim, heads) in sizes.items():
             if dim % (4 * heads):
-                multiple = f"a multiple of 4 x {part}_heads, {4 * heads}"
+                multiple = f"a multiple of 4 x {part}_heads = {4 * heads}"
                 raise ValueError(f"{part}_dim {dim} must be {multiple}")
         self.decoder_head_dim = dec_dim // dec_heads
         self.heads_head_dim = head_dim // head_heads

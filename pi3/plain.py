@@ -655,7 +655,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with NAME/color/, or TartanAir")
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    parser.add_argument("--init", help="VGGT, or a Pi3 to fine-tune: file, OUT or owner/model")
+    parser.add_argument("--init", help="VGGT or Pi3 weights: file, run folder or owner/model")
     parser.add_argument("--steps", type=int, help="total optimizer steps")
     parser.add_argument("--batch_size", type=int, help="images per GPU")
     parser.add_argument("--accumulation", type=int, help="batches per optimizer step")

@@ -237,7 +237,7 @@ def missing_weights(cfg) -> list[str]:
 def initial_weights(model: Pi3, cfg) -> list[str]:
     """Load what a new run starts from, by the config. Returns lines for the log."""
     if cfg.init:
-        lines = unused_weights(cfg, ["encoder_weights", "vggt_path"], "init has an encoder")
+        lines = unused_weights(cfg, ["encoder_weights", "vggt_path"], "init provides the encoder")
         lines += load_weights(model, cfg.init, cfg.conf_init, cfg.init_allow)
         origins_of(model).sources = _origins(model, cfg.init, cfg.conf_init)
         return lines

@@ -517,7 +517,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("data", type=Path, help="folder with left/rgb/, or a tree of them")
     parser.add_argument("out", type=Path, help="folder for the checkpoint and the TensorBoard log")
     parser.add_argument("--tiny", action="store_true", help="a small network, for a laptop")
-    weights = "Depth Anything V2, or a FoundationStereo to fine-tune: file, OUT or owner/model/file"
+    weights = "Depth Anything V2 or FoundationStereo weights: file, run folder or owner/model/file"
     parser.add_argument("--init", help=weights)
     parser.add_argument("--cnn_checkpoint", help="ImageNet weights of the EdgeNeXt")
     parser.add_argument("--steps", type=int, help="total optimizer steps")

@@ -59,7 +59,7 @@ def _list_images(files: SampleFiles) -> tuple[_Images, str]:
     known = [(sample, image) for sample, image in listed if image]
     if known and _is_remote(known[0][1]):
         return [], "its images are remote"
-    return known, "an earlier version prepared it" if len(known) < len(listed) else ""
+    return known, "it was prepared by an older release" if len(known) < len(listed) else ""
 
 
 class HeldOut:

@@ -131,7 +131,7 @@ def _flags_of(item: Item) -> tuple[np.ndarray, np.ndarray]:
     """Visible and known, both (T, N) bool."""
     flags = item.array("visible", ("T", "N"), np.float32)
     if not np.isin(flags, (0, 1, 2)).all():
-        expected = "flags, such as likelihood > 0.6"
+        expected = "booleans (threshold any scores, e.g. likelihood > 0.6)"
         raise item.mistake("visible", "has values other than 0, 1 and 2", expected)
     visible = flags == 1
     known = np.ones(flags.shape, bool)

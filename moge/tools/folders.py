@@ -254,7 +254,7 @@ def convert_folder(
     if names:
         ends = [f"{end:.2f}" if end >= 0.01 else f"{end:.2g}" for end in (nearest, farthest)]
         units = " and ".join(map(unit, sorted(scales)))
-        print(f"{folder}: depth in {units}: {ends[0]} to {ends[1]} m")
+        print(f"{folder}: depth from {ends[0]} to {ends[1]} m, values read as {units}")
     return names
 
 

@@ -69,7 +69,7 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
         found.add(image_id)
     fault = f"the cache {cache.root} was made from different objects than {root} contains"
     if any(found) and None not in cached:
-        raise ValueError(f"{fault}: pass its source as --data, or {REMEDY}")
+        raise ValueError(f"{fault}: pass the folder it was made from as --data, or {REMEDY}")
     if found and set(present).isdisjoint(names):
         copies.tell(f"WARNING: {fault}, judging by their names: {REMEDY}")
 

@@ -168,7 +168,7 @@ def validate_as_trained(cfg: Any, settings: Settings, log: "Logger") -> None:
         log.text("val.guidance is 1 because other values need noise.drop_conditions")
     asked = settings | {"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]}
     for line in untrained(settings, asked):
-        log.text(f"WARNING: validation with {line}")
+        log.text(f"WARNING: validation uses {line}")
 
 
 def eval_note(cfg: Any, stored: Settings, held_out: int) -> str:

@@ -255,7 +255,7 @@ def other_unit(
     off = f"{max(factor, 1 / factor):.4g} times too {'small' if factor > 1 else 'large'}"
     is_float_class = isinstance(reader, UserClass) and stored.dtype.kind == "f"
     if is_float_class and 0.1 < np.median(depth[depth > 0]) * factor < 50 < 1 / factor:
-        remedy = f"divide it by {1 / factor:.4g} in the class because float depth must be in metres"
+        remedy = f"divide it by {1 / factor:.4g} in your data set class (float depth is in metres)"
         return Reading(f"depth is {off} relative to the poses: {remedy}")
     return Reading(f"depth is {off} relative to the poses", options={key: units})
 

@@ -110,7 +110,7 @@ class UserClass(sampling.Reader):
             return
         if self.depth_scale != 1000 or (in_metres and np.median(known) > _FAR):
             fault = "float 'depth' is read as metres, and depth_scale applies only to integers"
-            self.source.warn(f"{fault}: if it has another unit, such as mm, divide it in the class")
+            self.source.warn(f"{fault}: if it is not in metres, convert it in your data set class")
 
     def __len__(self) -> int:
         return len(self.indices)

@@ -184,7 +184,7 @@ def check(
         proven = verdict.proves(own.share, best.share, min(own.points, best.points))
         if best.fault:
             return Result(own.share, best.fault, proven=proven)
-        fault = f"the disparities match the images as {best.codec}, not as {codec}"
+        fault = f"the disparities match the images when decoded as {best.codec}, not {codec}"
         lowest, _ = points.reach()
         if lowest < 0:
             fault += f" (negative ones need x_offset: {2 - int(1.2 * lowest)})"

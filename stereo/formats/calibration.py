@@ -163,7 +163,7 @@ def choose(
     if len(sizes) > 1 and not fitting:
         known = ", ".join("{}x{}".format(*each) for each in sizes if each)
         remedy = "choose one with --intrinsics_size"
-        raise ValueError(f"it has cameras for images of {known}: {remedy}")
+        raise ValueError(f"it contains calibrations for several image sizes ({known}): {remedy}")
     return sorted(fitting or found, key=is_left, reverse=True)
 
 

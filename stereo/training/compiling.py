@@ -33,7 +33,7 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
     model: Any = state.model
     any_size = len(cfg.data.image_sizes or []) != 1
     model.compiled_iterations = partial(_iterations, any_size=any_size)
-    tell("compile: on, for the iterations")
+    tell("compile: on, for the GRU refinement iterations")
 
 
 def _iterations(

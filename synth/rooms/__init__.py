@@ -57,7 +57,7 @@ def complete(args: argparse.Namespace) -> None:
     for layout in LAYOUTS:
         for name in defaults(layout).keys() - own.keys():
             if getattr(args, name) is not None:
-                raise SystemExit(f"rooms: --{name} is for {layout}, not for {args.layout}")
+                raise SystemExit(f"rooms: --{name} applies to {layout}, not to {args.layout}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     vars(args).update(own | given)
 

@@ -119,6 +119,6 @@ def test_a_comparison_of_0_12_is_made_again_and_keeps_its_choice(name, words, tm
 @pytest.mark.parametrize("name", ["stereo"])
 def test_a_comparison_that_fails_leaves_the_validation_table(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(HARMFUL[name][0], None)
-    _, warning, table = script(*words).partition("WARNING: the run ends without its final eval")
+    _, warning, table = script(*words).partition("WARNING: could not finish the final eval")
     assert warning and "unrefined (infer.py: refined)" in table and "EPE (px)" in table
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True

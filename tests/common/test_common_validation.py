@@ -201,7 +201,7 @@ def test_a_blend_that_fails_is_a_warning(tmp_path, capsys):
     run.at(100, 9.0)
     assert run.end()["best"] == 0 and stored(tmp_path).weight == 0
     output = capsys.readouterr().out
-    assert output.count("WARNING: the run ends without") == 1 and "before = after" in output
+    assert output.count("WARNING: could not finish") == 1 and "before = after" in output
 
 
 def test_samples_whose_pictures_fail_are_still_scored(tmp_path, capsys):

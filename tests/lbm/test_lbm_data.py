@@ -572,7 +572,7 @@ def test_convert_names_the_file_that_does_not_fit(tmp_path):
         (
             "visible",
             np.full((5, 20), 0.97),
-            "tracks.npz: visible must be flags",
+            "tracks.npz: visible must be boolean",
         ),
         ("frames", objects, "tracks.npz: frames contains Python objects"),
     ):

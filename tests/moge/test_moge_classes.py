@@ -205,7 +205,7 @@ def test_further_keys_reach_loss_network_validation_and_drawing(
 
     output = script("moge/eval.py", "--checkpoint", tmp_path / "run", "--data", images, "--limit=1")
     assert "WARNING: some data has no 'part'" in output
-    with pytest.raises(TypeError, match="no argument 'other'"):
+    with pytest.raises(TypeError, match="unexpected argument 'other'"):
         weights.build(V1).infer(np.zeros((42, 56, 3), np.uint8), other=given)
 
 

@@ -242,8 +242,8 @@ def test_depth_of_an_endoscope_and_of_a_drone(tmp_path, capsys):
     with pytest.raises(ValueError, match=r"the median depth is 7.* --depth_scale"):
         call(tools.main, "convert", source, tmp_path / "out2")
     output = capsys.readouterr().out
-    assert "depth in 1/655350 m: 0.04 to 0.08 m" in output
-    assert "depth in metres: 500.00 to 1000.00 m" in output
+    assert "depth from 0.04 to 0.08 m, values read as 1/655350 m" in output
+    assert "depth from 500.00 to 1000.00 m, values read as metres" in output
 
 
 def test_pixels_need_not_be_square(tmp_path):

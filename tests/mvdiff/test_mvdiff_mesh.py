@@ -294,7 +294,7 @@ def test_infer_writes_a_mesh_and_a_turntable(tmp_path, short):
 
 def test_infer_refuses_a_model_with_other_cameras(tmp_path, monkeypatch):
     monkeypatch.setattr("mvdiff.nets.camera.view_names", lambda count: VIEWS[:4])
-    assert "has 4 of the six cameras" in script(*INFER, tmp_path / "out", "--mesh", code=2)
+    assert "views, but this model has 4" in script(*INFER, tmp_path / "out", "--mesh", code=2)
     assert not (tmp_path / "out").exists()
 
 

@@ -148,7 +148,7 @@ def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_
     assert sampling(tmp_path / "a") == sampling(tmp_path / "a" / "pipeline") == (1, 2)
 
     output = script(*small(renders, tmp_path / "b", seed=3, **options))
-    assert "WARNING: validation with steps 2: the weights were trained to sample in 1" in output
+    assert "WARNING: validation uses steps 2: the weights were trained to sample in 1" in output
     assert "--num_validation_samples 1 --steps 2 --seed 3" in log_of(tmp_path / "b")
 
 

@@ -108,8 +108,8 @@ def test_rope_angles_can_be_rounded_as_published():
 
 def test_bad_sizes_are_named():
     for sizes, message in (
-        ({"enc_dim": 32}, "enc_dim 32 must be a multiple of 4 x enc_heads, 12"),
-        ({"enc_heads": 5}, "enc_dim 48 must be a multiple of 4 x enc_heads, 20"),
+        ({"enc_dim": 32}, "enc_dim 32 must be a multiple of 4 x enc_heads = 12"),
+        ({"enc_heads": 5}, "enc_dim 48 must be a multiple of 4 x enc_heads = 20"),
         ({"dec_depth": 5}, "in pairs"),
         ({}, "30x42"),
     ):

@@ -370,7 +370,7 @@ def test_official_names_of_keys(tmp_path):
         ("data.weights.scannet=1", "not set: data.scannet.root"),
         ("parallel=dp", "parallel is dp"),
         ("init=no/such.pt", "weights no/such.pt: no such file"),
-        ("model.dec_dim=40", "dec_dim 40 must be a multiple of 4 x dec_heads, 12"),
+        ("model.dec_dim=40", "dec_dim 40 must be a multiple of 4 x dec_heads = 12"),
         ("keep_features=true", "set freeze_encoder=true"),
         ("keep_features=true freeze_encoder=true", "set data.augment=false"),
         ("model.train_conf=true", "stage conf needs a trained network"),

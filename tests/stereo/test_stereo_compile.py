@@ -20,7 +20,7 @@ pytestmark = pytest.mark.torch_from("2.14")  # older compilers lack the settings
 TINY = {"vit_size": None, "max_disp": 32, "hidden_dims": (32, 32, 32), "n_gru_layers": 2}
 TINY |= {"volume_dim": 8, "cnn_dims": (16, 24, 32, 40), "cnn_depths": (1, 1, 1, 1)}
 AREAS = ["data.image_sizes=null", "data.area_range=[4096,30000]", "data.aspect_ratio_range=[0.5,2]"]
-ON = "compile: on, for the iterations"
+ON = "compile: on, for the GRU refinement iterations"
 
 
 @pytest.fixture(autouse=True)

@@ -575,7 +575,7 @@ def test_convert_recode_and_check(tmp_path, capsys):
     wrong = ("check", tmp_path / "in/whole", "--codec", "div:2", "--out", sheet)
     assert call(tools.main, *wrong) == 1
     assert (
-        "disparities match the images as value, not as div:2: set codec: value"
+        "disparities match the images when decoded as value, not div:2: set codec: value"
         in capsys.readouterr().out
     )
 

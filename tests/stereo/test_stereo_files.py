@@ -123,7 +123,7 @@ def test_the_camera_of_the_images_size_is_taken(tmp_path):
     assert (camera["fx"], camera["baseline"]) == (700, pytest.approx(0.1199)) and not told
     assert read_camera(path, size=(2208, 1242))["fx"] == 1400
     assert read_camera(path, size=(640, 360), made_for=(1280, 720))["fx"] == 350
-    with pytest.raises(ValueError, match=r"images of 2208x1242, 1280x720: choose one .*_size"):
+    with pytest.raises(ValueError, match=r"sizes \(2208x1242, 1280x720\): choose one .*_size"):
         read_camera(path, size=(640, 360))
     path.write_text("[A]\nwidth=320\nheight=240\nfx=285\n[B]\nwidth=320\nheight=240\nfx=300\n")
     with pytest.raises(ValueError, match=r"2 cameras match these images: 'A', 'B': .*--camera"):

@@ -271,7 +271,7 @@ def test_mistakes_end_in_a_line_that_names_the_remedy(monkeypatch, tmp_path):
     with pytest.raises(SystemExit, match=r"requirements-rooms\.txt"):
         run(tmp_path, "--for", "moge")
     monkeypatch.setitem(sys.modules, "bpy", types.ModuleType("bpy"))
-    with pytest.raises(SystemExit, match="--near is for stereo"):
+    with pytest.raises(SystemExit, match="--near applies to stereo"):
         run(tmp_path, "--for", "moge", "--near", 0.1, 0.2)
     with pytest.raises(SystemExit, match="takes a folder"):
         run(tmp_path, "--for", "moge", "--photos", tmp_path / "none")
