@@ -13,7 +13,7 @@ from .lora import add_lora
 
 NEW = "new"
 WIDENED = "new input channels"  # the origin of a loaded tensor that has been padded with zeros
-COPY = "copied from another module"
+COPY = "new, copied from another module"
 UNTRAINED = (NEW, WIDENED, COPY)
 _FACTORS = "LoRA factors"
 Rate = Callable[[int, float, int], float]  # of a step, a group's base rate, and its config entry
