@@ -30,6 +30,7 @@ from ..files.fingerprints import fingerprint
 from ..files.outputs import RECORDS, Item, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
 from ..runtime.bars import progress_bar
+from ..runtime.words import plural
 from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one_recording
 from .verdict import Finding
 
@@ -83,6 +84,10 @@ class Source:
     @property
     def side(self) -> str | None:
         return self.entry.side
+
+    def numbered(self, number: int) -> str:
+        """A name for this source if its own is taken."""
+        return f"{self.given}_{number}"
 
     def image_id(self, key: str) -> int | None:
         """Equal for all copies of an image. None if there is no such image."""
@@ -214,7 +219,7 @@ class Sources:
         elif namesake and namesake.given == name and not self.is_in_root(namesake):
             del self.absent[name]
         elif name in self.entries:
-            numbered = (f"{name}_{number}" for number in count(2))
+            numbered = map(source.numbered, count(2))
             return next(it for it in numbered if it not in self.entries)
         return name
 
@@ -306,7 +311,7 @@ class Sources:
             for part in ("", "train", "val", "kubric"):
                 index.forget(folder / part)
         if self.unchanged:
-            share = f"{self.unchanged} of {len(self.all)} source{'s' * (len(self.all) > 1)}"
+            share = f"{self.unchanged} of {plural(len(self.all), 'source')}"
             print(f"{share} unchanged, not converted again")
 
     def _undo(self, size: int, new_folders: list[Path]) -> None:

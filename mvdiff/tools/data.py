@@ -143,6 +143,16 @@ def convert(
     return bad
 
 
+class _Turntable(Source):
+    def numbered(self, number: int) -> str:
+        return _place_of(f"{self.path.name}_{number}")
+
+
+def _place_of(name: str) -> str:
+    """An object's folder within a set."""
+    return Path(name[:3], name).as_posix()
+
+
 def _as_sources(folders: list[Path], out: Path, options: tuple) -> list[Source]:
     above = folders[0].absolute().parent
     shared = [name for name in storage.list_folders(above) if name.lower() in FOLDERS]
@@ -151,8 +161,7 @@ def _as_sources(folders: list[Path], out: Path, options: tuple) -> list[Source]:
     for folder in folders:
         images, others = files_below(folder, out)
         others |= {f"../{mask}": above / mask for mask in masks}
-        name = Path(folder.name[:3], folder.name).as_posix()
-        sources.append(Source(name, folder, images, others, options))
+        sources.append(_Turntable(_place_of(folder.name), folder, images, others, options))
     return sources
 
 
