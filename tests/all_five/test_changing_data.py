@@ -1,0 +1,308 @@
+"""Random sequences of changes to the sources, with interrupted and complete conversions.
+
+After each conversion, training reads the samples of the sources or a warning says why not, and no
+sample that was ever trained on is held out without a warning. Every source has two frames. An
+image's colour tells its source and frame, and the labels tell how often they have been changed.
+SEQUENCES=100 tries more seeds.
+"""
+
+import builtins
+import io
+import os
+import random
+import shutil
+from collections import Counter
+from contextlib import redirect_stdout
+from importlib import import_module
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import pytest
+from invariances import write_image
+from PIL import Image
+from runs import ROOT, call
+from systems import NAMES
+
+from common.files import disk
+from common.files.unfinished import is_unfinished
+from common.sets import verdict
+from lbm.dataset import clips_of
+from lbm.readers import elements
+from moge.readers import read_instance
+from stereo.readers import read_truth, read_views
+
+SEEDS = range(int(os.environ["SEQUENCES"])) if "SEQUENCES" in os.environ else (0, 5)
+ROUNDS = 6
+SHAPE = 24, 32
+FRAMES = 0, 1
+
+
+# ------------------------------------------------------------------------------ sources
+
+
+def image_of(source, frame):
+    return np.full((*SHAPE, 3), (20 + 10 * source, 50 + 100 * frame, 90), np.uint8)
+
+
+def identify(image):
+    """(source, frame) of an image."""
+    red, green = image[image.shape[0] // 2, image.shape[1] // 2, :2].astype(float)
+    return round((red - 20) / 10), round((green - 50) / 100)
+
+
+def labels_of(version):
+    """A depth or disparity map, whose first column tells the version."""
+    return np.tile(np.linspace(2, 3, SHAPE[1], dtype=np.float32), (SHAPE[0], 1)) + version
+
+
+def version_of(labels):
+    return round(float(labels[SHAPE[0] // 2, 0]) - 2)
+
+
+def write_rgbd(folder, source, version):
+    for part in ("depth", "pose"):
+        (folder / part).mkdir(parents=True, exist_ok=True)
+    (folder / "intrinsics.txt").write_text("30 30 15.5 11.5\n")
+    for frame in FRAMES:
+        write_image(folder / f"color/{frame}.png", image_of(source, frame))
+        np.save(folder / f"depth/{frame}.npy", labels_of(version))
+        np.savetxt(folder / f"pose/{frame}.txt", np.eye(4) + 0.1 * frame * np.eye(4, k=3))
+
+
+def write_pairs(folder, source, version):
+    (folder / "disparity").mkdir(parents=True, exist_ok=True)
+    for frame in FRAMES:
+        for side in ("left", "right"):
+            write_image(folder / f"{side}/{frame}.png", image_of(source, frame))
+        np.save(folder / f"disparity/{frame}.npy", labels_of(version))
+
+
+def write_video(folder, source, version):
+    for frame in FRAMES:
+        write_image(folder / f"frames/{frame}.png", image_of(source, frame))
+    tracks = np.full((2, 4, 2), 1.5 + version) + np.arange(4)[:, None]
+    visible = np.ones((2, 4), bool)
+    np.savez(folder / "tracks.npz", frames=["0.png", "1.png"], tracks=tracks, visible=visible)
+
+
+def write_turntable(folder, source, version):
+    """Its label is the back view."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for view in range(8):
+        image = np.zeros((*SHAPE, 4), np.uint8)
+        image[4:-4, 8:-8] = (*image_of(source, 0)[0, 0, :2], 20 * (version + 1) * (view == 4), 255)
+        image[4, 8, 2] = view  # no two are the same
+        Image.fromarray(image).save(folder / f"{view}.png")
+
+
+# ------------------------------------------------------------------------------ what training reads
+
+
+def read_instances(opened):
+    for path in opened.paths():
+        instance = read_instance(path)
+        yield *identify(instance["image"]), version_of(instance["depth"])
+
+
+def read_sequences(opened):
+    reader = opened.source
+    for item in range(len(reader)):
+        for number in reader.numbers(item):
+            frame = reader.read(item, number)
+            yield *identify(frame.image), version_of(reader.depth(frame.depth))
+
+
+def read_pairs(opened):
+    for pair in opened.source:
+        yield *identify(read_views(pair)[0]), version_of(read_truth(pair))
+
+
+def read_videos(opened):
+    if opened.source is None:
+        videos = [video for _, video in elements(opened.files.labels(), sort=True)]
+        found = [(it["video"], it["points"][0, 0, 0] * SHAPE[1]) for it in videos]
+    else:
+        clips = map(clips_of(opened.source).open, opened.source.names)
+        found = [(clip.frames(0, 2), clip.coords[0, 0, 0]) for clip in clips]
+    return [(*identify(image), round(x - 2)) for frames, x in found for image in frames]
+
+
+def read_objects(opened):
+    for name in opened.source.names:
+        views = opened.source.source.read(name, {"front": ("color",), "back": ("color",)})
+        back = views["back"]["color"]
+        version = round(back[len(back) // 2, len(back) // 2, 2] / 20) - 1
+        yield *identify(views["front"]["color"]), version
+
+
+# How to write a source and to read a set; the options of convert and of train.py; --val's values
+SYSTEMS = {
+    "lbm": (write_video, read_videos, "--frames 2", "data.frames=2", (1, 2)),
+    "stereo": (write_pairs, read_pairs, "", "", (2, 4)),
+    "moge": (write_rgbd, read_instances, "", "", (2, 4)),
+    "pi3": (write_rgbd, read_sequences, "", "init=null", (1, 2)),
+    "mvdiff": (write_turntable, read_objects, "--resolution 16", "val.objects=1", ()),
+}
+
+
+class Project:
+    """A user's sources, the converted set, and one run that is resumed after each conversion."""
+
+    def __init__(self, system, home, seed):
+        self.system = system
+        self.write, self.read, self.convert_options, options, self.vals = SYSTEMS[system]
+        self.home = home
+        self.random = random.Random(seed)
+        self.numbers = count()
+        self.sources = {}  # {name: (source, version of its labels)}
+        self.removed = []
+        self.ever_trained = set()
+        self.val = self.vals[:1]
+        self.history = []
+        self.train = import_module(f"{system}.train")
+        words = ["--config", ROOT / system / "configs/own.yaml", "--data", home / "set"]
+        self.words = [*words, "data.replay=0", "val.keep=off", "data.check=false", *options.split()]
+        for _ in range(3):
+            self.add()
+
+    # Changes of the sources
+
+    def put(self, source, version, name=None):
+        name = name or self.new_name()
+        self.write(self.home / "sources" / name, source, version)
+        self.sources[name] = source, version
+
+    def new_name(self):
+        """Few, so that the name of a removed source returns."""
+        return self.random.choice([it for it in "abcdefghijkl" if it not in self.sources])
+
+    def pick(self):
+        return self.random.choice(sorted(self.sources))
+
+    def add(self):
+        self.put(next(self.numbers), 0)
+
+    def remove(self):
+        if len(self.sources) > 3:
+            name = self.pick()
+            shutil.rmtree(self.home / "sources" / name)
+            self.removed.append(self.sources.pop(name))
+
+    def restore(self):
+        if self.removed:
+            self.put(*self.removed.pop())
+
+    def rename(self):
+        old, new = self.pick(), self.new_name()
+        (self.home / "sources" / old).rename(self.home / "sources" / new)
+        self.sources[new] = self.sources.pop(old)
+
+    def relabel(self):
+        name = self.pick()
+        source, version = self.sources[name]
+        self.put(source, version + 1, name)
+
+    def change_val(self):
+        self.val = [it for it in self.vals if it not in self.val]
+
+    # Commands
+
+    def convert(self, writes=None):
+        """Returns the output. writes: interrupt it as it opens its n-th file to write."""
+        real_open, opened = io.open, count(1)
+
+        def interrupting(file, mode="r", *arguments, **options):
+            has_begun = is_unfinished(self.home / "set")
+            if has_begun and set(mode) & set("wax") and next(opened) == writes:
+                raise KeyboardInterrupt
+            return real_open(file, mode, *arguments, **options)
+
+        words = [self.home / "sources", self.home / "set", *self.convert_options.split()]
+        words += [f"--val={val}" for val in self.val]
+        main = import_module(f"{self.system}.tools.data").main
+        with redirect_stdout(io.StringIO()) as output:
+            with mock.patch.object(builtins, "open", interrupting):
+                with mock.patch.object(io, "open", interrupting):
+                    try:
+                        assert call(main, "convert", *words) == 0, output.getvalue()
+                    except KeyboardInterrupt:
+                        return None
+        return output.getvalue()
+
+    def start_training(self):
+        """(training samples, validation samples, output) of a launch, up to its first checkpoint."""
+        disk.tell_once.cache_clear()
+        checkpoints = SimpleNamespace(folder=self.home / "checkpoint", after_next_save=[])
+        run = SimpleNamespace(is_new=False, first_format=7, class_mode=lambda: "varied")
+        run.log = SimpleNamespace(text=print, early_lines=[])
+        run.checkpoints = checkpoints
+        with redirect_stdout(io.StringIO()) as output:
+            cfg = self.train.parse(list(map(str, self.words)))
+            if self.system == "mvdiff":
+                frozen = SimpleNamespace(image_encoder=SimpleNamespace(image_size=16))
+                sets, _ = self.train._open_run_data(cfg, run, frozen)
+            else:
+                sets = self.train._open_run_data(cfg, run)
+            checkpoints.after_next_save.pop()()
+        trained = [sample for it in sets.trained for sample in self.read(it)]
+        held_out = [sample for it in sets.validated for sample in self.read(it)]
+        return trained, held_out, output.getvalue()
+
+    def expected(self):
+        frames = FRAMES[:1] if self.system == "mvdiff" else FRAMES
+        return [(it, frame, version) for it, version in self.sources.values() for frame in frames]
+
+    def check(self, converted):
+        """converted: the output of the conversion; None if it was interrupted."""
+        try:
+            trained, held_out, output = self.start_training()
+        except (OSError, ValueError):  # a half-written set may be refused
+            assert converted is None, self.history
+            return
+        read, expected = Counter(trained + held_out), Counter(self.expected())
+        about = f"{self.history}\n{converted}\n{output}"
+        if converted is None:
+            assert read == expected or "is incomplete" in output, about
+        else:
+            assert held_out or "nothing is held out" in converted, about
+            assert "is incomplete" not in output, about
+            assert not expected - read, about
+            gone = {source for source, _, _ in read - expected}
+            assert gone <= {source for source, _ in self.removed}, about
+            assert not gone or "source missing" in converted, about
+
+        self.ever_trained |= {sample[:2] for sample in trained}
+        leaked = self.ever_trained & {sample[:2] for sample in held_out}
+        assert bool(leaked) == ("trained on" in output), about
+        if self.vals and "change_val" not in self.history and converted:
+            assert not leaked, about
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    """Blank images say nothing about their labels, so comparing the two would only take time."""
+    monkeypatch.setattr("pi3.tools.data.examine_each", lambda *_: [verdict.Finding("")])
+    monkeypatch.setattr(verdict, "sample", lambda *_, **__: {})
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("system", NAMES)
+def test_training_follows_the_sources(system, seed, tmp_path: Path):
+    project = Project(system, tmp_path, seed)
+    changes = ["add", "remove", "restore", "rename", "relabel"] * 2 + ["change_val"] * (seed % 2)
+    project.check(project.convert())
+    for _ in range(ROUNDS):
+        for change in project.random.sample(changes, 2):
+            project.history.append(change)
+            getattr(project, change)()
+        if project.random.random() < 0.5:
+            writes = project.random.randint(1, 20)
+            project.history.append(f"interrupt at {writes}")
+            project.check(project.convert(writes))
+        if project.random.random() < 0.8:
+            project.history.append("convert")
+            project.check(project.convert())
+    project.check(project.convert())
