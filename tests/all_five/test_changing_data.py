@@ -233,7 +233,7 @@ class Project:
         return output.getvalue()
 
     def start_training(self):
-        """(training samples, validation samples, output) of a launch, up to its first checkpoint."""
+        """(training samples, validation samples, output) of a launch, until its first save."""
         disk.tell_once.cache_clear()
         checkpoints = SimpleNamespace(folder=self.home / "checkpoint", after_next_save=[])
         run = SimpleNamespace(is_new=False, first_format=7, class_mode=lambda: "varied")
