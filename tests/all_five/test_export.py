@@ -594,7 +594,8 @@ def test_a_foreign_file_is_refused_in_one_line(kind, has_outputs, tmp_path):
     export = module(f"{system}.export")
     outputs = {name: [0] for name in (export.LIMITS if has_outputs else ["disp"])}
     write_constants(tmp_path / "x.onnx", {"image": (1, 3, 8, 8)}, outputs, {})
-    with pytest.raises(ValueError, match=rf"x\.onnx was not exported by {system}/export\.py, .*$"):
+    message = rf"x\.onnx was not exported by {system}/export\.py \(.*\): export the checkpoint.*$"
+    with pytest.raises(ValueError, match=message):
         getattr(export, kind)(tmp_path / "x.onnx")
 
 

@@ -552,7 +552,9 @@ def half_white(image, name):
 def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
     scores, screen = score_mvdiff(change)
     best = {"psnr": 100, "psnr_unseen": 100, "normal_deg": 0, "normal_median": 0, "empty_masks": 0}
-    shown = re.findall(r"^(\S+) +[\d.]+ ±", screen, re.MULTILINE)
+    keys = {"normal error (deg) ↓": "normal_deg", "novel-view PSNR (dB) ↑": "psnr_unseen"}
+    titles = re.findall(r"^(\S.*?) +[\d.]+ ±", screen, re.MULTILINE)
+    shown = [keys.get(title, title) for title in titles]
     assert {"overlap_normal", "overlap_color", "overlap_both", "ssim", *best} <= set(shown)
     for key in shown:
         assert scores[key] == pytest.approx(best.get(key, 1), abs=1e-4), key

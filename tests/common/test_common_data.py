@@ -146,7 +146,7 @@ def test_bad_samples_are_named_once_and_limited():
     assert several.bad_samples() == 3
     assert log.warnings == ["WARNING: bad sample replaced: 1.png: missing"]
     with pytest.raises(
-        RuntimeError, match=r"19 of 135 samples were unreadable.* is 0\.05; the last: 1\.png"
+        RuntimeError, match=r"19 of 135 samples were unreadable.* is 0\.05; last error: 1\.png"
     ):
         for _ in range(25):
             next(several)
@@ -160,7 +160,7 @@ def test_the_limit_may_be_crossed_by_a_batch_that_is_sound():
         return {"x": np.zeros(2)}
 
     many = batches(read, ([p, p + 1] for p in range(0, 200, 2)))
-    with pytest.raises(RuntimeError, match=r"20 of 120 samples .*; the last: 19\.png"):
+    with pytest.raises(RuntimeError, match=r"20 of 120 samples .*; last error: 19\.png"):
         for _ in range(60):
             next(many)
 

@@ -329,7 +329,7 @@ def test_a_rank_waits_for_as_long_as_another_one_works(root, tmp_path):
         torch.distributed.all_reduce(torch.ones(1))
         dist.finish()
     """
-    lines = [line for line in torchrun(root, tmp_path, script).splitlines() if "waits" in line]
+    lines = [line for line in torchrun(root, tmp_path, script).splitlines() if "waiting" in line]
     assert all(line.startswith("rank 0 is waiting for rank 1 (host machine1,") for line in lines)
     phases = {line.split("'")[1] for line in lines}
     assert phases == {"listing data/scannet", "cache", "cache, compiling"}

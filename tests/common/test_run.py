@@ -93,7 +93,8 @@ def test_start_weights_are_known_by_their_content(train):
     Path("a.pt").unlink()
     gone = train(init="a.pt", max_steps=4)
     assert list(gone.weights) == [4] and "WARNING: the run" not in gone.output
-    assert "cannot switch to nowhere.pt" in train(init="nowhere.pt", max_steps=5).output
+    warning = "WARNING: the run started with init a.pt, and cannot switch to nowhere.pt"
+    assert warning in train(init="nowhere.pt", max_steps=5).output
     assert "cannot switch to owner/name" in train(init="owner/name").refusal  # and no download
     shutil.copy("b.pt", "a.pt")
     assert "cannot switch to the weights now at that path" in train(init="a.pt").output

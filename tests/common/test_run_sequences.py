@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+import runs
 import torch
 import trivial
 from trivial import Outcome, error_of, rate_at, reference_error
@@ -252,7 +253,9 @@ class Player:
             assert "\n" not in outcome.refusal and ": " in outcome.refusal
             assert files_in(self.folder) == before
             return outcome
-        assert outcome.output.startswith(f"{outcome.action}: ")
+        plain_start = f"\nnew: starting a new run in {self.folder}\n"  # which is not printed
+        if outcome.action != "new" or plain_start not in runs.log_of(self.folder):
+            assert outcome.output.startswith(f"{outcome.action}: ")
         self.check_start(outcome, expected, is_repeated)
         self.check_steps(outcome, expected.training)
         self.check_files(outcome, before)

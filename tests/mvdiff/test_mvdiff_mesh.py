@@ -148,7 +148,7 @@ def test_a_gpu_gives_the_mesh_of_a_cpu(views, short, tmp_path):
 
 def test_published_folders_give_the_same_views(views, tmp_path, capsys):
     published = read_views(write_slab(tmp_path / "published", published=True))
-    assert "in the front camera's axes (100% face" in capsys.readouterr().out
+    assert "in the front camera's axes (100% of the normals face" in capsys.readouterr().out
     for found, expected in zip(published, read_views(views), strict=True):
         assert np.array_equal(found, expected)
 
