@@ -118,8 +118,10 @@ def test_added_scenes_are_found_and_an_unchanged_set_costs_the_same_at_any_size(
 def test_moge_reads_its_index_alone(tmp_path):
     calls = []
     for size in (10, 10_000):
-        (tmp_path / ".index.txt").write_text("".join(f"{n}\n" for n in range(size)))
-        calls.append(file_calls(lambda: read_index(tmp_path)))
+        root = tmp_path / str(size)  # a process checks each folder for outdated copies only once
+        root.mkdir()
+        (root / ".index.txt").write_text("".join(f"{n}\n" for n in range(size)))
+        calls.append(file_calls(lambda root=root: read_index(root)))
     assert 0 < calls[0] == calls[1] < 30
 
 

@@ -89,7 +89,7 @@ def test_earlier_training_data_is_remembered(tmp_path, tmp_path_factory):
 
     script("moge/tools/convert.py", "-i", tmp_path / "week2", "-o", f"{tmp_path}/shared/")
     _, checksum = image_id(data / "renamed/image.jpg")
-    for file in [*(tmp_path / "shared").glob("*.*"), grandchild]:
+    for file in [*filter(Path.is_file, (tmp_path / "shared").rglob("*")), grandchild]:
         assert b"renamed" not in file.read_bytes() and b"%d" % checksum not in file.read_bytes()
 
 
