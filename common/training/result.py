@@ -31,7 +31,7 @@ def log_result(state: TrainState, script: str, inputs: str) -> None:
     options = shell.command("--checkpoint", weights, "--out", log.folder / "results")
     command = f"{_infer_command(Path(script).resolve().parent)} {inputs} {options}"
     if description == _UNCHANGED:
-        command = "train again with more --steps or another --lr"
+        command = "train again with more data, a lower --lr or more --steps"
     log.text(f"Weights: {weights} ({description})")
     log.text(f"Next:    {command}")
 
