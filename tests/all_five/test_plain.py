@@ -855,7 +855,12 @@ def main(train=main):
 
 def test_mistakes_get_one_line(system, data, tmp_path, monkeypatch):
     out = tmp_path / "out"
-    assert f"error: {tmp_path}: no " in refusal(system, tmp_path, out)
+    fault = {
+        "lbm": "NAME/frames/ not found",
+        "moge": ".index.txt is missing",
+        "mvdiff": "PART/NAME/rgb_000_front.png not found",
+    }.get(system, "no ")
+    assert f"error: {tmp_path}: {fault}" in refusal(system, tmp_path, out)
     assert "--batch_size is 0" in refusal(system, data, out, "--batch_size", 0)
     assert "no such file" in refusal(system, data, out, "--init", tmp_path / "missing.pt")
     assert not out.exists()
@@ -1132,7 +1137,8 @@ def test_a_folder_without_a_sample_is_named_and_replaced(name, stray, own):
     first = lambda: PLAIN[name].Samples(root, *options).load(0, np.random.default_rng(0), *more)
     expected = first()
     (root / stray).mkdir(parents=True)
-    with pytest.warns(UserWarning, match="skipping .*0: fewer than 2"):
+    fault = {"pi3": "fewer than 2", "lbm": "frames/ not", "mvdiff": "rgb_000_front.png not"}[name]
+    with pytest.warns(UserWarning, match=f"skipping .*0: {fault}"):
         found = first()
     assert all(np.array_equal(found[key], expected[key]) for key in expected)
 

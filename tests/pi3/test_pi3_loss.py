@@ -226,7 +226,7 @@ def test_trajectory_errors_do_not_see_a_similarity():
     assert max(metrics.trajectory_errors(moved, poses).values()) < 1e-5
     moved[:, 0, 3] += 0.3 * np.random.default_rng(0).standard_normal(12)
     assert metrics.trajectory_errors(moved, poses)["ate"] > 0.02
-    with pytest.raises(ValueError, match="at least 3"):
+    with pytest.raises(ValueError, match="needs 3 or more"):
         metrics.umeyama(np.zeros((2, 3)), np.zeros((2, 3)))
     with pytest.raises(ValueError, match="coincide"):
         metrics.umeyama(np.zeros((5, 3)), np.random.default_rng(0).random((5, 3)))
