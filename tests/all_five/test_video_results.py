@@ -81,7 +81,7 @@ def test_moge_uses_a_video_that_is_damaged_after_its_first_frame(tmp_path, capsy
     def infer(image, fov_x):
         return {"depth": np.ones(image.shape[:2], np.float32)}
 
-    assert write_video(tmp_path, path, infer, lambda image: image, 60, False).startswith("1 frames")
+    assert write_video(tmp_path, path, infer, lambda image: image, 60, False).startswith("1 frame ")
     assert "1 of 40 frames could be read" in capsys.readouterr().out
 
 

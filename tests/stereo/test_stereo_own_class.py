@@ -330,7 +330,7 @@ def test_check_of_a_class(file, tmp_path):
         ("Smaller", r"'disparity' has shape \(36, 52\)"),
         ("Coded", "'disparity' has a median of 768, expected pixels"),
         ("Reserved", "'label' is a reserved batch key"),
-        ("Twins", "'a' is .* float32, expected .* bool as 'right_a'"),
+        ("Twins", "'a' is .* float32, expected .* bool like 'right_a'"),
     ],
 )
 def test_mistakes_show_when_the_set_is_opened(name, message, file):
