@@ -32,7 +32,7 @@ from .formats.clips import ClassClips, Clip
 from .formats.prepared import first_images
 from .readers import find_tracks, list_sequences, load_frames, load_tracks
 
-_WAY_OUT = "plot it with `python lbm/tools/data.py check`; disable with data.check=false"
+_WAY_OUT = "`python lbm/tools/data.py check` draws it; data.check false trains anyway"
 
 
 class FolderClips:

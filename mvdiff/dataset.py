@@ -179,7 +179,7 @@ class MultiViewDataset(EpochDataset):
             **(pictures.further if isinstance(pictures, Views) else {}),
         }
 
-    def check(self, count: int = 8, override: str = "disable with data.check=false") -> str:
+    def check(self, count: int = 8, override: str = "data.check false trains anyway") -> str:
         """How well the views of some objects fit. ValueError on proof of a fault, see
         `verdict.decide`, which `override` skips.
         """
