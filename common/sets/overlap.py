@@ -147,9 +147,10 @@ def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[Data
     ids = read_trained(weights, print) if dist.is_main() else set()
     if not dist.gather(bool(ids))[0]:
         return
-    held_out = HeldOut("evaluation", sets(), print)
-    if dist.is_main():
-        held_out.check_earlier(ids, f"in {weights}")
+    with _warning("compare the evaluation samples with the training data", print):
+        held_out = HeldOut("evaluation", sets(), print)
+        if dist.is_main():
+            held_out.check_earlier(ids, f"in {weights}")
 
 
 def _find_list(weights: str | Path | None) -> Path | None:
