@@ -2,6 +2,7 @@
 are counted in file calls and bytes, at two sizes.
 """
 
+import codecs
 import gzip
 import importlib
 import json
@@ -116,6 +117,7 @@ def test_added_scenes_are_found_and_an_unchanged_set_costs_the_same_at_any_size(
 
 
 def test_moge_reads_its_index_alone(tmp_path):
+    codecs.lookup("utf-8-sig")  # Python imports it at its first use
     calls = []
     for size in (10, 10_000):
         root = tmp_path / str(size)  # a process checks each folder for outdated copies only once
