@@ -14,6 +14,7 @@ from .log import Logger
 from .resume import backups
 from .runtime import system
 from .runtime.gpu import name_of, set_tf32
+from .runtime.words import plural
 from .zoo.origins import origins_of
 
 HELD_OUT = "See docs/fine-tuning.md on how to hold out validation data"
@@ -248,4 +249,3 @@ class NoValidation:
 # ------------------------------------------------------------------------------ released names
 
 from .resume import backups as aside  # noqa: F401
-from .runtime.words import plural

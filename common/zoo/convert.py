@@ -16,6 +16,7 @@ from ..files.mapped import save_safetensors
 from ..files.outputs import Item, Outputs, add_overwrite, check_file
 from ..runtime.shell import command
 from ..weights import read_tensors, read_weights
+from ..runtime.words import plural
 from . import card, hub, licences, lora, provenance
 from .find import find_best, find_checkpoint, find_weights
 from .private_paths import LOADED_FROM, without_paths
@@ -215,6 +216,5 @@ def write_factors(
 # ------------------------------------------------------------------------------ released names
 
 from ..runtime.patches import import_on_demand
-from ..runtime.words import plural
 
 import_on_demand(globals(), command_line="common.command_line")
