@@ -28,7 +28,9 @@ QUICK = {"workers": 0, "max_steps": 2}
 
 def logged(workspace, tag: str) -> list[tuple[int, float]]:
     """All points of a tag, without purging any, as by TensorBoard's default loader."""
-    files = sorted((workspace / "tb").iterdir())
+    # A name has the second, and ends in a counter that may go from 9 to 10 within it
+    order = lambda path: (path.name.split(".")[3], len(path.name), path.name)
+    files = sorted((workspace / "tb").iterdir(), key=order)
     events = [event for file in files for event in LegacyEventFileLoader(str(file)).Load()]
     return [(e.step, v.simple_value) for e in events for v in e.summary.value if v.tag == tag]
 
@@ -219,4 +221,4 @@ def test_throughput_counts_training_alone(tmp_path, monkeypatch, capsys):
     logger.finish()
     row = lines(tmp_path)[-1]
     assert (row["time/step"], row["time/samples_per_s"], row["time/validation"]) == (2, 4, 30)
-    assert "training 00:04, validation 01:00, saving 00:00" in capsys.readouterr().out
+    assert "(training 0:04, validation 1:00)" in capsys.readouterr().out
