@@ -15,8 +15,8 @@ from ..config import parser
 from ..files.mapped import save_safetensors
 from ..files.outputs import Item, Outputs, add_overwrite, check_file
 from ..runtime.shell import command
-from ..weights import read_tensors, read_weights
 from ..runtime.words import plural
+from ..weights import read_tensors, read_weights
 from . import card, hub, licences, lora, provenance
 from .find import find_best, find_checkpoint, find_weights
 from .private_paths import LOADED_FROM, without_paths
