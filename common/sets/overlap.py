@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from typing import Protocol
+from typing import Any
 
 from .. import dist
 from ..checkpoint import TRAINED_ON
@@ -26,20 +26,10 @@ from .sample_files import Image, ImageId, SampleFiles, id_of, size_of
 
 _Say = Callable[[str], None]
 _Images = list[tuple[str, Image]]  # each with its sample
+_Opened = Any  # of opened.py, which imports this module
 
 
-class DataSet(Protocol):
-    """What this check needs of an `Opened`."""
-
-    @property
-    def option(self) -> str: ...
-    @property
-    def paths(self) -> Callable[[], Iterable[str]]: ...
-    @property
-    def files(self) -> SampleFiles | None: ...
-
-
-def images_of(sets: Iterable[DataSet], say: _Say) -> _Images:
+def images_of(sets: Iterable[_Opened], say: _Say) -> _Images:
     """The images of those sets that are quick to compare. A line names each of the others."""
     images = []
     for it in sets:
@@ -67,7 +57,7 @@ class HeldOut:
     create it; only the first one reads files.
     """
 
-    def __init__(self, kind: str, sets: Sequence[DataSet], say: _Say) -> None:
+    def __init__(self, kind: str, sets: Sequence[_Opened], say: _Say) -> None:
         self._kind = kind
         self._sets = sets
         self._say = say
@@ -140,7 +130,7 @@ def write_trained(folder: Path, earlier: set[ImageId], images: _Images, say: _Sa
             write_whole(folder / TRAINED_ON, [json.dumps({"images": sorted(ids)}).encode()])
 
 
-def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[DataSet]]) -> None:
+def warn_if_trained(weights: str | Path | None, sets: Callable[[], Sequence[_Opened]]) -> None:
     """For eval.py: warn of samples that were trained on by the run that these weights belong to.
     sets() is called only if there is such a run. All ranks call this.
     """
