@@ -79,12 +79,12 @@ class Progress:
     best: float | None = None
     run: str = ""  # `Record.name`
     scored_on: str = ""  # a digest of the names of the validation samples
-    labels: str = ""  # a digest of their files
     gone: list[int] = field(default_factory=list)  # steps whose weights no longer exist
     waited: int = 0  # validations since the last one that brought better weights
     last_scored: int = -1  # the last step that has counted for that
     initial: dict = field(default_factory=dict)  # the first weights' settings
     compared: dict = field(default_factory=dict)  # a `Comparison`: the final evaluation
+    labels: str = ""  # a digest of the validation files
 
     # ------------------------------------------------------------------------------ the file
 
@@ -318,3 +318,101 @@ def aligned(rows: list[list[str]]) -> list[str]:
         right = [cell.rjust(width) for cell, width in zip(cells, widths[1:], strict=True)]
         lines.append("  ".join([first.ljust(widths[0]), *right]))
     return lines
+
+
+# ------------------------------------------------------------------------------ released names
+# The closing lines of 0.12, for programs that call these methods. A run uses report.py.
+
+
+def _table(it: Progress) -> list[list[str]]:
+    """Rows of cells, the head first: before, best, last, and the method without training."""
+    last = it.steps[-1]
+    columns: dict[str, float] = {"before": 0} if 0 in it.scores else {}
+    if it.best is not None:
+        columns[f"best, {label(it.best)}"] = it.best
+    columns[f"last, {label(last)}"] = last
+    rows = [["", *columns]]
+    if it.baseline:
+        rows[0].append(it.baseline["name"])
+    for name, title in SETS.items():
+        for measure in it.measures:
+            row = [f"{measure.title}, {it.count[name]} {title}"]
+            for step in columns.values():
+                error = it.scores[step].get(name, {}).get(f"{measure.name} error", math.nan)
+                row.append(measure.text(it.score(step, name, measure), error))
+            if it.baseline:
+                value = it.baseline.get(name, {}).get(measure.name, math.nan)
+                row.append(measure.text(value))
+            if any(not cell.startswith("nan") for cell in row[1:]):
+                rows.append(["" if cell.startswith("nan") else cell for cell in row])
+    return rows
+
+
+def _legend(it: Progress) -> str:
+    """What the terms in the table mean."""
+    parts = ["own samples: your validation set"]
+    if it.count["reference"]:
+        parts.append("reference: data like the initial weights' training data (val.keep)")
+    if any("±" in cell for row in _table(it) for cell in row):
+        parts.append("±: standard error of the change since step 0")
+    return "; ".join(parts)
+
+
+def _verdict(it: Progress) -> str:
+    """What the table says, in a few sentences; nothing without a score after the start."""
+    if it.best is None or it.steps == [0]:
+        return ""
+    own = f"{it.measures[0].title} of own samples"
+    found = f"the best weights are those of {label(it.best)}: infer.py and eval.py take them"
+    if 0 not in it.scores:
+        return f"{found}{_doubts(it)}"
+    gain = -it.lost(it.best, "own")
+    if gain >= NOTICEABLE:
+        return f"{own}: {gain:.0%} better than before; {found}{_doubts(it)}"
+    gains = {step: -it.lost(step, "own") for step in it.steps if it.forgets(step)}
+    most = max(gains, key=lambda step: gains[step], default=0)
+    if most and gains[most] >= NOTICEABLE:
+        return (
+            f"{own}: {gains[most]:.0%} better than before at step {most}, but"
+            f" {it.lost(most):.0%} worse there on the reference. val.keep_within allows"
+            f" {it.allowed:.0%}, so best.pt holds the weights of {label(it.best)}: lower"
+            f" the learning rate, or raise val.keep_within{_doubts(it)}"
+        )
+    kept = "the initial weights were kept"
+    if it.best:
+        kept = f"the best weights, of {label(it.best)}, gained less than {NOTICEABLE:.0%}"
+    return f"NOTHING IMPROVED: {kept}; {advice(it.steps[-1])}{_doubts(it)}"
+
+
+def _doubts(it: Progress, with_own: bool = True) -> str:
+    """What speaks against the best weights: scores that fell, a rival, too few samples.
+    with_own: also by the scores of own samples.
+    """
+    text = ""
+    worse = []
+    better = []
+    for name, title in SETS.items():
+        for measure in it.measures if with_own or name != "own" else ():
+            before = it.score(0, name, measure)
+            now = it.score(it.best or 0, name, measure)
+            if measure.loss(before, now) >= NOTICEABLE:
+                change = f"{measure.text(before)} to {measure.text(now)}"
+                worse.append(f"{measure.title} of {title}, {change}")
+            rival = it.baseline.get(name, {}).get(measure.name, math.nan)
+            if name == "own" and measure.loss(rival, now) > 0:
+                better.append(f"{measure.title} {measure.text(rival)}")
+    if worse:
+        text += f". Worse than before: {'; '.join(worse)}"
+    if better:
+        than = " than the network alone" if it.compared else ""
+        text += f". {it.baseline['name']} is still better{than}: {', '.join(better)}"
+    if it.count["own"] < FEW:
+        few = f"only {it.count['own']} own samples are held out"
+        text += f". WARNING: {few}, and the scores of fewer than {FEW} are mostly chance"
+    return text
+
+
+Progress.table = _table  # pyright: ignore
+Progress.legend = _legend  # pyright: ignore
+Progress.verdict = _verdict  # pyright: ignore
+Progress.doubts = _doubts  # pyright: ignore

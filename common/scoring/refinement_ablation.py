@@ -65,4 +65,38 @@ def _loss(measure: Measure, before: _Means, now: _Means) -> float:
 
 # ------------------------------------------------------------------------------ released names
 
-from .history import NOTICEABLE, advice, label  # noqa: F401
+from .history import NOTICEABLE, advice, label
+
+
+def _table(found: Comparison, measures: Sequence[Measure]) -> list[list[str]]:
+    rows = [[f"as infer.py runs, {found.samples} own samples", "before", "best"]]
+    for measure in measures:
+        for way in found.before if measure.name in found.before["alone"] else ():
+            scores = (it[way].get(measure.name, math.nan) for it in (found.before, found.best))
+            rows.append([f"{measure.title}, {way}", *map(measure.text, scores)])
+    return rows
+
+
+def _verdict(found: Comparison, measures: Sequence[Measure], steps: int | None = None) -> str:
+    """What infer.py gave before, against what it gives now. steps: that the run has made."""
+    first, *others = measures
+    before = found.before.get("refined", found.before["alone"])
+    now = found.best["refined" if found.refine else "alone"]
+
+    def change(it: Measure) -> str:
+        old, new = (it.text(means.get(it.name, math.nan)) for means in (before, now))
+        return f"{it.title} from {old} to {new}"
+
+    gain = -_loss(first, before, now)
+    taken = f"the weights of {label(found.step)} {'with' if found.refine else 'without'}"
+    text = f"infer.py and eval.py take {taken} refinement: {change(first)}"
+    if gain >= NOTICEABLE:
+        text += f", {gain:.0%} better than before"
+    else:
+        text = f"NOTHING IMPROVED: {text}; {advice(steps)}"
+    worse = [change(it) for it in others if _loss(it, before, now) >= NOTICEABLE]
+    return f"{text}. Worse than before: {'; '.join(worse)}" if worse else text
+
+
+Comparison.table = _table  # pyright: ignore
+Comparison.verdict = _verdict  # pyright: ignore

@@ -11,7 +11,7 @@ from .find import find_checkpoint, find_weights, scores_of
 
 # For --help
 _NAMES = (
-    "weights: small or base (included), a published network ({}), a file, a run folder,"
+    "weights: small or base (included), a published network ({}), a file, a run's folder,"
     " FOLDER:STEP, or owner/name on Hugging Face"
 )
 NAMES = _NAMES.format("listed by infer.py --help")

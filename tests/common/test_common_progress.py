@@ -9,6 +9,7 @@ from common import schedule
 from common.log import Logger, warn_if_short
 from common.optim import ema_decay
 from common.scoring.history import Measure, Progress, Result
+from common.scoring.refinement_ablation import WAYS, Comparison
 from common.scoring.report import Report
 from common.validation import warn_if_shared
 
@@ -150,3 +151,15 @@ def test_averages_of_short_runs_span_a_tenth_of_them():
     assert ema_decay(0, 0.999, False) == 0 and ema_decay(1, 0.999, False) == 0.999
     assert ema_decay(10**6, 0.999, True) == 0.999
     assert ema_decay(90, 0.999, True) == pytest.approx(0.91)
+
+
+def test_the_methods_of_the_former_tables_still_work():
+    progress = Progress([ERROR], 0.05, 0, {})
+    for step, error in ((0, 0.8), (9, 0.4)):
+        progress.add(step, {"own": Result({"rel": error}, {"a": {"rel": error}})})
+    assert progress.table()[0] == ["", "before", "best, step 9", "last, step 9"]
+    assert "50% better than before" in progress.verdict() and "only 1" in progress.doubts()
+    assert progress.legend() == "own samples: your validation set"
+    before, best = ({way: {"rel": error} for way in WAYS} for error in (0.8, 0.4))
+    found = Comparison(9, 1, before, best)
+    assert len(found.table([ERROR])) == 3 and "50% better than before" in found.verdict([ERROR])
