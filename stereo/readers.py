@@ -479,9 +479,8 @@ def differing(faults: Sequence[str]) -> str:
     """What follows if files need other factors than each other; "": they do not. faults: the
     settings of findings, such as `codec: div:4`. Released versions passed their messages.
     """
-    factors = [
-        float(x) for x in re.findall(r"(?:codec:|fit as|images as) \w+:([\d.]+)", "\n".join(faults))
-    ]
+    pattern = r"(?:codec:|fit as|decoded as) \w+:([\d.]+)"
+    factors = [float(x) for x in re.findall(pattern, "\n".join(faults))]
     if not factors or max(factors) < 1.05 * min(factors):
         return ""
     return "; no codec fits all files, as if each had been normalised separately"

@@ -138,7 +138,7 @@ def open_objects(path):
         (ClassInstances, "frame(car_mask=LEFT)", []),
         (UserClass, "[frame(valid=LEFT)] * 2", ["'valid'", "'valid_mask'"]),
         (UserClass, "[frame(metric=False)] * 2", ["'metric'", "'is_metric'"]),
-        (UserClass, "[frame(depth=2000.0 + LEFT)] * 2", ["depth_scale", "divide"]),
+        (UserClass, "[frame(depth=2000.0 + LEFT)] * 2", ["depth_scale", "convert it"]),
         (UserClass, "[frame(sky=LEFT, mask=LEFT)] * 2", []),
         (readers.list_pairs, "pair(valid=np.ones((160, 240)))", ["'valid'", "'valid_mask'"]),
         (ClassClips, "clip(valids=np.ones((5, 2)))", ["'valids'", "'valid_mask'"]),
