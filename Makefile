@@ -1,10 +1,10 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
-# make smoke: a short check. make test: set up and run the tests, except the slow ones.
+# make smoke: a short check. make test: set up and run the tests, except slow ones and repetitions.
 # make quick-lbm: those that concern one folder.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo smoke constraints test-versions test test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
+.PHONY: demo smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
 
 # For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
@@ -56,7 +56,11 @@ smoke: .venv/ready
 	$(PYTEST) $(SMOKE)
 
 test: .venv/ready
-	$(PYTEST) -m "not slow"
+	$(PYTEST) -m "not slow and not repetition"
+
+# The same tests with the other trainers, released versions and variants
+test-repetitions: .venv/ready
+	$(PYTEST) -m "not slow and repetition"
 
 # The smoke tests on the lower bounds of requirements.txt, and on the newest releases.
 # A Python is a version, which uv finds or downloads, or the path of an interpreter.

@@ -31,7 +31,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - command: make test
+          - command: make test test-repetitions
           - command: make test-versions
     steps:
       - name: Free disk space for PyTorch's CUDA libraries

@@ -1,0 +1,19 @@
+"""Cases that repeat a test with another trainer, version or variant.
+
+`make test` leaves them out, and `make test-repetitions` runs them; `.ci/run` runs both.
+"""
+
+import pytest
+
+repetition = pytest.mark.repetition
+
+
+def one_of(cases, *kept):
+    """Parameters for all cases, of which `make test` runs only the kept ones."""
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else (case,)),
+            marks=() if case in kept else repetition,
+        )
+        for case in cases
+    ]
