@@ -60,6 +60,29 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
         assert value.equal(best[key]), key
 
 
+def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
+    (command,) = runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A quick trial")
+    data = systems.tiny_data(tmp_path_factory, "stereo")
+    command = command.replace("--steps 10", "--steps 1").replace("--workspace out/trial", "")
+    words = [data if word == "data/stereo_own" else word for word in command.split()[1:]]
+    short = "workers=0 train_iters=1 data.image_sizes=[[64,64]] data.check=false".split()
+    runs.script(*words, *short, f"workspace={tmp_path}")
+    logged = runs.metrics(tmp_path)
+    assert list(logged) == [1] and logged[1]["loss/loss"] > 0
+    assert not [tag for tag in logged[1] if tag.startswith(("val/", "reference/"))]
+    assert "generated scenes" not in runs.log_of(tmp_path)
+    assert "final evaluation" not in runs.log_of(tmp_path)
+
+
+def test_the_recipes_of_the_five_folders_write_to_different_places():
+    places = []
+    for name in systems.NAMES:
+        commands = runs.readme_commands(runs.ROOT / name / "README.md", "Fine-tune")
+        (check,) = [command.split() for command in commands if " check " in command]
+        places += [check[3], check[check.index("--out") + 1]]
+    assert len(set(places)) == 10
+
+
 def test_recipes_are_options_of_the_trainers():
     for system, recipes in finetune.RECIPES.items():
         train = import_module(f"{system}.train")

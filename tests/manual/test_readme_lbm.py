@@ -65,9 +65,9 @@ def small_form(text: str) -> tuple[str, list]:
 
 def test_every_command_runs(place):
     run_manual("lbm", share_once(manual_commands("lbm")), place, small_form)
-    assert [path.name for path in (place / "data/own/kubric").glob("[!.]*")] == ["one_0000"]
-    assert list(load_pickle(place / "data/own/tapvid_davis.pkl")) == ["two"]
-    assert (place / "check.png").exists() and (place / "data/packed").is_dir()
+    assert [path.name for path in (place / "data/lbm_own/kubric").glob("[!.]*")] == ["one_0000"]
+    assert list(load_pickle(place / "data/lbm_own/tapvid_davis.pkl")) == ["two"]
+    assert (place / "out/lbm_check.png").exists() and (place / "data/packed").is_dir()
 
 
 def test_help_lists_every_key():

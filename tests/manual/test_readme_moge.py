@@ -115,10 +115,10 @@ def test_every_command_runs(place):
     assert "mine" in json.loads((place / "benchmarks.json").read_text())["results"]
     assert (place / "geometry/a/pointcloud.ply").exists()
     assert (place / "geometry/panorama/distance.npy").exists()
-    assert (place / "check.png").exists() and list((place / "look").glob("*.jpg"))
+    assert (place / "out/moge_check.png").exists() and list((place / "look").glob("*.jpg"))
     assert list((place / "look").rglob("pointcloud.ply"))
-    assert read_index(place / "data/own", ".train.txt") == ["my_rgbd/000"]
-    assert read_index(place / "data/own", ".val.txt") == ["my_rgbd/001"]
+    assert read_index(place / "data/moge_own", ".train.txt") == ["my_rgbd/000"]
+    assert read_index(place / "data/moge_own", ".val.txt") == ["my_rgbd/001"]
 
     # the published form, by the snippet
     snippet = README.read_text().split("```python\n")[1].split("```")[0]

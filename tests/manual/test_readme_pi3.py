@@ -106,8 +106,9 @@ def test_every_command_runs(place):
     assert list((place / "generated" / "val").rglob("*_left.png"))
     for name in ("pi3_own", "pi3x", "pi3_lowres", "pi3_highres", "pi3_conf"):
         assert (place / "outputs" / name / "checkpoint" / "00000001.pt").exists(), name
-    for file in ("check.png", "scene/points.ply", "data/own/one", "data/own/val/two"):
+    for file in ("scene/points.ply", "data/pi3_own/one", "data/pi3_own/val/two"):
         assert (place / file).exists(), file
+    assert (place / "out/pi3_check.png").exists()
     assert (place / "pictures" / "one_map.png").exists()
 
 

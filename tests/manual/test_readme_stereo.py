@@ -85,8 +85,9 @@ def small_form(text: str) -> tuple[str, list]:
 def test_every_command_runs(place):
     run_manual("stereo", manual_commands("stereo"), place, small_form)
     assert (place / "disparity" / "0001.pfm").exists() and (place / "cloud" / "left.ply").exists()
-    assert (place / "check.png").exists() and (place / "scores.json").exists()
-    assert [len(list_pairs(place / "data/own" / part)) for part in ("train", "val")] == [1, 1]
+    assert (place / "out/stereo_check.png").exists() and (place / "scores.json").exists()
+    own = place / "data/stereo_own"
+    assert [len(list_pairs(own / part)) for part in ("train", "val")] == [1, 1]
     assert (place / "data/fsd_packed" / "shards.json").exists()
 
 
