@@ -8,7 +8,8 @@ python bench/plan.py --table                     writes plans.json and the figur
 
 A system's name means its first published recipe; options of train.py may follow it. This needs
 Linux and a C compiler; the step runs on fake tensors, even if there is a GPU. docs/planning.md
-explains the figures and their accuracy.
+explains the figures and their accuracy. With `init`, the teacher of moge or Pi3X is counted too;
+preserve=[] leaves it out.
 """
 
 import json

@@ -93,6 +93,7 @@ def start(
     the default, as one sample may take a CPU an hour. deterministic: prefer kernels that sum in a
     fixed order.
     chosen: the device that the user has named, such as cpu, cuda:1 or mps.
+    This turns TF32 off; `torch.backends.cudnn.allow_tf32 = True` restores PyTorch's default.
     """
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
     configure_allocator()

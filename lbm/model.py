@@ -189,6 +189,7 @@ class LBM(nn.Module):
         first frame. memory_size: if not given, the one that the weights store. backward: also
         track each point through the frames before its query; these are kept uncompressed in a
         temporary folder, not in memory. Returns what `track` does, and "queries", the points.
+        ValueError unless x is between -0.5 and the width, and y between -0.5 and the height.
         """
         frames = iter(frames)
         first = next(frames)

@@ -75,7 +75,7 @@ PUBLISHED: Recipe = {
     "frames": 24,  # per clip
     "points": 256,  # tracks per clip
     "augment": True,  # zoom, crop, flip, colours
-    "whole_frame": False,  # stretch frames to `size`, as inference does; set when fine-tuning
+    "whole_frame": False,  # stretch frames to `size`, as inference does; set by initial_model
     "train_visibility": None,  # None: yes; with init, rare hidden points get more weight
     "steps": 100_000,  # 150 epochs of Kubric MOVi-F are 103,000
     "batch_size": 4,  # clips per GPU: 16 per step on 4 GPUs

@@ -568,11 +568,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--data", help="data set folder, or your own class as FILE.py:NAME")
     add("--config", help="JSON file with several data sets, such as moge/configs/eval.json")
     add("--split", default=KEYS["split"], help="index file in --data")
-    add("--width", type=positive, help="resize the images to this size")
+    words = "resample the images to this size, with square pixels and a centred principal point"
+    add("--width", type=positive, help=words)
     add("--height", type=positive)
     add("--depth_unit", type=float, help="metres per depth unit; enables metric depth evaluation")
     add("--segmentation", action="store_true", help="also evaluate each segment")
-    add("--sharp", action="store_true", help="also evaluate boundary sharpness")
+    words = "also evaluate boundary sharpness; thresholds without edges count only in benchmarks"
+    add("--sharp", action="store_true", help=words)
     add("--no_check", action="store_true", help="evaluate even if the depth looks wrong")
     add("--limit", type=positive, help="evaluate only the first LIMIT images per data set")
     add("--oracle", action="store_true", help="give the model the true field of view")

@@ -79,7 +79,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/dinov2-large",  # weights of the encoder
     "area": (250_000, 1_000_000),  # pixels per image, sampled for each batch
     "aspect": (0.5, 2.0),  # width / height, likewise
-    "whole_frame": False,  # take that from the images, and show all of them; set when fine-tuning
+    "whole_frame": False,  # take that from the images, and show all of them; set by initial_model
     "augment": True,  # zoom, flip, colours
     "num_tokens": (1200, 2500),  # that the encoder resizes an image to, likewise
     "low_resolution_steps": 50_000,  # until then, the fewest tokens

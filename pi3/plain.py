@@ -72,7 +72,7 @@ PUBLISHED: Recipe = {
     "init": "facebook/VGGT-1B",  # weights of the encoder and the decoder
     "freeze_encoder": True,
     "size": (224, 224),  # height and width of a view, pixels
-    "whole_frame": False,  # as many pixels, in the shape of the images; set when fine-tuning
+    "whole_frame": False,  # as many pixels, in the shape of the images; set by initial_model
     "views": (2, 24),  # per sample, sampled for each batch
     # By layout, own or TartanAir: frames per view of the window that a sample's views come from,
     # and the share of samples that take them from the whole sequence instead

@@ -68,7 +68,8 @@ def is_video(path: Path) -> bool:
 class VideoReader:
     """A video file, rotated and mirrored as a player shows it, with HDR mapped to 8-bit BT.709.
 
-    path: if no such file exists, also a URL, or a pattern of numbered images such as `%06d.png`.
+    path: if no such file exists, also a URL, or a pattern of numbered images such as `%06d.png`;
+    numbers that are padded with spaces are not supported.
     square_pixels: stretch the frames to `display_size` if the file's pixels are not square.
     keep_open: until the first `frames` has ended, for a stream that can be opened only once.
 

@@ -86,7 +86,8 @@ cuda_graphs: false                   # capture the forward and backward pass as 
 workspace: workspace/lbm             # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
 init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
+                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
 lora_layers: ["*"]                   # name patterns of the linear layers that get LoRA adapters
@@ -106,5 +107,5 @@ max_bad_steps: 20                    # stop after this many consecutive steps wi
 max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
 remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
 remote_cache_gb: 100                 # cache size limit in GB per machine
-deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+deterministic: false                 # prefer deterministic kernels, and set CUBLAS_WORKSPACE_CONFIG; slower, and still not bit-identical on a GPU
 timeout: 600                         # abort after this many seconds without progress; 0: never

@@ -26,8 +26,10 @@ val:
   root: null                         # validate on the first objects of this folder or FILE.py:NAME instead of holding any out
   train_objects: 32                  # number of training objects to evaluate as well
   pictures: null                     # also generate views for every image in this folder
-  steps: 50                          # sampling steps; saved with the weights as their default, as are eta and the largest guidance scale
-  guidance: [1.0, 3.0]               # guidance scales; the first selects the best checkpoint, the others are only logged
+  steps: 50                          # sampling steps; saved with the weights as their default, as are eta and the largest guidance scale.
+                                     # With noise.one_step it is 1, unless set on the command line
+  guidance: [1.0, 3.0]               # guidance scales; the first selects the best checkpoint, the others are only logged. Without
+                                     # noise.drop_conditions it is 1, unless set on the command line
   eta: 1.0                           # 0: deterministic sampler | 1: as much noise as in training
   batch_size: 4                      # objects per validation batch
   drawn: 4                           # number of objects per data set to visualize
@@ -118,5 +120,5 @@ max_bad_steps: 20                    # stop after this many consecutive steps wi
 max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
 remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
 remote_cache_gb: 100                 # cache size limit in GB per machine
-deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+deterministic: false                 # prefer deterministic kernels, and set CUBLAS_WORKSPACE_CONFIG; slower, and still not bit-identical on a GPU
 timeout: 600                         # abort after this many seconds without progress; 0: never

@@ -386,7 +386,8 @@ def main() -> None:
     add = checking.add_argument
     add("root", help="folder of renderings (raw, prepared or packed), or FILE.py:NAME")
     add("--out", default="check.png", help="output image")
-    add("--pred_type", choices=PRED_TYPES, default="joint", help="color: for data without normals")
+    words = "what to check; default: joint, which requires normals, or color if the folder has none"
+    add("--pred_type", choices=PRED_TYPES, default="joint", help=words)
     converting = command("convert", help="convert turntable images")
     add_overwrite(converting)
     add = converting.add_argument

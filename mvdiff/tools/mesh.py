@@ -7,6 +7,7 @@ python mvdiff/tools/mesh.py renders/spo/spot_pose000 --out spot.ply --truth spot
 The folder is one that infer.py wrote, with or without --published, or a rendered training object.
 The mesh has the front camera's axes: x right, y up, z towards the viewer. The origin is at the
 centre of the images, which are 1.35 units wide. It needs requirements-meshes.txt.
+To get the `visual.vertex_colors` of a .glb in trimesh, load it with skip_materials=True.
 
 --truth prints two metrics. Chamfer distance: the average of the two mean distances, not squared,
 between 100,000 points on each surface, divided by the ground truth's longest side. Volume IoU: on

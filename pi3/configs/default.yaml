@@ -187,7 +187,8 @@ vggt_path: null                      # VGGT weights file; null: ckpts/VGGT-1B/mo
 encoder_weights: null                # with load_vggt false: any DINOv2, such as facebook/dinov2-small, or timm/NAME (docs/fine-tuning.md)
 freeze_encoder: true
 keep_features: false                 # cache the frozen encoder's features for each image; requires data.augment false; uses up to 4 GB of memory
-conf_freeze: true                    # with model.train_conf: train only the confidence head
+conf_freeze: true                    # with model.train_conf: train only the confidence head. If that head comes from `init` alone, a new run
+                                     # trains the network too, unless you set this option
 conf_init: random                    # how to initialize the confidence head if `init` has none: random | point_decoder (copy the point decoder)
 steps: null                          # total optimizer steps; null: epochs x iters_per_epoch
 epochs: 80
@@ -213,7 +214,8 @@ parallel: ddp                        # multi-GPU strategy: ddp | fsdp (shards we
 checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
 auto_resume: true                    # false is equivalent to checkpoint: none
 init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
+                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 preserve: null                       # outputs to keep as in `init`: confidence (freezes its head) and Pi3X's metric_scale (distilled from a frozen
                                      # copy of the model, which costs memory and a forward pass). null: whichever the data cannot supervise, because
@@ -236,5 +238,5 @@ max_bad_steps: 20                    # stop after this many consecutive steps wi
 max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
 remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
 remote_cache_gb: 100                 # cache size limit in GB per machine
-deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+deterministic: false                 # prefer deterministic kernels, and set CUBLAS_WORKSPACE_CONFIG; slower, and still not bit-identical on a GPU
 timeout: 600                         # abort after this many seconds without progress; 0: never

@@ -27,7 +27,8 @@ data:
   jitter: raft                       # colour jitter: raft (as in RAFT-Stereo) | mild
   min_valid: 0.001                   # minimum fraction of pixels with valid disparity in a crop
   check: true                        # before training, check on a few pairs that the disparities match the images
-  max_disparity: null                # ignore ground-truth disparities at or above this value; null: model.max_disp
+  max_disparity: null                # ignore ground-truth disparities at or above this value, in training and validation; null: model.max_disp,
+                                     # which `init` sets
   replay: 0.0                        # fraction of samples drawn from replay data, to reduce forgetting
   replay_from: generated             # replay data: generated (synthetic scenes) | a folder of pairs | FILE.py:NAME
 
@@ -96,7 +97,8 @@ compile: false                       # torch.compile the update iterations durin
 workspace: workspace/stereo_train    # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
 checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
 init: null                           # initial weights: small | base | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
+                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 init_strict: true                    # false is equivalent to init_allow ["*"]
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
@@ -118,5 +120,5 @@ max_bad_steps: 20                    # stop after this many consecutive steps wi
 max_bad_fraction: 0.01               # stop if more than this fraction of the samples is unreadable
 remote_cache: null                   # cache folder for remote data sets (such as s3://); safe to delete at any time
 remote_cache_gb: 100                 # cache size limit in GB per machine
-deterministic: false                 # prefer deterministic kernels; slower, and still not bit-identical on a GPU
+deterministic: false                 # prefer deterministic kernels, and set CUBLAS_WORKSPACE_CONFIG; slower, and still not bit-identical on a GPU
 timeout: 600                         # abort after this many seconds without progress; 0: never
