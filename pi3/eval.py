@@ -756,7 +756,8 @@ def parse_arguments() -> Namespace:
     add("--views", type=at_least_two, default=10, help="poses: views sampled from each sequence")
     add("--stride", type=count, default=1, help="points and depth: use every STRIDE-th frame")
     add("--max_frames", type=count, default=200, help="points and depth: frame limit per sequence")
-    words = "points: max ICP match distance, in data units; default: a tenth of the true spread"
+    words = "points: max ICP match distance, in data units (officially 0.1);"
+    words += " default: a tenth of the true spread"
     add("--max_distance", type=float, help=words)
     add("--max_points", type=config.number(int, 3), help="points: maximum number to use")
     add("--align", default="l1_scale_shift", choices=ALIGNMENTS, help="depth: alignment method")
