@@ -196,7 +196,7 @@ def find_files(root: str | Path, dataset: str) -> list[Path]:
 def open_videos(path: Path) -> Iterator[Mapping[Any, dict]]:
     """The videos of a TAP-Vid file by name. Their frames may be encoded images.
 
-    From a file of `convert`, a video is read when it is looked up. Other pickles are read whole.
+    A file of `convert` is read video by video, and frame by frame. Other pickles are read whole.
     """
     with ExitStack() as stack:
         yield storage.read_patiently(path, _open_videos, path, stack)
@@ -239,8 +239,10 @@ class _StoredVideos(Mapping):
         return storage.read_patiently(self.path, self._read, self.entries[name])
 
     def _read(self, entry: video_file.Entry) -> dict:
-        with storage.blame(self.path, "not a readable pickle"):
-            return _PngUnpickler(video_file.open_entry(self.file, entry)).load()
+        content = _unpickle(self.path, video_file.open_entry(self.file, entry))
+        if entry.shape:
+            return {"video": video_file.StoredFrames(self.path, self.file, entry), **content}
+        return content
 
 
 def frame_ids(path: Path) -> dict[str, list[tuple[int, int]]]:
@@ -249,19 +251,19 @@ def frame_ids(path: Path) -> dict[str, list[tuple[int, int]]]:
     """
     with _open_binary(path) as file:
         entries = video_file.index(path, file) or {}
-    return {name: entry.image_ids for name, entry in entries.items() if entry.image_ids}
+    return {name: list(entry.image_ids) for name, entry in entries.items() if entry.image_ids}
 
 
 def elements(files: list[Path], sort: bool) -> Iterator[tuple[str, dict]]:
     """Yield (name, video) file by file; sort: go through dictionaries by name."""
     for name, video in _numbered(files, sort, range(sys.maxsize)):
-        if isinstance(video, dict) and isinstance(video.get("video"), _Pngs):
-            video["video"] = _decode_pngs(video["video"])
+        if isinstance(video, dict) and isinstance(video.get("video"), video_file.StoredFrames):
+            video["video"] = np.stack(list(video["video"]))
         yield name, video
 
 
 def _numbered(files: list[Path], sort: bool, numbers: range) -> Iterator[tuple[str, dict]]:
-    """The `elements` with these numbers, their frames still encoded."""
+    """The `elements` with these numbers, their frames as `open_videos` gives them."""
     number = 0
     for path in files:
         if number >= numbers.stop:
@@ -433,14 +435,6 @@ def _frombuffer(data, kind, size, order):
     return np.frombuffer(content, kind.dtype).reshape(size, order=order)
 
 
-class _Pngs(list):
-    """The frames of a video in a file of `convert`, still encoded."""
-
-
-def _decode_pngs(pngs: list[bytes]) -> np.ndarray:
-    return np.stack([np.asarray(Image.open(io.BytesIO(png), formats=["PNG"])) for png in pngs])
-
-
 _PLAIN = (dict, list, tuple, set, frozenset, str, bytes, bytearray, int, float, bool, complex)
 _KNOWN = {f"builtins.{kind.__name__}": kind for kind in _PLAIN}
 _KNOWN |= {
@@ -452,9 +446,6 @@ _KNOWN |= {
     "numpy.core.multiarray._reconstruct": lambda *_: _Array(0),
     "numpy.core.multiarray.scalar": lambda kind, data: np.frombuffer(data, kind.dtype)[0],
     "numpy.core.numeric._frombuffer": _frombuffer,
-    "io.BytesIO": lambda png: png,  # these three store frames, see formats/video_file.py
-    "PIL.Image.open": lambda png: png,
-    "numpy.stack": _decode_pngs,
 }
 
 
@@ -466,13 +457,6 @@ class _Unpickler(pickle.Unpickler):
         if f"{today}.{name}" not in _KNOWN:
             raise ValueError(f"refused to load {module}.{name}: not a NumPy array or built-in type")
         return _KNOWN[f"{today}.{name}"]
-
-
-class _PngUnpickler(_Unpickler):
-    """Leaves frames encoded, so that a video is never in memory at its full resolution."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        return _Pngs if (module, name) == ("numpy", "stack") else super().find_class(module, name)
 
 
 def load_pickle(path, file=None):

@@ -5,12 +5,13 @@ each video is a pickle of its own without the final STOP, so it can be found and
 
     HEADER   name video SETITEM   name video SETITEM   ...   STOP
 
-Frames are stored as `numpy.stack([PIL.Image.open(io.BytesIO(png)), ...])`. Before version 0.13 they
-were raw arrays; a file can hold both kinds.
+Since version 0.13 a video also has a note, a string that is popped as soon as it is read. With it,
+the frames can be read one at a time, and compared with those of training clips.
 """
 
 import io
 import json
+import math
 import pickle
 import pickletools
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,13 +19,16 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+import numpy as np
+
 from common.files.disk import blame, write_whole
-from common.files.fingerprints import image_id_of
+from common.files.storage import read_patiently
 
 _PROTOCOL = pickle.PROTO + b"\4"
 _HEADER = _PROTOCOL + pickle.EMPTY_DICT
 _LENGTH_BYTES = {pickle.BINBYTES: 4, pickle.BINBYTES8: 8, pickle.BYTEARRAY8: 8}
 _BLOCK = 2**20
+_AFTER_FRAMES = pickle.TUPLE + pickle.BUILD + pickle.SETITEM
 
 
 class Entry(NamedTuple):
@@ -33,7 +37,8 @@ class Entry(NamedTuple):
     start: int  # of its name
     value: int  # the start of the video itself
     end: int  # behind its SETITEM
-    image_ids: list[tuple[int, int]]  # of its frames as files of clips; empty for raw frames
+    shape: tuple[int, ...] = ()  # of its frames; empty without a note
+    image_ids: tuple[tuple[int, int], ...] = ()  # of its frames as files of clips
 
 
 def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
@@ -43,18 +48,19 @@ def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
         return None
     file.seek(len(_HEADER))
     entries = {}
-    starts, image_ids = [], []
+    starts, note = [], ()
     name = previous = ""
     with blame(path, "not a readable pickle"):
         for code, argument, position in _opcodes(file):
             if code in ("PROTO", "STOP") and len(starts) == 2:
-                entries[name] = Entry(starts[0], starts[1], position, image_ids)
-                starts, image_ids = [], []
+                entries[name] = Entry(starts[0], starts[1], position, *note)
+                starts, note = [], ()
             if code == "PROTO":
                 starts.append(position)
                 name = previous
             elif code == "POP":
-                image_ids = [(size, checksum) for size, checksum in json.loads(previous)]
+                shape, image_ids = json.loads(previous)
+                note = tuple(shape), tuple((size, checksum) for size, checksum in image_ids)
             elif isinstance(argument, str):
                 previous = argument
     return entries
@@ -75,9 +81,44 @@ def _opcodes(file: BinaryIO) -> Iterator[tuple[str, Any, int]]:
 
 
 def open_entry(file: BinaryIO, entry: Entry) -> BinaryIO:
-    """One video of a file, as a complete pickle."""
+    """One video of a file, as a complete pickle. If it has a note, its frames are left out."""
+    end = entry.end - len(pickle.SETITEM)
+    if not entry.shape:
+        file.seek(entry.value)
+        return io.BufferedReader(_UntilStop(file, end))
+    labels = _first_pixel(file, entry) + math.prod(entry.shape) + len(_AFTER_FRAMES)
+    file.seek(labels)
+    return io.BytesIO(_HEADER + file.read(end - labels) + pickle.STOP)
+
+
+def _first_pixel(file: BinaryIO, entry: Entry) -> int:
+    """The position of a video's frames, which are its first long byte string."""
     file.seek(entry.value)
-    return io.BufferedReader(_UntilStop(file, entry.end - len(pickle.SETITEM)))
+    while file.read(1) != pickle.BINBYTES8:
+        file.seek(-1, io.SEEK_CUR)
+        next(pickletools.genops(file))
+    return file.tell() + _LENGTH_BYTES[pickle.BINBYTES8]
+
+
+class StoredFrames:
+    """The frames (T, H, W, 3) of a video with a note, read from the open file one at a time."""
+
+    def __init__(self, path: Path, file: BinaryIO, entry: Entry) -> None:
+        self.path = path
+        self.file = file
+        self.shape = entry.shape
+        self.start = _first_pixel(file, entry)
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        return (read_patiently(self.path, self._read, number) for number in range(len(self)))
+
+    def _read(self, number: int) -> np.ndarray:
+        size = math.prod(self.shape[1:])
+        self.file.seek(self.start + number * size)
+        return np.frombuffer(self.file.read(size), np.uint8).reshape(self.shape[1:])
 
 
 class _UntilStop(io.RawIOBase):
@@ -110,21 +151,30 @@ def copied(file: BinaryIO, entry: Entry) -> Iterator[bytes]:
         yield file.read(min(_BLOCK, entry.end - position))
 
 
-def encoded(name: str, pngs: Iterable[bytes], labels: Mapping[str, Any]) -> Iterator[bytes]:
-    """A video, with one frame at a time in memory. labels: its entries besides `video`."""
+def encoded(
+    name: str,
+    shape: tuple[int, ...],
+    frames: Iterable[np.ndarray],
+    labels: Mapping[str, Any],
+    image_ids: Iterable[tuple[int, int]],
+) -> Iterator[bytes]:
+    """A video (T, H, W, 3) uint8, with one frame at a time in memory. labels: its entries besides
+    `video`. image_ids: read after the frames. The opcodes are those of a pickled NumPy array.
+    """
+    create, arguments, (version, _, dtype, is_fortran, _) = np.empty(0, np.uint8).__reduce__()
     yield _PROTOCOL + _pushed(name)
     yield _HEADER + _pushed("video")
-    yield pickle.GLOBAL + b"numpy\nstack\n" + pickle.MARK
-    call = pickle.TUPLE1 + pickle.REDUCE
-    image_ids = []
-    for png in pngs:
-        image_ids.append(image_id_of(png))
-        yield pickle.GLOBAL + b"PIL.Image\nopen\n" + pickle.GLOBAL + b"io\nBytesIO\n"
-        yield pickle.BINBYTES + len(png).to_bytes(4, "little") + png + call + call
-    yield pickle.LIST + call + pickle.SETITEM
+    yield _pushed(create) + _pushed(arguments) + pickle.REDUCE
+    yield pickle.MARK + b"".join(map(_pushed, (version, shape, dtype, is_fortran)))
+    yield pickle.BINBYTES8 + math.prod(shape).to_bytes(8, "little")
+    for frame in frames:
+        if frame.shape != shape[1:]:
+            raise ValueError(f"{name}: its images changed during the conversion: run it again")
+        yield frame.tobytes()
+    yield _AFTER_FRAMES
     for key, value in labels.items():
         yield _pushed(key) + _pushed(value) + pickle.SETITEM
-    yield _pushed(json.dumps(image_ids)) + pickle.POP  # only `index` reads these
+    yield _pushed(json.dumps([shape, list(image_ids)])) + pickle.POP
     yield pickle.SETITEM
 
 

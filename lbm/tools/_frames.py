@@ -27,9 +27,12 @@ class Frames:
         return map(read_image, self.paths)
 
     def png(self, number: int) -> bytes:
-        """A frame as the file that `write_image` would write."""
-        bgr = cv2.cvtColor(read_image(self.paths[number]), cv2.COLOR_RGB2BGR)
-        return cv2.imencode(".png", bgr)[1].tobytes()
+        return png_of(read_image(self.paths[number]))
+
+
+def png_of(image: np.ndarray) -> bytes:
+    """A frame as the file that `write_image` would write."""
+    return cv2.imencode(".png", cv2.cvtColor(image, cv2.COLOR_RGB2BGR))[1].tobytes()
 
 
 def open_frames(folder: Path, names: list[str]) -> Frames:

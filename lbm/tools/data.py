@@ -33,6 +33,7 @@ from common import config, dist
 from common.files import check_picture, copies, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
+from common.files.fingerprints import image_id, image_id_of
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.files.unfinished import Journal
@@ -55,7 +56,7 @@ from ..readers import elements, list_sequences, load_frames, load_tracks
 from ..readers import read_flags, read_npz, with_places
 from ..train import DEFAULTS
 from . import _clips, _prepared
-from ._frames import Frames, open_frames
+from ._frames import Frames, open_frames, png_of
 
 _CHECK_HELP = """\
 Compares the patch around each point across frames. A correlation of 0.90 is typical of exact
@@ -313,18 +314,25 @@ def _scored_video(
     name: str, whole: tuple, first: int, clip_starts: dict[Path, int], frames: int
 ) -> Iterator[bytes]:
     """The TAP-Vid file's entry for a video from frame `first` on. whole: as `_open_own` returns it.
-    clip_starts: the folders of its clips of `frames` frames, whose files are not encoded again.
+    clip_starts: the folders of its clips of `frames` frames, whose files give the images' IDs.
     """
     video, tracks, visible, known = whole
     files = {}
     for clip, start in clip_starts.items():
         files |= {start + t: clip / "frames" / f"{t:03d}.png" for t in range(frames)}
     numbers = progress_bar(range(first, len(video)), f"store {name}", unit="frame", leave=False)
-    pngs = (files[t].read_bytes() if t in files else video.png(t) for t in numbers)
+    image_ids = []
+
+    def images() -> Iterator[np.ndarray]:
+        for t, image in zip(numbers, video[first:], strict=True):
+            image_ids.append(image_id(files[t]) if t in files else image_id_of(png_of(image)))
+            yield image
+
     places = (tracks[first:] / video.shape[2:0:-1]).astype(np.float32)
     labels = {"points": places.swapaxes(0, 1), "occluded": ~visible[first:].T}
     labels["known"] = known[first:].T
-    return video_file.encoded(f"{name}_end" if first else name, pngs, labels)
+    key = f"{name}_end" if first else name
+    return video_file.encoded(key, video[first:].shape, images(), labels, image_ids)
 
 
 def _starts(shown: np.ndarray, frames: int, stride: int) -> list[int]:

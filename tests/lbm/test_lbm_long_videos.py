@@ -1,5 +1,6 @@
 """`convert` holds no whole video in memory, and its TAP-Vid file is read one video at a time."""
 
+import io
 import pickle
 import tracemalloc
 
@@ -17,10 +18,10 @@ SIZE = (96, 128)
 FRAME = SIZE[0] * SIZE[1] * 3  # bytes
 
 
-def write_video(folder, count, top=256):
-    """Noise with values below `top`. Returns the frames."""
+def write_video(folder, count):
+    """Returns the frames, which are noise."""
     rng = np.random.default_rng(list(folder.name.encode()))
-    video = rng.integers(0, top, (count, *SIZE, 3), np.uint8)
+    video = rng.integers(0, 256, (count, *SIZE, 3), np.uint8)
     names = [f"{t}.png" for t in range(count)]
     for name, frame in zip(names, video, strict=True):
         write_image(folder / "frames" / name, frame)
@@ -50,10 +51,9 @@ def test_the_memory_of_convert_does_not_grow_with_the_length(val, tmp_path, monk
 
 
 def test_every_reader_gets_the_frames_of_the_source(tmp_path):
-    video = write_video(tmp_path / "a", 7, top=4)
+    video = write_video(tmp_path / "a", 7)
     tools.convert(tmp_path / "a", tmp_path / "out", 2, 3)  # some frames are in no clip
     path = tmp_path / "out/tapvid_davis.pkl"
-    assert path.stat().st_size < 0.7 * video.nbytes
     standard = pickle.loads(path.read_bytes())
     for videos in (standard, readers.load_pickle(path), dict(readers.elements([path], False))):
         assert list(videos["a"]) == ["video", "points", "occluded", "known"]
@@ -64,6 +64,32 @@ def test_every_reader_gets_the_frames_of_the_source(tmp_path):
         [(_, sample)] = readers.tapvid(root, "davis")
         for key, expected in readers.make_sample(standard["a"]).items():
             assert np.array_equal(sample[key], expected), key
+
+
+def test_the_file_names_nothing_that_a_pickled_array_does_not(tmp_path):
+    def names_in(content):
+        names = set()
+
+        class Noting(pickle.Unpickler):
+            def find_class(self, module, name):
+                names.add((module, name))
+                return super().find_class(module, name)
+
+        Noting(io.BytesIO(content)).load()
+        return names
+
+    video = write_video(tmp_path / "a", 2)
+    tools.convert(tmp_path / "a", tmp_path / "out", 2)
+    content = (tmp_path / "out/tapvid_davis.pkl").read_bytes()
+    assert names_in(content) == names_in(pickle.dumps(video, 4))
+
+
+def test_scoring_holds_no_video_at_its_full_resolution(tmp_path):
+    frames = (np.zeros((1024, 1024, 3), np.uint8) for _ in range(10))
+    labels = {"points": np.full((1, 10, 2), 0.5), "occluded": np.zeros((1, 10), bool)}
+    parts = video_file.encoded("a", (10, 1024, 1024, 3), frames, labels, [])
+    video_file.write(tmp_path / "davis.pkl", parts)
+    assert peak_of(lambda: next(readers.tapvid(tmp_path, "davis"))) < 12 * 2**20
 
 
 def test_frame_ids_are_those_of_the_files_of_clips(tmp_path):
