@@ -304,7 +304,7 @@ def parse(
         in_project = defaults_file.parents[2] / path
         if in_project.exists() and not path.exists():
             path = in_project
-        files[path] = read(path, partial(_option_of, aliases) if shared else None)
+        files[path] = read(path, partial(_option_of, defaults, aliases) if shared else None)
         if not files[path] and os.environ.get("RANK", "0") == "0":
             print(f"WARNING: config file {path} is empty: using the defaults")
     section, resumed = _choose_section(defaults, files, typed, aliases, shared)
@@ -356,17 +356,25 @@ def parse(
     return config
 
 
-def _option_of(aliases: dict, key: str) -> str:
-    """The option that a dotted key of a config file sets."""
+def _option_of(defaults: Config, aliases: dict, key: str) -> str:
+    """The option that a dotted key of a config file sets, if it may take a name."""
     section, _, rest = key.partition(".")
     name = rest if section in presets.NAMES else key
-    return aliases.get(name) or name
+    option = aliases.get(name) or name
+    return "" if _is_numeric(defaults, option) else option
+
+
+def _is_numeric(defaults: Config, key: str) -> bool:
+    """Whether an option is a number or a switch. A user may add one under the key of another
+    trainer's path, such as data.cache.
+    """
+    return isinstance(find(defaults, key), int | float)
 
 
 def _typed(key: str, text: str, defaults: Config, shared: Shared | None):
     """The value of an option on the command line."""
     default = find(defaults, key)
-    if not shared:
+    if not shared or _is_numeric(defaults, key):
         return value_of(text, default)
     is_root = key in (*_SHORT, *_SHORT.values())
     if text == "true" and names.takes_name(key):  # typed without a value
@@ -448,7 +456,8 @@ def _take(
 ) -> None:
     """Assign an option of a file or the command line, and record it in `config.given`."""
     key = name
-    if shared and type(value) is int and names.takes_name(key):  # in a JSON file
+    is_name = shared and names.takes_name(key) and not _is_numeric(config.defaults, key)
+    if is_name and type(value) is int:  # in a JSON file
         value = str(value)
     if shared and name in _SHORT and (file is None or isinstance(value, str)):
         key = _SHORT[name]

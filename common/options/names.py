@@ -12,17 +12,23 @@ OptionOf = Callable[[str], str]  # the option that a dotted key of a YAML text s
 _STRING = "tag:yaml.org,2002:str"
 _NULL = ("", "~", "null", "Null", "NULL")
 _OFF = ("off", "false", "no")
+# pi3's data sets. A wildcard would also match the options that users add, such as data.noise.depth
+_SETS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "sintel", "seven_scenes", "nrgbd")
+_SETS += ("dtu", "eth3d", "re10k", "folder")
+_PUBLIC = ("data.wai", "data.vggt_omega")
 # These also take a list of names
-_LISTS = ("init_allow", "lora_layers", "trainable_modules", "data.*.masks")
+_LISTS = ("init_allow", "lora_layers", "trainable_modules", *(f"{it}.masks" for it in _PUBLIC))
 _LISTS += ("*datasets.*.exclude", "*datasets.*.index")
 # These can be turned off
 _OPTIONAL = ("init", "checkpoint", "backbone_weights", "encoder_weights", "resnet18")
-_OPTIONAL += ("vit_checkpoint", "cnn_checkpoint")
-_OPTIONAL += ("vggt_path", "sky.ckpt", "parts.*", "remote_cache", "data.cache", "data.*_list")
+_OPTIONAL += ("vit_checkpoint", "cnn_checkpoint", "vggt_path", "sky.ckpt", "parts.*")
+_OPTIONAL += ("remote_cache", "data.cache", "data.object_list", "data.invalid_list")
 _OPTIONAL += ("val", "val.root", "val.keep", "val.pictures", "data.*.root", "data.*.test_root")
-_OPTIONAL += ("data*.exclude", "data.*.scenes", "data.*.test_scenes", *_LISTS)
-_OTHERS = ("workspace", "name", "data", "data.root", "data.replay_from", "data.*.camera")
-_OTHERS += ("data.*.depth", *(f"*datasets.*.{key}" for key in ("path", "name", "split", "depth")))
+_OPTIONAL += ("data.exclude", *(f"data.{name}.exclude" for name in _SETS), *_LISTS)
+_OPTIONAL += tuple(f"{it}.{key}" for it in _PUBLIC for key in ("scenes", "test_scenes"))
+_OTHERS = ("workspace", "name", "data", "data.root", "data.replay_from")
+_OTHERS += ("data.folder.camera", "data.wai.depth")
+_OTHERS += tuple(f"*datasets.*.{key}" for key in ("path", "name", "split", "depth"))
 _OTHERS += tuple(f"{key}.*" for key in _LISTS)
 
 

@@ -1,6 +1,7 @@
 """Options that take a path or a name stay as written, and a config cannot expand without limit."""
 
 import importlib
+import json
 
 import pytest
 from runs import ROOT, script
@@ -81,6 +82,23 @@ def test_words_with_a_meaning():
         parse("pi3", "--init", "--lr", "1")
     with pytest.raises(ValueError, match="--data needs a folder"):
         parse("pi3", "--data")
+
+
+def test_options_that_a_user_adds_keep_their_types(tmp_path):
+    """Though they are called like a path of one of the trainers."""
+    train = importlib.import_module("moge.train")
+    defaults = config.read(train.DEFAULTS)
+    defaults.data |= {"cache": False, "scale_list": None}
+    defaults.data.noise = config.Config({"camera": False, "depth": None, "exclude": None})
+    config.save(defaults, tmp_path / "default.yaml")
+    values = {"cache": True, "scale_list": [1, 2], "noise.camera": True, "noise.depth": 0.5}
+    values = {f"data.{key}": value for key, value in (values | {"noise.exclude": 255}).items()}
+    typed = [f"{key}={str(value).lower()}" for key, value in values.items()]
+    (tmp_path / "own.yaml").write_text("\n".join(typed).replace("=", ": "))
+    (tmp_path / "own.json").write_text(json.dumps(values | {"data.cache": 1}))
+    for words in (typed, *(["--config", f"{tmp_path}/own.{it}"] for it in ("yaml", "json"))):
+        cfg = config.parse(words, "", tmp_path / "default.yaml", train.FREE, shared=train.SHARED)
+        assert {key: config.find(cfg, key) for key in values} == values
 
 
 def test_a_run_that_stored_a_name_as_a_number_is_unchanged():
