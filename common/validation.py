@@ -451,7 +451,8 @@ class Validation:
         progress = self.progress
         refines = bool(self.state.inference.get("refine"))
         initial, validated, final = self._settings_in_words()
-        report = Report(progress, self.noun, initial, validated, final, refines)
+        limit = self.refinement.limit if self.refinement else ""
+        report = Report(progress, self.noun, initial, validated, final, refines, limit)
         if undefined := [row.measure.title for row in report.own if math.isnan(row.after)]:
             self.log.detail(f"metrics not available for this data or model: {', '.join(undefined)}")
         if self.note:

@@ -292,6 +292,15 @@ def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
     return stored.get("ended", False) and since_best >= patience
 
 
+def has_no_gain(path: Path) -> bool:
+    """Whether, by its progress.json, a run has ended with the verdict NOTHING IMPROVED."""
+    try:
+        stored = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return False
+    return stored.get("verdict", "").startswith("NOTHING IMPROVED")
+
+
 def today(row: dict) -> dict:
     """Scores with today's name of the second set, "kept" in 9c32a4c."""
     return {"reference" if key == "kept" else key: value for key, value in row.items()}

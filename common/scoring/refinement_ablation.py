@@ -27,6 +27,7 @@ class Refinement(NamedTuple):
     describe: Callable[[Settings], str] = lambda _: ""  # in words, apart from the refinement
     validated: Settings = {}  # what the validation uses in place of the result's settings
     baseline: Callable[[], Result] | None = None  # on the samples of `score`
+    limit: str = ""  # in words, why `score` may have fewer samples than the validation
 
 
 @dataclass

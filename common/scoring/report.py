@@ -34,11 +34,24 @@ class _Row(NamedTuple):
         return -self.measure.loss(self.before, self.after)
 
     @property
-    def change(self) -> float:
-        return (self.after - self.before) / abs(self.before) if self.before else math.nan
+    def change(self) -> str:
+        """With its sign, in per cent; decibels are a ratio already. "" where it is undefined."""
+        difference = self.after - self.before
+        if not math.isfinite(difference):
+            return ""
+        if self.measure.unit == "dB":
+            return f"{difference:+.2f} dB"
+        return f"{difference / abs(self.before):+.1%}" if self.before else ""
+
+    @property
+    def noticeable(self) -> str:
+        """The smallest change that counts."""
+        if self.measure.unit == "dB":
+            return f"{NOTICEABLE * abs(self.before):.2f} dB"
+        return f"{NOTICEABLE:.0%}"
 
     def describe(self) -> str:
-        amount = f"{abs(self.change):.1%}" if self.before else "from 0"
+        amount = self.change.lstrip("+-") or "from 0"
         return f"{self.measure.title} {'rose' if self.after > self.before else 'fell'} {amount}"
 
 
@@ -49,7 +62,7 @@ class Report:
 
     noun: what a sample is called. initial, validated, final: in words, the settings of the initial
     weights, of the validation, and of the result. refines: the result, unless the final evaluation
-    has decided otherwise.
+    has decided otherwise. limit: see `Refinement`.
     """
 
     progress: Progress
@@ -58,6 +71,7 @@ class Report:
     validated: str = ""
     final: str = ""
     refines: bool = False
+    limit: str = ""
 
     def __post_init__(self) -> None:
         progress = self.progress
@@ -79,7 +93,7 @@ class Report:
 
     def lines(self) -> list[str]:
         """The table, what to know about it, and the verdict."""
-        notes = [self._changed_settings(), self._few_samples(), self.verdict()]
+        notes = [self._changed_settings(), self._limited(), self._few_samples(), self.verdict()]
         return [*self.table(), "", *filter(None, notes)]
 
     def table(self) -> list[str]:
@@ -91,8 +105,7 @@ class Report:
             columns = {"before = after": after}
         else:
             columns = {"before": [_cell(row.measure, row.before) for row in rows], "after": after}
-            changes = [row.change for row in rows]
-            columns["change"] = [f"{it:+.1%}" if math.isfinite(it) else "" for it in changes]
+            columns["change"] = [row.change for row in rows]
         baseline = [_cell(row.measure, row.baseline) for row in rows]
         if any(baseline):
             columns[self.progress.baseline["name"]] = baseline
@@ -125,6 +138,13 @@ class Report:
                 f"refinement off (with it: {first.title} {before} before, {after} after)"
             )
         return f"Settings changed, not counted as gain: {'; '.join(changes)}" if changes else ""
+
+    def _limited(self) -> str:
+        validated = self.progress.count["own"]
+        if not self.limit or self.count >= validated:
+            return ""
+        samples = plural(self.count, self.noun)
+        return f"The final evaluation uses {samples} instead of {validated}: {self.limit}"
 
     def _few_samples(self) -> str:
         if self.count >= FEW:
@@ -159,7 +179,7 @@ class Report:
         progress = self.progress
         outcome = "kept the initial weights"
         if self.step:
-            outcome = f"{first.measure.title} changed by less than {NOTICEABLE:.0%}"
+            outcome = f"{first.measure.title} changed by less than {first.noticeable}"
         if first.gain <= -NOTICEABLE:
             outcome = first.describe()
         remedy = advice(progress.steps[-1])

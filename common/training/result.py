@@ -5,7 +5,7 @@ from pathlib import Path
 from .. import dist
 from ..checkpoint import load_file
 from ..runtime import shell
-from ..scoring.history import label
+from ..scoring.history import has_no_gain, label
 from ..state import TrainState
 from ..zoo.find import find_checkpoint, find_weights
 
@@ -30,7 +30,8 @@ def log_result(state: TrainState, script: str, inputs: str) -> None:
         return
     options = shell.command("--checkpoint", weights, "--out", log.folder / "results")
     command = f"{_infer_command(Path(script).resolve().parent)} {inputs} {options}"
-    if description == _UNCHANGED:
+    is_no_better = weights.name == "best.pt" and has_no_gain(log.folder / "progress.json")
+    if description == _UNCHANGED or is_no_better:
         command = "train again with more data, a lower --lr or more --steps"
     log.text(f"Weights: {weights} ({description})")
     log.text(f"Next:    {command}")

@@ -20,12 +20,16 @@ _VIDEOS = FEW  # at most, which bounds the time
 
 
 def refinement_of(model: LBM, root: str, cfg: Config) -> Refinement:
-    initial = lambda: stored_settings(cfg.init) if cfg.init else model.inference_settings
+    def initial() -> Settings:
+        stored = stored_settings(cfg.init) if cfg.init else model.inference_settings
+        return {"memory_size": MEMORY} | stored
+
     return Refinement(
-        lambda: {"memory_size": MEMORY} | initial(),
+        initial,
         partial(_score, model, root, cfg),
         describe=lambda settings: f"memory size {settings.get('memory_size') or MEMORY}",
         baseline=partial(_validate, lucas_kanade, 3, root, cfg),
+        limit=f"the first {_VIDEOS}, to save time",
     )
 
 

@@ -48,7 +48,9 @@ def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> R
     readers = [samples.readers[0] for samples in sets.values()]
     count = min(_SAMPLES, sum(cfg.val.samples[name] for name in sets))
     score = partial(_score, state, readers, count)
-    return Refinement(initial, score, ["auc@30"], describe, {"resolution": validation_size(cfg)})
+    validated = {"resolution": validation_size(cfg)}
+    limit = f"at most {_SAMPLES}, and only 1 per sequence of up to {_VIEWS} frames"
+    return Refinement(initial, score, ["auc@30"], describe, validated, limit=limit)
 
 
 def _pixels(state: TrainState, settings: Settings) -> int:

@@ -30,6 +30,7 @@ def refinement_of(state: TrainState, sets: list[StereoSet], cfg: Config) -> Refi
         describe=describe,
         validated={"iters": cfg.val.iters},
         baseline=partial(_validate, sgbm, state, sets, cfg),
+        limit=f"the first {_PAIRS} of each set, to save time",
     )
 
 

@@ -9,12 +9,13 @@ from runs import checkpoint, once, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torch.nn.functional import batch_norm
 
-# What the initial weights store, more options, and the line about the settings that they change
+ONE_PER_SEQUENCE = "uses 1 sample instead of 2: at most 10, and only 1 per sequence of up to 10"
+# What the initial weights store, more options, and the line about what differs in the table
 CASES = {
     "lbm": ({"refine": True, "memory_size": 2}, "val.memory_size=3", "size 3 instead of memory"),
     "stereo": ({"refine": True, "iters": 5}, "val.iters=1 encoder_lr=1e-12", "1 iteration instead"),
     "moge": ({}, "encoder_lr=1e-12", ""),
-    "pi3": ({"refine": True}, "encoder_lr=1e-12", ""),
+    "pi3": ({"refine": True}, "encoder_lr=1e-12 val.samples.tartanair=2", ONE_PER_SEQUENCE),
     "mvdiff": ({}, "val.guidance=[1,3] from_scratch=false", "guidance 3 instead of"),
 }
 
@@ -40,7 +41,8 @@ def test_a_learning_rate_near_zero_gains_nothing(name, tmp_path, tmp_path_factor
     verdict = json.loads((tmp_path / "run/progress.json").read_text())["verdict"]
     assert verdict.startswith("NOTHING IMPROVED") and "Worse" not in verdict
     *_, said, weights, command = output.splitlines()
-    assert said == verdict and weights.startswith("Weights: ") and command.startswith("Next: ")
+    assert said == verdict and weights.startswith("Weights: ") and "infer.py" not in command
+    assert command.startswith("Next: ")
     rows = re.findall(r"^(.*) [↓↑] +(.*)$", output, re.MULTILINE)
     assert len(rows) == len(dict(rows)) >= 2
     assert set(re.findall(r"[+-](\d+\.\d)%", output)) <= {"0.0"}

@@ -73,6 +73,16 @@ def test_every_measure_that_got_worse_is_named():
     )
 
 
+def test_a_change_of_decibels_is_a_difference():
+    psnr = [Measure("psnr", "PSNR", "dB", higher_is_better=True)]
+    report = Report(scored((0, 20.0, 18.0), (90, 21.5, 17.5), measures=psnr))
+    assert report.table()[2].endswith("20.00  21.50  +1.50 dB")
+    verdict = "Improved: PSNR rose 1.50 dB. Worse than before: reference PSNR fell 0.50 dB."
+    assert report.verdict() == verdict
+    verdict = Report(scored((0, 20.0, None), (90, 20.1, None), measures=psnr)).verdict()
+    assert verdict.startswith("NOTHING IMPROVED: PSNR changed by less than 0.20 dB.")
+
+
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_words_replace_arrows_that_cannot_be_printed(encoding, monkeypatch):
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(io.BytesIO(), encoding))

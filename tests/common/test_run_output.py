@@ -81,7 +81,7 @@ def test_nothing_improved_says_why_and_what_was_kept(step, weight, words, tmp_pa
     named, command = last_lines(run, capsys)
     is_unchanged = weight < 0
     assert named.endswith("(initial weights, unchanged)") == is_unchanged
-    assert command.startswith("Next:    train again") == is_unchanged
+    assert command.startswith("Next:    train again")
 
 
 def test_the_time_line_adds_up_to_the_whole_run(tmp_path, capsys, monkeypatch):
