@@ -71,12 +71,10 @@ def held_out_row(
 
     height = ROW_HEIGHT // 2 - 2
     views = zip(truth["images"][:count], frames, strict=False)
-    columns = [
-        [label(at_height(image, height), f"frame {frame}") for image, frame in views],
-        maps[:count],
-        maps[count:],
-        [colorize(error, 0, 0.25) for error in errors],
-    ]
+    labelled = [label(at_height(image, height), f"frame {frame}") for image, frame in views]
+    true_maps, predicted_maps = maps[:count], maps[count:]
+    error_maps = [colorize(error, 0, 0.25) for error in errors]
+    columns = [labelled, true_maps, predicted_maps, error_maps]
     grids = [contact_sheet(images, (count + 1) // 2, height=height) for images in columns]
     return [*grids, _cameras(out["camera_poses"], truth["poses"], frames)]
 

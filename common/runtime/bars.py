@@ -138,11 +138,13 @@ def _break_silence(bars: list[_Bar]) -> None:
     if not bars and _state["step"] != watch.mark["step"]:  # a training prints its own lines
         _state.update(line=now, step=watch.mark["step"])
     # Silence counts from the command's start, as many short bars in a row print nothing
-    starts = [at for at in (_state["began"], *(bar.began for bar in bars[:1])) if at is not None]
-    if not starts or now - max(starts[0], _state["line"]) < _SILENCE:
+    began = _state["began"]
+    if began is None and bars:
+        began = bars[0].began
+    if began is None or now - max(began, _state["line"]) < _SILENCE:
         return
     states = [str(bar).removesuffix(", ? left") for bar in bars] or ["still working"]
-    elapsed = tqdm.format_interval(now - starts[0])
+    elapsed = tqdm.format_interval(now - began)
     tqdm.write(f"{'; '.join(states)}, {elapsed} elapsed", sys.stderr)
     _state["line"] = now
     for bar in bars:  # its own next line is due in 30 seconds

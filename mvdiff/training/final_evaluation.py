@@ -31,18 +31,24 @@ def final_evaluation(
     def evaluate(generate: Callable[..., Any]) -> Result:
         return validate(generate, objects, cfg, device, say=state.log.text)
 
+    def initial() -> Settings:
+        if not root:
+            return {}
+        _, _, stored = read_trained(root)
+        return DEFAULTS | stored
+
     def score(settings: Settings) -> list[Result]:
-        options = (settings.get(key, usual[key]) for key in ("steps", "guidance", "eta"))
-        steps, guidance, eta = options
+        settings = {**usual, **settings}
         unet = state.ema or state.model
-        return [evaluate(sampler(unet, frozen, steps, guidance, eta, state.dtype))]
+        options = settings["steps"], settings["guidance"], settings["eta"], state.dtype
+        return [evaluate(sampler(unet, frozen, *options))]
 
     def describe(settings: Settings) -> str:
         settings = {**usual, **settings}
         return f"{plural(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
 
     return Refinement(
-        lambda: DEFAULTS | read_trained(root)[2] if root else {},
+        initial,
         score,
         describe=describe,
         validated={"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]},
