@@ -17,3 +17,8 @@ def one_of(cases, *kept):
         )
         for case in cases
     ]
+
+
+def all_but(cases, *repeated):
+    """Parameters for all cases, of which `make test` leaves out the repeated ones."""
+    return one_of(cases, *(case for case in cases if case not in repeated))

@@ -7,6 +7,7 @@ import pytest
 import runs
 import systems
 import torch
+from repetitions import one_of
 from torch import nn
 
 from common.weights import read_tensors, read_weights
@@ -83,7 +84,7 @@ def test_lora_runs_on_two_ranks(tmp_path, tmp_path_factory, case):
     assert len(trained) >= 4  # the linear layers of one transformer block
 
 
-@pytest.mark.parametrize("name", systems.NAMES)
+@pytest.mark.parametrize("name", one_of(systems.NAMES, "moge"))
 def test_a_run_trains_only_factors_which_can_be_shared(tmp_path, tmp_path_factory, name):
     system = systems.SYSTEMS[name]
     data = systems.tiny_data(tmp_path_factory, name)

@@ -7,6 +7,7 @@ from importlib import import_module
 
 import pytest
 import torch
+from repetitions import one_of
 from runs import ROOT
 from torch import nn
 
@@ -121,7 +122,7 @@ def small_network(name):
     return model[0] if name == "mvdiff" else model
 
 
-@pytest.mark.parametrize("name", FOLDERS)
+@pytest.mark.parametrize("name", one_of(FOLDERS, "moge"))
 @pytest.mark.parametrize("other", FOLDERS)
 def test_weights_of_another_network_are_refused(name, other):
     model = small_network(name)

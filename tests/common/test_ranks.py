@@ -12,6 +12,7 @@ import forks
 import pytest
 import runs
 import trivial
+from repetitions import one_of
 from runs import ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -209,7 +210,7 @@ def local_training(name: str, data: Path, workspace: Path) -> list:
     return [ROOT / script, flag, ROOT / file, *rest]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "lbm"))
 def test_every_trainer_finds_an_incomplete_copy_of_its_data(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     count = len(list(data.glob(SYSTEMS[name].samples)))

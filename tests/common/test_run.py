@@ -11,6 +11,7 @@ import pytest
 import runs
 import torch
 import trivial
+from repetitions import one_of
 from systems import NAMES, SYSTEMS, tiny_data
 from test_run_sequences import files_in, prepare, weight_in
 
@@ -172,7 +173,7 @@ def test_starts_that_fail_before_the_first_step_bind_nothing(train):
     assert (outcome.first_weight, outcome.stride, len(outcome.weights)) == (-2, 1, 8)
 
 
-@pytest.mark.parametrize("gpus", [1, 2, 3])
+@pytest.mark.parametrize("gpus", one_of([1, 2, 3], 1))
 def test_a_run_takes_its_own_config_after_resuming_on_more_gpus(train, gpus, tmp_path):
     train(checkpoint="none", accumulation=2, max_steps=2)
     train(2, checkpoint="none", accumulation=2)
@@ -363,7 +364,7 @@ SHARED = "log_every save_every validate_every vis_every keep_every keep_last gra
 SHARED += ["patience", "timeout", "max_bad_steps", "data.replay"]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_every_trainer_refuses_starts_over_and_takes_null(name, words, tmp_path):
     run, rate = tmp_path / "run", SYSTEMS[name].rate
     total = {"total_batch_size": 2 * SYSTEMS[name].options.get("batch_size", 1)}
@@ -408,7 +409,7 @@ def test_mvdiff_keeps_a_pipeline_of_the_user(name, words, tmp_path):
     assert (tmp_path / "run/earlier_1/pipeline/model_index.json").read_text() == "mine"
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_every_trainer_confirms_its_stored_scores(name, words, tmp_path):
     """The best weights score as they did, and scoring them leaves the training as it was."""
     often = SYSTEMS[name].validate | {"validate_every": 1, "max_steps": 3}
@@ -428,7 +429,7 @@ def test_null_is_refused_where_it_has_no_meaning(name, key, words):
     assert f"'{key}' is empty: set a number" in runs.script(*words({key: "null"}), code=2)
 
 
-@pytest.mark.parametrize("name", ["stereo", "moge"])
+@pytest.mark.parametrize("name", one_of(["stereo", "moge"], "moge"))
 def test_images_that_cannot_be_written_end_no_training(name, words, tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "vis").touch()  # in the way of the folder

@@ -13,6 +13,7 @@ import pytest
 import runs
 import torch
 import trivial
+from repetitions import one_of
 from trivial import Outcome, error_of, rate_at, reference_error
 
 from common import source
@@ -365,7 +366,7 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.parametrize("first", range(0, 200, 100))
+@pytest.mark.parametrize("first", one_of(range(0, 200, 100), 0))
 def test_sequences_of_five_commands(first, home):
     for seed in range(first, first + 100):
         play(seed, home)

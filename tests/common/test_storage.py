@@ -13,16 +13,18 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
+import forks
 import fsspec
 import numpy as np
 import pytest
-import forks
 import runs
+from repetitions import one_of
 from stores import BUCKET, Store
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common import data
-from common.files import index, packed as shards, storage
+from common.files import index, storage
+from common.files import packed as shards
 from common.files.lines import Lines
 
 
@@ -274,7 +276,7 @@ class Begun(Exception):
     """A training would begin now."""
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "lbm"))
 def test_samples_from_a_store_equal_those_from_a_folder(
     name, store, tmp_path, tmp_path_factory, monkeypatch
 ):

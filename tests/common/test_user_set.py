@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from repetitions import one_of
 
 from common import data
 from common.options import settings
@@ -225,7 +226,7 @@ instance = Set()
 """
 
 
-@pytest.mark.parametrize("name", ["Set", "instance"])
+@pytest.mark.parametrize("name", one_of(["Set", "instance"], "Set"))
 def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
     path = str(tmp_path / "set.h5")
     with h5py.File(path, "w") as file:
@@ -239,7 +240,7 @@ def test_hdf5_is_opened_anew_in_every_worker(tmp_path, name):
     assert loaded(source, 2, data.in_threads) == right
 
 
-@pytest.mark.parametrize("form", ["None", "'numpy'"])
+@pytest.mark.parametrize("form", one_of(["None", "'numpy'"], "None"))
 def test_hugging_face_datasets(tmp_path, form):
     import datasets
 

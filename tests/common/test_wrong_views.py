@@ -3,6 +3,7 @@
 import cv2
 import numpy as np
 import pytest
+from repetitions import one_of
 from scipy.spatial.transform import Rotation
 from test_pi3_own import HEIGHT, WIDTH, walk
 
@@ -79,7 +80,7 @@ def named(views, matches, poses=()) -> list[str]:
     return [reading.fault for reading in readings]
 
 
-@pytest.mark.parametrize("fault", SIGHT | POSES)
+@pytest.mark.parametrize("fault", one_of(SIGHT | POSES, "cx and cy are swapped", *POSES))
 def test_the_cause_is_named(scene, fault):
     views, matches = scene
     reader = RGBDFolder.__new__(RGBDFolder)

@@ -17,6 +17,7 @@ import cv2
 import numpy as np
 import pytest
 from PIL import Image
+from repetitions import one_of
 from runs import call, script
 from torchvision.transforms import functional as TF
 
@@ -463,10 +464,9 @@ def damage(path: Path, given) -> None:
         save(path.parent, given)
 
 
-@pytest.mark.parametrize("name, given, message", BREAKS.values(), ids=BREAKS)
-def test_broken_sequences_are_named_and_replaced(
-    broken, tmp_path, monkeypatch, name, given, message
-):
+@pytest.mark.parametrize("fault", one_of(BREAKS, "short png", "foreign class", "all hidden"))
+def test_broken_sequences_are_named_and_replaced(broken, tmp_path, monkeypatch, fault):
+    name, given, message = BREAKS[fault]
     monkeypatch.chdir(tmp_path)
     damage(broken / "0001" / name, given)
     clips = KubricDataset(broken, **OPTIONS)

@@ -6,6 +6,7 @@ import tracemalloc
 
 import numpy as np
 import pytest
+from repetitions import one_of
 
 from common.files import storage
 from common.files.fingerprints import image_id
@@ -39,7 +40,7 @@ def peak_of(function, *arguments):
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("val", [0, 1])
+@pytest.mark.parametrize("val", one_of([0, 1], 1))
 def test_the_memory_of_convert_does_not_grow_with_the_length(val, tmp_path, monkeypatch):
     monkeypatch.setattr(agreement, "LENGTH", 6)
     peaks = []

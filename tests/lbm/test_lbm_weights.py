@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of
 from runs import checkpoint, log_of, metrics, script
 from systems import tiny_data
 
@@ -147,7 +148,7 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 
-@pytest.mark.parametrize("has_hidden", [False, True])
+@pytest.mark.parametrize("has_hidden", one_of([False, True], False))
 def test_plain_keeps_the_settings_and_trains_the_visibility(data, refined, tmp_path, has_hidden):
     root = relabelled(data, tmp_path / "clips", has_hidden)
     words = "lbm/plain.py", root, tmp_path / "out", "--tiny", "--init", refined, "--steps"

@@ -1,17 +1,17 @@
 """docs/fine-tuning.md: moge and pi3 with an encoder named by its (random) weights."""
 
 import json
+import re
 import shutil
 import sys
 from importlib import import_module
 
 import numpy as np
-import re
-
 import pytest
 import torch
 import torch.nn.functional as F
-from runs import ROOT, checkpoint, section, same_end, script
+from repetitions import one_of
+from runs import ROOT, checkpoint, same_end, script, section
 from safetensors.torch import save_file
 from systems import SYSTEMS, tiny_data
 
@@ -56,7 +56,7 @@ def small_dinov3(monkeypatch):
     return small(DINOV3)
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", one_of(COMMANDS, COMMANDS[0], COMMANDS[-1]))
 def test_a_run_resumes_infers_and_evaluates(
     command, small_dinov3, tmp_path, tmp_path_factory, monkeypatch
 ):

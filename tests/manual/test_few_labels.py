@@ -8,7 +8,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 import pytest
-from runs import section, ROOT, metrics, script
+from repetitions import one_of
+from runs import ROOT, metrics, script, section
 
 from common.files.png import write_png16
 from common.images import read_image, write_image
@@ -55,7 +56,9 @@ def files(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("block", BLOCKS, ids=["lbm", "stereo", "moge", "lidar"])
+@pytest.mark.parametrize(
+    "block", one_of(BLOCKS, BLOCKS[2], BLOCKS[3]), ids=["lbm", "stereo", "moge", "lidar"]
+)
 def test_the_commands_train(block, files):
     for command in block.splitlines():
         command = re.sub(r" (?=my_|out/|labels/|data/)", f" {files}/", command)

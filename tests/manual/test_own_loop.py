@@ -9,6 +9,7 @@ import warnings
 import pytest
 import torch
 from contract import foreign
+from repetitions import one_of
 from runs import ROOT, difference
 from systems import SYSTEMS, tiny_data
 from torch.utils.data import DataLoader, Dataset
@@ -38,7 +39,7 @@ def execute(tmp_path, tmp_path_factory, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3", "lbm"))
 def test_a_batch_goes_into_the_network_and_the_loss(name, execute):
     block = next(block for block in blocks("python.md") if f"from {name}.dataset" in block)
     values = execute(block)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from manual_runs import run_manual, zip_up
 from open_scenes import render_scene, write_wai
+from repetitions import repetition
 from runs import ROOT, generated, manual_commands, run, share_once
 
 from common.config import read
@@ -108,6 +109,7 @@ def small_form(text: str) -> tuple[str, list]:
     return text, next((options[key].split() for key in options if key in text), [])
 
 
+@repetition  # of test_readme_lbm.py, with another trainer
 def test_every_command_runs(place):
     run_manual("moge", share_once(manual_commands("moge")), place, small_form)
     assert (place / "workspace/debug/checkpoint/00000001_ema.pt").exists()

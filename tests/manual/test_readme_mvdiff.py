@@ -7,6 +7,7 @@ import shutil
 import pytest
 from manual_runs import run_manual
 from PIL import Image
+from repetitions import repetition
 from runs import ROOT, generated, manual_commands, run, share_once
 
 from common.config import flatten, read
@@ -93,6 +94,7 @@ def small_form(text: str) -> tuple[str, list]:
     return text, next((options[key].split() for key in options if key in text), [])
 
 
+@repetition  # of test_readme_lbm.py, with another trainer
 def test_every_command_runs(place, monkeypatch):
     monkeypatch.setattr("mvdiff.inference.mesh._fit.COARSE_STEPS", 2)
     monkeypatch.setattr("mvdiff.inference.mesh._fit.FINE_STEPS", 1)

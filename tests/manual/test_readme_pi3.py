@@ -10,6 +10,7 @@ import pi3_downloads
 import pytest
 import torch
 from manual_runs import in_one_process, run_manual, zip_up
+from repetitions import repetition
 from runs import manual_commands, run
 from test_pi3_data import small_scenes, write_co3d, write_folder, write_scannet
 from test_pi3_own import walk, write_colmap
@@ -101,6 +102,7 @@ def small_form(text: str) -> tuple[str, list]:
     return text, next((options[key].split() for key in options if key in text), [])
 
 
+@repetition  # of test_readme_lbm.py, with another trainer
 def test_every_command_runs(place):
     run_manual("pi3", manual_commands("pi3"), place, small_form)
     assert list((place / "generated" / "val").rglob("*_left.png"))

@@ -5,6 +5,7 @@ import shutil
 import numpy as np
 import pytest
 from manual_runs import in_one_process, run_manual, zip_up
+from repetitions import repetition
 from runs import ROOT, generated, manual_commands, run
 from stereo_trees import forms, put
 
@@ -82,6 +83,7 @@ def small_form(text: str) -> tuple[str, list]:
     return text, []
 
 
+@repetition  # of test_readme_lbm.py, with another trainer
 def test_every_command_runs(place):
     run_manual("stereo", manual_commands("stereo"), place, small_form)
     assert (place / "disparity" / "0001.pfm").exists() and (place / "cloud" / "left.ply").exists()

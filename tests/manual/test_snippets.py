@@ -11,6 +11,7 @@ from itertools import pairwise
 
 import cv2
 import pytest
+from repetitions import all_but
 from runs import ROOT
 from videos import make_video
 
@@ -42,7 +43,7 @@ def blocks(page, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.S | re.M)
 
 
-@pytest.mark.parametrize("folder", PAGES)
+@pytest.mark.parametrize("folder", all_but(PAGES, "stereo", "mvdiff"))
 def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
     weights = import_module(f"{folder or 'moge'}.weights")
     load = weights.load_model

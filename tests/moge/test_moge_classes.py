@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import call, metrics, same_end, script
 from test_moge_train import TINY, V1, images, unwatched  # noqa: F401 - fixtures
 from torch.utils.data import default_collate
@@ -118,6 +119,7 @@ def scores(out: Path, *words: str | Path) -> dict[str, float]:
     return {name: value for name, value in result.items() if name != "seconds"}
 
 
+@repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
 def test_a_class_gives_the_losses_and_scores_of_its_files(file, images, tmp_path):  # noqa: F811
     train(tmp_path / "files", images, held_out(images))
     output = train(tmp_path / "class", f"{file}:Files", held_out(f"{file}:held_out"))
@@ -225,6 +227,7 @@ def test_replay_keep_and_a_resume_with_other_workers(file, images, tmp_path):  #
     same_end(tmp_path / "whole", tmp_path / "parts", 4)
 
 
+@repetition  # of test_stereo_own_class.py: weights never import the class
 def test_weights_and_runs_never_import_the_class(file, images, tmp_path):  # noqa: F811
     run = tmp_path / "run"
     train(run, f"{file}:Files", steps=1)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import test_moge_model
 import torch
+from repetitions import repetition
 from runs import (
     ROOT,
     call,
@@ -85,6 +86,7 @@ def straight(images, tmp_path_factory):
     return folder
 
 
+@repetition  # of test_pi3_train.py: a stopped and resumed run is bit-identical
 def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     words = tiny("resumed", *STRAIGHT.split())
     run_until_sigterm(tmp_path / "resumed", *words)
@@ -97,6 +99,7 @@ def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     assert 0 < (averaged - early).norm() < 0.5 * (plain - early).norm()  # it lags behind
 
 
+@repetition  # of test_stereo_train.py: two ranks train on the samples of one
 def test_two_ranks_train_on_the_samples_of_one_and_back(tiny, tmp_path, straight):
     """One image on each of two ranks is two batches of one: only the patches' places differ."""
     run(*tiny("two", "--max_steps", "2"), ranks=2)
@@ -243,6 +246,7 @@ def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     assert not (tmp_path / "bad" / "config.yaml").exists()
 
 
+@repetition  # of test_pi3_train.py: a broken image is replaced
 def test_corrupt_images_are_replaced_and_counted(images, tiny, tmp_path):
     root = tmp_path / "data"
     shutil.copytree(images, root)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.nn.functional as F
+from repetitions import one_of
 from runs import ROOT
 from torch import nn
 
@@ -115,7 +116,7 @@ def test_a_unet_under_2_million_parameters_by_the_training_config(widths, tmp_pa
     assert same(weights.load_unet(tmp_path), unet)
 
 
-@pytest.mark.parametrize("widths", [[8, 16, 32, 32], [8, 16, 64, 64]])
+@pytest.mark.parametrize("widths", one_of([[8, 16, 32, 32], [8, 16, 64, 64]], [8, 16, 32, 32]))
 def test_the_small_autoencoder_encodes_by_a_linear_map(widths):
     """Its latents are principal components of 8 x 8 pixels."""
     torch.manual_seed(0)
@@ -270,7 +271,7 @@ def same(a: nn.Module, b: nn.Module) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
-@pytest.mark.parametrize("half", [False, True])
+@pytest.mark.parametrize("half", one_of([False, True], True))
 def test_torch_files_with_older_names_are_read(tmp_path, half):
     """In half precision they may be named so; the networks have full precision."""
     networks = write_all(tmp_path)
@@ -449,7 +450,10 @@ def sample_views(unet, seeds, chosen=slice(None), guidance=2.0, eta=1.0, domains
     return sample(unet, Diffusion(), latent, embedding, camera, noise, 4, guidance, eta)
 
 
-@pytest.mark.parametrize("joint, domains", [(True, DOMAINS), (False, DOMAINS), (False, ("color",))])
+@pytest.mark.parametrize(
+    "joint, domains",
+    one_of([(True, DOMAINS), (False, DOMAINS), (False, ("color",))], (True, DOMAINS)),
+)
 def test_objects_of_a_batch_do_not_mix(joint, domains):
     """With guidance and noise they come out as each alone."""
     unet = small_unet(cd_attention_mid=joint).eval()

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from repetitions import one_of
 from runs import ROOT, generated, log_of, metrics, script
 from test_mvdiff_train import small
 
@@ -99,7 +100,9 @@ def test_infer_writes_only_what_was_trained_unless_asked(coloured, tmp_path):
         assert list(model.infer(IMAGE, domain="joint")) == ["normal", "color"]
 
 
-@pytest.mark.parametrize("side, expected", [(8, 24), (17, 24), (25, 25), (32, 24)])
+@pytest.mark.parametrize(
+    "side, expected", one_of([(8, 24), (17, 24), (25, 25), (32, 24)], (17, 24), (25, 25))
+)
 def test_objects_get_the_size_that_they_had_in_training(
     coloured, tmp_path, monkeypatch, side, expected
 ):

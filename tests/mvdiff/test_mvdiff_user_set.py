@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from repetitions import repetition
 from runs import ROOT, generated, log_of, metrics, run, script
 from test_mvdiff_train import small
 from torch.utils.data import DataLoader
@@ -135,6 +136,7 @@ def test_normals_without_a_mask_take_the_alpha_of_the_colours(mine):
     assert colors[..., 3].min() == 0 and colors[..., 3].max() == 255
 
 
+@repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
 def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(renders, mine, tmp_path):
     options = VALIDATED | {"data__augment": "true", "steps": 3}
     script(*small(renders, tmp_path / "files", **options))
@@ -193,6 +195,7 @@ def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, m
     assert any(labels == [1, 2, 3, 4] for labels, _ in sampled)  # val.keep
 
 
+@repetition  # of test_lbm_own_class.py: replay and val.keep take classes
 def test_a_class_is_replayed_and_validates_a_run_on_files(renders, mine, tmp_path):
     options = VALIDATED | {"data__replay": 0.5, "batch_size": 3, "steps": 1}
     for name, other in (("files", renders), ("class", f"{mine}:Named")):
@@ -233,6 +236,7 @@ def test_a_mistake_ends_in_one_line_before_the_first_step(mine, tmp_path, name, 
     assert not (tmp_path / "run").exists()
 
 
+@repetition  # of test_pi3_class.py: a broken sequence is replaced and left out
 def test_a_bad_item_is_listed_replaced_and_left_out(mine, tmp_path, monkeypatch):
     root, bad = f"{mine}:OneBad", tmp_path / "bad.json"
     words = ["--resolution", 32, "--workers", 1, "--out", tmp_path / "check.png", "--exclude", bad]

@@ -6,6 +6,7 @@ import golden
 import numpy as np
 import pytest
 import torch
+from repetitions import all_but
 
 from common.zoo.pretrained import published_names
 from moge.nets import dinov2
@@ -51,7 +52,7 @@ def weights(case):
     return state
 
 
-@pytest.mark.parametrize("name", golden.names("dinov2"))
+@pytest.mark.parametrize("name", all_but(golden.names("dinov2"), "dinov2_vits14_reg"))
 def test_golden(name):
     case, arrays = golden.load("dinov2", name)
     assert case["kind"] == "backbone", f"unknown kind {case['kind']}"

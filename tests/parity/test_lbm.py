@@ -527,7 +527,8 @@ def marked(name: str):
     case, _ = golden.load("lbm", name)
     height, width = case.get("config", {}).get("input_size", (0, 0))
     large = case["kind"] in ("model", "train_step") and height * width >= 384 * 512
-    return pytest.param(name, marks=[pytest.mark.slow] * large)
+    repeats = name in ("kubric_short", "inference_memshrink")  # kubric and inference_memext
+    return pytest.param(name, marks=[pytest.mark.slow] * large + [pytest.mark.repetition] * repeats)
 
 
 @pytest.mark.parametrize("name", [marked(name) for name in golden.names("lbm")])

@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from golden import close
 from kinks import on_either_side
 from PIL import Image
+from repetitions import all_but
 from torch import nn
 
 from common import optim
@@ -989,7 +990,15 @@ def kind_of(name: str, case: dict) -> str:
     return (family[1] or family[2]) if family else ALIASES.get(kind, kind)
 
 
-@pytest.mark.parametrize("name", golden.names("mvdiff"))
+@pytest.mark.parametrize(
+    "name",
+    all_but(
+        golden.names("mvdiff"),
+        "25_pipeline_batch",
+        "26_pipeline_no_joint",
+        "27_pipeline_one_domain",
+    ),
+)
 def test_case(name, tmp_path):
     case, arrays = golden.load("mvdiff", name)
     for entry, spec in case.get("expected", {}).items():

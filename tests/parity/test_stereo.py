@@ -579,8 +579,9 @@ def check_parts(case, arrays):
 
 # 15 s each; train_vits_range and vit_feat_vitb take the same ways
 LONG = {"train_vits", "vit_feat_vitl"}
-CASES = golden.names("stereo")
-CASES = [pytest.param(name, marks=[pytest.mark.slow] * (name in LONG)) for name in CASES]
+MARKS = dict.fromkeys(LONG, pytest.mark.slow)
+MARKS["vit_feat_vitb"] = pytest.mark.repetition  # of fwd_vits, with a larger encoder
+CASES = [pytest.param(name, marks=MARKS.get(name, ())) for name in golden.names("stereo")]
 
 
 def test_blocks_of_the_largest_encoder():

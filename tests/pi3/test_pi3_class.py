@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of, repetition
 from runs import ROOT, checkpoint, metrics, script
 from test_pi3_own import walk, write_sequence
 from test_pi3_train import NET
@@ -133,6 +134,7 @@ def losses(workspace):
     return [rows[step]["loss/loss"] for step in (1, 2, 3)], rows[3]["val/point_error"]
 
 
+@repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
 def test_a_class_gives_the_losses_of_files_also_when_resumed_with_workers(home, tmp_path):
     fit(home / "files", tmp_path / "files")
     fit(f"{home}/mine.py:same", tmp_path / "class", "max_steps=2")
@@ -162,7 +164,7 @@ def test_further_keys_follow_the_crop_and_change_nothing_else(home):
     assert Mixture(f"{home}/mine.py:labelled", views=2)[1]["near"].shape == (2, 224, 224)
 
 
-@pytest.mark.parametrize("network", ["pi3", "pi3x"])
+@pytest.mark.parametrize("network", one_of(["pi3", "pi3x"], "pi3"))
 def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
     home, tmp_path, monkeypatch, network
 ):
@@ -285,6 +287,7 @@ def test_a_mistake_is_named_when_the_set_is_opened(home, name):
         find_reader(f"{home}/mine.py:{name}")
 
 
+@repetition  # of test_stereo_own_class.py: weights never import the class
 def test_weights_never_import_the_class(home, tmp_path):
     file = tmp_path / "once.py"
     file.write_text(SOURCE.replace("Path(__file__).parent", f"Path({str(home)!r})"))

@@ -11,6 +11,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of
 from runs import ROOT, call
 from scipy.spatial.transform import Rotation
 from test_pi3_train import NET, WIDTHS
@@ -96,7 +97,7 @@ def test_what_is_right_passes(frames, tmp_path):
     assert not finding.fault and finding.fit > 0.7
 
 
-@pytest.mark.parametrize("kind", MISTAKES)
+@pytest.mark.parametrize("kind", one_of(MISTAKES, "both", "depth in cm", "half a pixel"))
 def test_every_mistake_is_named_with_its_remedy(frames, tmp_path, kind):
     written, keys = MISTAKES[kind]
     folder = write_sequence(tmp_path, frames, **written)

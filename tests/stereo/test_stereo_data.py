@@ -8,14 +8,15 @@ import cv2
 import numpy as np
 import pytest
 from remember import remembered
+from repetitions import one_of
 from runs import call, generated
+from stereo.codes import decode, encode_fsd, encode_kitti, encode_pfm, read_disparity
 from stereo_trees import forms, put, random_pair
 
 from common import data
 from common.files import index
 from common.images import write_image
 from stereo import agreement, augment, baselines
-from stereo.codes import decode, encode_fsd, encode_kitti, encode_pfm, read_disparity
 from stereo.dataset import AUGMENTATIONS, StereoDataset, open_sets
 from stereo.eval import score
 from stereo.formats.agreement import alike, find_points, robust_line
@@ -648,7 +649,7 @@ def test_labels_beyond_the_limit_name_its_option(good):
         dataset.sample(source, source.pairs[1], (64, 64), np.random.default_rng(0))
 
 
-@pytest.mark.parametrize("what", FAULTS)
+@pytest.mark.parametrize("what", one_of(FAULTS, "truncated", "no truth"))
 def test_a_bad_pair_is_named_replaced_and_counted(good, what):
     name, content, message = FAULTS[what]
     put(good / name, (good / name).read_bytes()[:5000] if content is None else content)

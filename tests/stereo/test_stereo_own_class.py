@@ -5,6 +5,7 @@ import shutil
 
 import numpy as np
 import pytest
+from repetitions import repetition
 from runs import metrics, run, same_end, script
 from stereo_trees import put
 
@@ -168,6 +169,7 @@ def test_a_class_gives_the_samples_of_files_with_or_without_further_keys(options
                 assert np.array_equal(sample[key], other[key])
 
 
+@repetition  # of test_lbm_own_class.py: a class trains, validates and resumes as its files do
 def test_the_same_run_as_from_files_and_resumed_with_workers(file, folder, tmp_path):
     augmented = f"data.image_augmentation=[{','.join(AUGMENTATIONS)}]"
     train(folder, tmp_path / "files", augmented)

@@ -9,9 +9,11 @@ from types import SimpleNamespace
 import golden
 import numpy as np
 import pytest
-import torch
 import runs
+import torch
+from repetitions import repetition
 from runs import ROOT, call, checkpoint, generated, metrics, run
+from stereo.codes import encode_pfm
 
 from common import config, dist, optim
 from common.checkpoint import Checkpoints
@@ -22,7 +24,6 @@ from common.runtime import watch
 from common.state import new_state
 from stereo import baselines, eval, infer, train
 from stereo import weights as stereo_weights
-from stereo.codes import encode_pfm
 from stereo.draw import unproject
 from stereo.model import FoundationStereo
 from stereo.readers import list_pairs, read_truth, read_views
@@ -71,6 +72,7 @@ def straight(pairs, tmp_path_factory):
     return runs.once(tmp_path_factory, "stereo_straight", train_it)
 
 
+@repetition  # of test_pi3_train.py: a stopped and resumed run is bit-identical
 def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     words = tiny("resumed", *STRAIGHT.split())
     runs.run_until_sigterm(tmp_path / "resumed", *words)
@@ -239,6 +241,7 @@ def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     assert not (tmp_path / "bad" / "config.yaml").exists()
 
 
+@repetition  # of test_pi3_train.py: a broken image is replaced
 def test_corrupt_images_are_replaced_and_counted(pairs, tiny, tmp_path):
     root = tmp_path / "train"
     shutil.copytree(pairs / "train", root)

@@ -10,6 +10,7 @@ import types
 import cv2
 import numpy as np
 import pytest
+from repetitions import one_of
 
 from common.sets.tartanair import TartanAir
 from stereo.readers import list_pairs, read_truth, read_views
@@ -124,7 +125,7 @@ def test_first_hits_agree_with_a_search_through_all_triangles():
     assert hit.sum() > 300 and (which[hit] == t.argmin(1)[hit]).all()
 
 
-@pytest.mark.parametrize("make", PLACES)
+@pytest.mark.parametrize("make", one_of(PLACES, room))
 def test_a_place_is_plain_data_with_a_view(make):
     setting, again = (make(np.random.default_rng(3)) for _ in range(2))
     for one, other in zip(setting.bodies, again.bodies, strict=True):
