@@ -7,7 +7,8 @@ import gc
 import hashlib
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
 from types import ModuleType
@@ -35,6 +36,25 @@ def reseed_generators(module: ModuleType, datasets: Iterable[object], worker_see
             random.Random.seed(generator, seed)
         else:
             generator.state = type(generator)(seed).state
+
+
+def state_restorer(module: ModuleType) -> Callable[[], None]:
+    """A function that puts the generators of a module back into their present states."""
+    setters = []
+    for generator, _ in _generators(module, ()):
+        if isinstance(generator, torch.Generator):
+            setters.append(partial(generator.set_state, generator.get_state()))
+        elif isinstance(generator, random.Random):
+            state = random.Random.getstate(generator)
+            setters.append(partial(random.Random.setstate, generator, state))
+        else:
+            setters.append(partial(setattr, generator, "state", generator.state))
+
+    def restore() -> None:
+        for setter in setters:
+            setter()
+
+    return restore
 
 
 def _generators(module: ModuleType, datasets: Iterable[object]) -> Iterator[tuple[Any, str]]:

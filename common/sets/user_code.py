@@ -27,7 +27,7 @@ from tqdm import TMonitor
 
 from ..runtime import system
 from ..runtime.errors import ROOT
-from .generators import generator_states, reseed_generators
+from .generators import generator_states, reseed_generators, state_restorer
 from .user_imports import import_folders, import_package, name_clash, project_root
 
 
@@ -45,6 +45,7 @@ class _File:
     handles: set[object] = field(default_factory=set)  # that its code has opened, see `_handles`
     opens_when_built: bool = False  # and not just when an item is read
     generators: dict[int, str] = field(default_factory=dict)  # their states after the last build
+    restorers: dict[str, Callable[[], None]] = field(default_factory=dict)  # see `rewind`
     has_drawn: bool = False  # from one of those, see `draws_from_own_generator`
     was_released: bool = False
     reads_until_reseed: int = 0  # in a worker, see `_start_child`
@@ -116,6 +117,20 @@ def _drop_module(file: _File) -> None:
     if package in sys.modules and vars(sys.modules[package]).get(name) is file.module:
         delattr(sys.modules[package], name)
     file.module = None
+    file.restorers.clear()
+
+
+def rewind(path: Path, name: str) -> None:
+    """Call it before NAME is built. The file's generators return to the states that they had before
+    its first build, so that every copy of the data set draws the same split from them.
+    """
+    file = _files[path]
+    if name not in file.restorers:
+        file.restorers[name] = state_restorer(module_of(path))
+        return
+    file.restorers[name]()
+    if file.has_drawn and get_worker_info():  # as in `_start_child`
+        file.reads_until_reseed = 2
 
 
 def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:

@@ -219,6 +219,7 @@ class UserSet:
 
     def _create(self) -> tuple[Any, int]:
         dataset = self._find()
+        user_code.rewind(self.file, self.name)
         if isclass(dataset) or (callable(dataset) and not hasattr(dataset, "__getitem__")):
             try:
                 with user_code.running(self.file, f"{self}()", 0):

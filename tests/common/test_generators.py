@@ -2,6 +2,7 @@
 
 import os
 
+import numpy as np
 import pytest
 
 from common import data
@@ -101,6 +102,20 @@ def test_workers_keep_a_seeded_split_that_is_drawn_when_a_file_is_opened(tmp_pat
     source = opened(tmp_path, f"self.lazily({make})[1][index]")
     expected = [source.item(i).value("x") for i in range(8)]
     assert draws_of_workers(source, 8) == expected
+
+
+def test_workers_that_build_a_copy_keep_a_split_drawn_from_the_files_generator(tmp_path):
+    text = FILE.replace("DRAW", "self.order[index] + at_top.random() / 2")
+    text = text.replace(
+        "self.split.permutation(8)", "at_top.permutation(8); self.f = open(__file__)"
+    )
+    text = text.replace("at_top = np.random.default_rng()", "at_top = np.random.default_rng(0)")
+    (tmp_path / "mine.py").write_text(text)
+    source = UserSet(f"{tmp_path}/mine.py:Set")
+    source.probe(source.item)
+    found = draws_of_workers(source, 8)
+    assert [int(x) for x in found] == np.random.default_rng(0).permutation(8).tolist()
+    assert len({round(x % 1, 9) for x in found[2:]}) == 6
 
 
 def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_path):
