@@ -20,7 +20,7 @@ from ..runtime.shell import command
 from .disk import LEFTOVERS, blame, write_whole
 from .fingerprints import MAX_FILES, fingerprints
 from .lines import home
-from .outputs import RECORDS, source_paths
+from .outputs import RECORDS, Item, Outputs, source_paths
 from .packed import RECORD, address_of, packed_at
 
 _FILE = f"{RECORDS}/copy/sources.json"  # {"sources": snapshots}; a pack has these in shards.json
@@ -128,7 +128,8 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
     """Warn if a source differs from its snapshot. Returns the source, if it is there."""
     recorded = old["files"]
     places = _places(copy, old)
-    source = next(filter(os.path.isdir, places), None)
+    # Without any of its files, a folder beside a moved copy is not its source
+    source = next(filter(os.path.isdir, places[1:] if recorded else places), None)
     for place in filter(None, [given, *places]):
         if os.path.isdir(place) and any(os.path.exists(place / name) for name in recorded or ()):
             source = place
@@ -144,12 +145,16 @@ def _compare(copy: Path, old: Snapshot, given: Path | None) -> Path | None:
     added = stamps.keys() - recorded.keys()
     removed = recorded.keys() - stamps.keys()
     fault = f"{copy} is an outdated copy of {source}"
-    if source.samefile(copy):  # new samples are read from their originals; old ones need none
-        samples = {name.partition("/")[0] for name in recorded}
-        added = {name for name in added if name.partition("/")[0] in samples}
-        removed = set()
+    changed = _changed(source, stamps, recorded)
+    if source.samefile(copy):  # samples without a copy are read from their originals
+        outputs = Outputs(copy, old["command"][1])
+        samples = {name.partition("/")[0] for name in (*changed, *added)}
+        copied = {sample for sample in samples if outputs.files_of(Item(sample))}
+        changed = [name for name in changed if name.partition("/")[0] in copied]
+        added = {name for name in added if name.partition("/")[0] in copied}
+        removed = set()  # a copy needs no original
         fault = f"{copy} contains outdated copies, which are read instead of the originals"
-    kinds = {"changed": _changed(source, stamps, recorded), "added": added, "removed": removed}
+    kinds = {"changed": changed, "added": added, "removed": removed}
     changes = [_describe(names, kind) for kind, names in kinds.items() if names]
     if changes:
         use = "Create a new copy, and use that" if "NEW" in old["command"] else "To update"

@@ -120,6 +120,15 @@ def test_in_place_originals_may_be_added_and_deleted(home):
     assert list(first_frames(root, "ac")) == [first, image_id(root / "c/frames/000.png")]
 
 
+def test_a_deleted_copy_is_not_outdated(home):
+    root = write_clips(home / "clips", "ab")
+    script(LBM, "prepare", root)
+    for name in ("a.npz", "frames.npy"):  # as `convert` does when it replaces a clip
+        (root / "a" / name).unlink()
+    write_tracks(root / "a", 7)
+    assert said(list_sequences, root) == ""
+
+
 def test_a_removed_clip_is_reported_and_its_copy_stays(home):
     root, out = write_clips(home / "clips", "ab"), home / "prepared"
     script(LBM, "prepare", root, "--out", out)
@@ -237,6 +246,13 @@ def test_a_pack_follows_its_source_and_the_source_of_that(home, prepared):
     paste(warning)
     assert said(list_sequences, home / "pack_2") == ""
     assert load_tracks(home / "pack_2/a")[0].mean() == 7
+
+
+def test_a_moved_pack_is_not_compared_with_its_new_neighbours(home):
+    root = write_clips(home / "clips", "a")
+    storage.pack(root, root / "pack")
+    node = write_clips(home / "node", "z")
+    assert said(list_sequences, (root / "pack").rename(node / "pack")) == ""
 
 
 @pytest.mark.parametrize("change", ["name", "content"])
