@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 MAX_FILES = 20_000  # a check at the start of a run is skipped above this number, with a log line
-ID_BYTES = 16_384  # of the middle of a file
+_ID_BYTES = 16_384
 
 Fingerprints = Mapping[str, list]  # by the file's path within a folder, with /
 
@@ -62,22 +62,22 @@ def is_unchanged(path: Path, recorded: list | None) -> bool:
     return checksum(path) == value  # a copy has another time
 
 
-def changed_files(folder: Path, names: Iterable[str], recorded: Fingerprints) -> list[str]:
-    """The files that were added, removed or changed. names: those in the folder now."""
-    added = set(names).difference(recorded)
-    changed = {name for name, it in recorded.items() if not is_unchanged(folder / name, it)}
-    return sorted(added | changed)
+def id_range(size: int) -> tuple[int, int]:
+    """(start, stop) of the bytes that identify an image file of this size: its middle."""
+    start = max(size - _ID_BYTES, 0) // 2
+    return start, min(start + _ID_BYTES, size)
 
 
 def image_id(path: str | Path) -> tuple[int, int]:
-    """(size, checksum of the middle ID_BYTES): equal for every copy of an image file."""
+    """(size, checksum of its `id_range`): equal for every copy of an image file."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        file.seek(max(size - ID_BYTES, 0) // 2)
-        return size, zlib.crc32(file.read(ID_BYTES))
+        start, stop = id_range(size)
+        file.seek(start)
+        return size, zlib.crc32(file.read(stop - start))
 
 
 def image_id_of(content: bytes) -> tuple[int, int]:
     """The `image_id` of a file with this content."""
-    start = max(len(content) - ID_BYTES, 0) // 2
-    return len(content), zlib.crc32(content[start : start + ID_BYTES])
+    start, stop = id_range(len(content))
+    return len(content), zlib.crc32(content[start:stop])

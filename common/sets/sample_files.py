@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ..files.fingerprints import ID_BYTES, MAX_FILES, content_digest, fingerprints, image_id
+from ..files.fingerprints import MAX_FILES, content_digest, fingerprints, id_range, image_id
 from ..files.packed import packed_at
 
 MAX_LABEL_BYTES = 10**9  # of the files that `LabelDigest` reads
@@ -49,8 +49,8 @@ def id_of(image: Image) -> ImageId | None:
     if found is None:
         return None
     shard, first, size = found
-    start = first + max(size - ID_BYTES, 0) // 2
-    return size, zlib.crc32(packed.load(shard, start, start + min(size, ID_BYTES)))
+    start, stop = id_range(size)
+    return size, zlib.crc32(packed.load(shard, first + start, first + stop))
 
 
 class LabelDigest:
