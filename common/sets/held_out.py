@@ -37,7 +37,8 @@ def is_other_val(
     """Whether --val has changed, so that the known samples are split again.
 
     earlier: its recorded values. Without any, the split must prove the change. held: the known
-    samples that it holds out; by_rule(): those that `val` would; size: all that it holds out.
+    samples that it holds out; by_rule(): those that `val` would; size: all that it holds out
+    of this command's source folder, also if they are gone.
     """
     if not val or earlier:
         return not val or val not in earlier
@@ -50,7 +51,7 @@ def is_other_val(
 def warn_of_moves(out: Path, moves: Mapping[tuple[str, str], list[str]]) -> None:
     """moves: {(side before, side now): names}."""
     for (before, now), names in moves.items():
-        change = f"moved from {_WORDS[before]} to {_WORDS[now]} because --val has changed"
+        change = f"moved from {_WORDS[before]} to {_WORDS[now]} to match --val"
         if before == now:
             change = "split at a different frame because the frames have changed"
         risk = "" if now == TRAIN else ". Earlier runs may have trained on what is now held out"

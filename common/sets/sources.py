@@ -50,12 +50,16 @@ class Entry:
     given: str = ""  # the name that the source would get if it were new
     paths: list[str] = field(default_factory=list)  # absolute, and from the converted set
     files: dict[str, list] = field(default_factory=dict)  # fingerprints
+    root: str = ""  # the folder that it was found in, perhaps as a link
     images: list[int] = field(default_factory=list)  # see `Source.image_id`
     side: str | None = None
     held: list[int] = field(default_factory=list)  # of BOTH: the held-out images, if known
     val: int | None = None  # --val when it was last converted
     is_missing: bool = False
     notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
+
+    def contents(self) -> set[tuple[int, int]]:
+        return {(size, value) for size, _, value in self.files.values()}
 
     def trained_images(self) -> set[int]:
         return set(self.images).difference(self.held) if self.side in (TRAIN, BOTH) else set()
@@ -108,6 +112,11 @@ def as_note(finding: Finding) -> list:
 
 def has_record(out: Path) -> bool:
     return (out / _RECORD).exists()
+
+
+def is_output_inside(out: Path, root: Path) -> bool:
+    """Whether an earlier conversion has written its results below the folder of its sources."""
+    return root.resolve() in out.resolve().parents and (out / RECORDS).is_dir()
 
 
 def read_entries(out: Path) -> Iterator[Entry]:
@@ -180,6 +189,7 @@ class Sources:
 
         for source in progress_bar(self.all, "comparing sources", unit="source", delay=1):
             source.entry = Entry("", source.given, source_paths(source.path, self.outputs.folder))
+            source.entry.root = self._root
             candidates = in_its_place(source)
             _read_files(source, candidates[0].files if candidates else {})
             self._match(source, _most_similar(source, candidates))
@@ -190,7 +200,7 @@ class Sources:
                 with_image[image].append(entry)
         for source in [source for source in self.all if not source.earlier]:
             found = {it.name: it for image in source.entry.images for it in with_image[image]}
-            candidates = [entry for entry in found.values() if entry.name in self.absent]
+            candidates = [entry for entry in found.values() if self._may_replace(source, entry)]
             self._match(source, _most_similar(source, candidates))
         for source in [source for source in self.all if not source.earlier]:
             self._match(source, next(iter(in_its_place(source)), None))
@@ -200,6 +210,16 @@ class Sources:
         for source in self.all:
             source.entry.name = source.name or self._name(source)
             self.entries[source.name] = source.entry
+
+    def _may_replace(self, source: Source, entry: Entry) -> bool:
+        """Under another name and in another folder, the same images may have labels of another
+        kind. The entry's samples may be all that is left of its own.
+        """
+        if entry.name not in self.absent:
+            return False
+        if self.is_in_root(entry) or entry.given == source.given:
+            return True
+        return entry.contents() <= source.entry.contents()
 
     def _match(self, source: Source, entry: Entry | None) -> None:
         if entry:
@@ -216,7 +236,7 @@ class Sources:
         namesake = self.absent.get(name)
         if namesake and not namesake.files:
             self._match(source, namesake)
-        elif namesake and namesake.given == name and not self.is_in_root(namesake):
+        elif namesake and namesake.given == name and not self._contains(namesake.paths[:1]):
             del self.absent[name]
         elif name in self.entries:
             numbered = map(source.numbered, count(2))
@@ -224,7 +244,14 @@ class Sources:
         return name
 
     def is_in_root(self, entry: Entry) -> bool:
-        return any(f"{path}/".startswith(f"{self._root}/") for path in entry.paths[:1])
+        return self._contains([*entry.paths[:1], entry.root])
+
+    def _contains(self, paths: list[str]) -> bool:
+        return any(f"{path}/".startswith(f"{self._root}/") for path in paths)
+
+    def foreign(self) -> set[str]:
+        """The names that commands with another source folder have converted."""
+        return {it.name for it in self.absent.values() if it.paths and not self.is_in_root(it)}
 
     def _is_gone(self, entry: Entry) -> bool:
         """Whether an absent entry's source is missing, as opposed to another command's."""
@@ -240,7 +267,7 @@ class Sources:
             return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
 
         held = {source.name for source in known if source.side != TRAIN}
-        stored = list(self.stored.values())
+        stored = [self.stored[name] for name in self.stored.keys() - self.foreign()]
         size = val if BOTH in stored else stored.count(VAL)
         if not known or is_other_val(val, self.earlier_vals(), held, size, by_rule):
             sides = rule(self.all) if val else [TRAIN] * len(self.all)

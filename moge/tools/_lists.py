@@ -83,7 +83,9 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
 
     is_first = not any(source.side for source in sources.all)
     chosen = held.intersection(names)
-    if is_first or is_other_val(val, sources.earlier_vals(), chosen, len(held), by_rule):
+    foreign = sources.foreign()
+    size = sum(_sequence_of(name) not in foreign for name in held)
+    if is_first or is_other_val(val, sources.earlier_vals(), chosen, size, by_rule):
         return by_rule(names)
     for source in sources.all:  # frames that were renamed within it
         images = set(source.entry.held)

@@ -45,7 +45,7 @@ from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.image_ids import IDS_FILE, follow_move, load_ids, save_ids
 from common.sets.sample_files import id_of
-from common.sets.sources import Source, Sources, files_below
+from common.sets.sources import Source, Sources, files_below, is_output_inside
 from common.sets.user_set import is_class
 
 from ..augment import compose
@@ -118,6 +118,8 @@ def convert(
     if not source.is_dir():
         raise FileNotFoundError(f"{source}: no such folder")
     inner = [source / name for name in storage.list_folders(source)]
+    if is_output_inside(out, source):
+        inner = [path for path in inner if not out.resolve().is_relative_to(path.resolve())]
     parts = (*FOLDERS, *COLOUR)  # of one object
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
     outputs = Outputs(out, "convert", folders, overwrite, "folder")

@@ -45,7 +45,7 @@ from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recor
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
-from common.sets.sources import Source, Sources, as_note, files_below
+from common.sets.sources import Source, Sources, as_note, files_below, is_output_inside
 from common.sets.user_set import is_class
 
 from ..augment import plan_crop
@@ -223,8 +223,10 @@ CAPTURES = {  # the file or folder that tells a capture, and what reads it
 }
 
 
-def find_captures(source: Path) -> dict[str, Path]:
-    """{name: folder} of the captures that a folder is or holds, at most four levels below."""
+def find_captures(source: Path, out: Path | None = None) -> dict[str, Path]:
+    """{name: folder} of the captures that a folder is or holds, at most four levels below.
+    out: the converted set, whose sequences are not captures.
+    """
     found = []
     waiting = [source]
     for _ in range(5):
@@ -232,6 +234,8 @@ def find_captures(source: Path) -> dict[str, Path]:
         found += [folder for folder in waiting if is_capture[folder]]
         others = [folder for folder in waiting if not is_capture[folder]]
         waiting = [folder / name for folder in others for name in storage.list_folders(folder)]
+    if out and is_output_inside(out, source):
+        found = [folder for folder in found if not _is_converted(folder, out)]
     if not found:
         raise ValueError(
             f"{source}: no capture found here or in any subfolder; expected a COLMAP project "
@@ -270,7 +274,7 @@ def convert(
     """Write each capture as a sequence out/NAME; the last `val` ones, or the last quarter of a
     single one, as out/val/NAME. Returns a line for each that cannot be used or lacks frames.
     """
-    found = find_captures(source)
+    found = find_captures(source, out)
     outputs = Outputs(out, "convert", [*found.values(), images], overwrite, "folder")
     given = [_as_source(*capture, out, images, (side, stride, form)) for capture in found.items()]
     sources = Sources(outputs, source, given, _sides_in(out))
@@ -319,6 +323,11 @@ def _as_source(name: str, folder: Path, out: Path, images: Path | None, options:
         poses = (key for key in others if Path(key).name in ("images.bin", "images.txt"))
         photos = photos or {key: others[key] for key in poses}
     return Source(name, folder, photos, others, options)
+
+
+def _is_converted(folder: Path, out: Path) -> bool:
+    is_in_place = folder.resolve().parent in (out.resolve(), out.resolve() / "val")
+    return is_in_place and bool(Outputs(out, "convert").recorded_source(Item(folder.name)))
 
 
 def _sides_in(out: Path) -> dict[str, str]:

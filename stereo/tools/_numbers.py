@@ -91,9 +91,7 @@ def _check(sources: Sources, item: Item, folders: set[Path]) -> None:
     outputs = sources.outputs
     recorded = outputs.recorded_source(item) or [""]
     is_same = any(source_paths(it, outputs.folder)[0] == recorded[0] for it in folders)
-    absent = sources.absent.values()
-    others = {entry.name for entry in absent if entry.paths and not sources.is_in_root(entry)}
-    if (is_same or sources.is_recognised) and others.isdisjoint(sources.stored):
+    if (is_same or sources.is_recognised) and sources.foreign().isdisjoint(sources.stored):
         outputs.relocate(item)
     try:
         outputs.check([item])

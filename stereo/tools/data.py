@@ -16,6 +16,7 @@ docs/data-formats.md lists the formats that are read. For `check`, ROOT is whate
 import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -41,14 +42,14 @@ from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
 from common.sets.held_out import report_split
 from common.sets.proof import Proof, compare, note_left_out
-from common.sets.sources import Sources
+from common.sets.sources import Sources, is_output_inside
 from common.sets.user_set import is_class
 
 from ..draw import CHECK_LEGEND, check_row
 from ..formats.codes import encode_pfm, read_disparity
 from ..formats.layouts import FORMATS, Pair, find_pairs
 from ..formats.names import read_names, shown_name
-from ..readers import below, check_size, differing, examine_pairs, list_pairs, mean_fit
+from ..readers import Pairs, below, check_size, differing, examine_pairs, list_pairs, mean_fit
 from ..readers import read_truth, read_views, spread
 from ._numbers import open_sources, place_of
 
@@ -135,6 +136,20 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
         held_out = list(read_names(Path(out, "val")).values())
         print(f"Validation {'pair' if len(held_out) == 1 else 'pairs'}: {some_of(held_out)}")
     return bad + proven
+
+
+def _without_converted(pairs: Pairs, out: Path) -> Pairs:
+    """The pairs of a folder, except those that `convert` has written into it."""
+    if not is_output_inside(out, pairs.root):
+        return pairs
+    own = {(out / name).resolve() for name in Outputs(out, "convert").files_of(pairs_item())}
+    every = replace(pairs, rows=range(len(pairs.lines)))
+
+    def is_source(row: int) -> bool:
+        return Path(every[row].left or every[row].right).resolve() not in own
+
+    rows, lacking = (list(filter(is_source, it)) for it in (pairs.rows, pairs.lacking))
+    return replace(pairs, rows=rows, lacking=lacking)
 
 
 def _write_pairs(
@@ -326,6 +341,7 @@ def main() -> None:
         with check_files.writing(args):
             bad = check(pairs, args.out, survey.scope_of(args))
     else:
+        pairs = _without_converted(pairs, Path(args.out))
         bad = convert(pairs, args.out, args.val, args.overwrite)
     bad += pairs.incomplete()
     for line in bad:

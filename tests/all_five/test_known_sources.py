@@ -157,9 +157,9 @@ def test_another_val_acts_and_names_what_moves(project):
     project.convert()
     output = project.convert(val=2)
     assert project.held_out() == ["b", "c"]
-    assert "moved from training to validation because --val has changed: b" in output
+    assert "moved from training to validation to match --val: b" in output
     assert "once were, also training images" in project.convert(val=2)
-    assert "moved from validation to training because --val has changed: b" in project.convert()
+    assert "moved from validation to training to match --val: b" in project.convert()
 
 
 @pytest.mark.parametrize("system", ["stereo", "pi3"])
@@ -395,3 +395,47 @@ def test_poses_that_are_repaired_in_place_are_found(project):
         pose.write_text(text)
         runs.call(pi3_tool.main, "index", project.out)
         assert len(pi3_tool.RGBDFolder(project.out / "val").numbers(0)) == count
+
+
+@pytest.mark.parametrize("system", ["lbm", "moge", "pi3"])
+def test_a_raised_val_acts_on_one_of_two_sources_without_a_record(project):
+    project.add("y", "z")
+    project.convert()
+    project.source = project.source.with_name("second")
+    project.add("a", "b", "c")
+    project.convert()
+    (project.out / ".written/sources.jsonl").unlink()
+    project.convert(val=2)
+    assert project.held_out() == ["b", "c", "z"]
+
+
+@pytest.mark.parametrize("system", ["stereo", "pi3", "mvdiff"])
+def test_an_output_inside_the_source_is_not_a_source(project):
+    project.add("a", "b")
+    project.out = project.source / "out"
+    project.convert()
+    before = project.samples()
+    assert "unchanged" in project.convert() and project.samples() == before
+
+
+@pytest.mark.parametrize("system", ["stereo", "pi3"])
+def test_a_removed_link_is_a_missing_source(project):
+    project.add("a", "b", "c")
+    raw = project.source.rename(project.source.with_name("raw"))
+    project.source.mkdir()
+    for name in "abc":
+        (project.source / name).symlink_to(raw / name)
+    project.convert()
+    (project.source / "a").unlink()
+    assert "source missing for a" in project.convert()
+
+
+@pytest.mark.parametrize("system", ["lbm", "moge"])
+def test_other_labels_from_elsewhere_do_not_replace_those_of_a_deleted_source(project):
+    project.add("paws")
+    project.convert(val=0)
+    before = project.contents()
+    project.source = project.source.rename(project.source.with_name("second"))
+    relabel(project.system, (project.source / "paws").rename(project.source / "tail"), 3.0)
+    project.convert(val=0)
+    assert before.items() < project.contents().items()
