@@ -4,7 +4,7 @@
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm quick quick-common fuzz stress lint bench gpu
+.PHONY: demo smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm test-official quick quick-common fuzz stress lint bench gpu
 
 # For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
@@ -98,6 +98,11 @@ test-windows: .venv/ready
 # Installs SLURM, and runs job.sh on two nodes that share this machine's loopback. Needs root or sudo
 test-slurm: .venv/ready
 	bash tests/slurm/isolated.sh $(PY) -m pytest -vv --durations=0 tests/slurm/check.py
+
+# Downloads the two small official checkpoints, which must beat `base`. LARGE=1 adds the large ones,
+# and STEREO=FILE FoundationStereo, which is downloaded by hand
+test-official: $(if $(wildcard .venv/ready),.venv/ready,.venv/demo)
+	$(PY) tests/official/check.py $(if $(filter-out 0,$(LARGE)),--large) $(if $(STEREO),--stereo "$(STEREO)")
 
 quick:
 	@echo "make quick-FOLDER: the tests that concern lbm, stereo, moge, pi3, mvdiff, common, synth or bench"

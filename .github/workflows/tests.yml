@@ -33,6 +33,7 @@ jobs:
         include:
           - command: make test test-repetitions
           - command: make test-versions
+          - command: make test-official
     steps:
       - name: Free disk space for PyTorch's CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
