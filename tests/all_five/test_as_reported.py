@@ -5,6 +5,7 @@ import re
 from typing import NamedTuple
 
 import pytest
+from repetitions import one_of
 from runs import script
 from test_pi3_own import walk, write_sequence
 
@@ -61,7 +62,7 @@ SHORT = "init=small data.replay=0 data.check=false val.keep=off val.first=false 
 SHORT += " max_steps=2 validate_every=1 workers=0"
 
 
-@pytest.mark.parametrize("system", CASES)
+@pytest.mark.parametrize("system", one_of(CASES, "moge"))
 def test_eval_gives_the_best_column(system, tmp_path):
     case = CASES[system]
     data, run, scores = tmp_path / "data", tmp_path / "run", tmp_path / "scores.json"

@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from repetitions import repetition
 from runs import ROOT, script
 
 from common.images import read_image
@@ -30,6 +31,7 @@ def test_stereo(photos):
     assert ours < 0.5 * best_constant
 
 
+@repetition  # of test_small.py, with larger weights
 def test_lbm(photos):
     model = load_tracker("base")
     errors = []
@@ -43,6 +45,7 @@ def test_lbm(photos):
     assert ours < 0.3 * still
 
 
+@repetition  # of test_small.py, with larger weights
 def test_mvdiff(tmp_path):
     unseen = "--scenes 3 --size 64x64 --seed 99".split()
     script("-m", "synth", "mvdiff", tmp_path / "objects", *unseen)

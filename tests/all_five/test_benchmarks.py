@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torchvision
+from repetitions import one_of
 from runs import ROOT, call, readme_commands, run, run_small
 from stereo_trees import put
 
@@ -72,7 +73,7 @@ def write_tapvid(path, counts=(1, 3)):
 
 
 @pytest.mark.parametrize("name", TAPVID)
-@pytest.mark.parametrize("error", [0, 3])
+@pytest.mark.parametrize("error", one_of([0, 3], 3))
 def test_lbm(name, error, tmp_path, evaluate, monkeypatch):
     file, count, memory, published = TAPVID[name]
     write_tapvid(tmp_path / file)
@@ -232,7 +233,7 @@ KITTI = {
         ("kitti15", 200, 4, {"this run, mask all": {"d1_kitti": 0}}),  # less than 5 % of 100
     ],
 )
-@pytest.mark.parametrize("perfect", [True, False])
+@pytest.mark.parametrize("perfect", one_of([True, False], False))
 def test_stereo(name, count, error, expected, perfect, pairs, evaluate, monkeypatch):
     true = predict_with_error(monkeypatch, 0 if perfect else error)
     true[0] = 100 if name == "kitti15" else 10
@@ -335,7 +336,7 @@ def ten_sets(tmp_path_factory):
     return root
 
 
-@pytest.mark.parametrize("name", MOGE)
+@pytest.mark.parametrize("name", one_of(MOGE, "moge2", "fov"))
 def test_moge(name, ten_sets, evaluate, monkeypatch):
     """Depth is 30 % too large in KITTI and 10 % in HAMMER, and exact in the others."""
     samples = predict_scaled(monkeypatch, {"KITTI": 1.3, "HAMMER": 1.1})

@@ -23,6 +23,7 @@ import numpy as np
 import pytest
 from invariances import write_image
 from PIL import Image
+from repetitions import one_of
 from runs import ROOT, call
 from systems import NAMES
 
@@ -288,7 +289,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(verdict, "sample", lambda *_, **__: {})
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
 @pytest.mark.parametrize("system", NAMES)
 def test_training_follows_the_sources(system, seed, tmp_path: Path):
     project = Project(system, tmp_path, seed)

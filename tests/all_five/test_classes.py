@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import cv2
 import numpy as np
 import pytest
+from repetitions import one_of
 from runs import run, same_end, script
 from systems import SYSTEMS, tiny_data
 
@@ -359,7 +360,7 @@ def test_frames_with_lost_poses_are_replaced(write):
         assert sorted(dataset.read((position, 4, 28, 28))["frames"]) == [1, 2, 3, 5]
 
 
-@pytest.mark.parametrize(("frames", "views"), [(2, 4), (6, 8)])
+@pytest.mark.parametrize(("frames", "views"), one_of([(2, 4), (6, 8)], (2, 4)))
 def test_each_frame_is_used_before_any_repeats(write, frames, views):
     dataset = Mixture(write(f"Set = [[frame()] * {frames}]") + "Set", augment=False)
     fewest = lambda: min(len(set(dataset.read((i, views, 14, 14))["frames"])) for i in range(20))

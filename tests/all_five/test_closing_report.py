@@ -5,6 +5,7 @@ import re
 
 import pytest
 import torch
+from repetitions import one_of
 from runs import checkpoint, once, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torch.nn.functional import batch_norm
@@ -25,7 +26,7 @@ def without_new_statistics(images, mean, variance, weight, bias, training, momen
     return batch_norm(images, mean, variance, weight, bias, training, 0.0, eps)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_learning_rate_near_zero_gains_nothing(name, tmp_path, tmp_path_factory, monkeypatch):
     system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)
     train = lambda folder: script(*system.words(data, folder, {"max_steps": 1, "workers": 0}))

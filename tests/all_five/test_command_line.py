@@ -4,6 +4,7 @@ import shutil
 from importlib import import_module
 
 import pytest
+from repetitions import one_of
 from runs import ROOT, checkpoint, difference, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -76,7 +77,7 @@ def train(tmp_path, tmp_path_factory):
     return command
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_overfit_repeats_the_first_step_and_resumes_exactly(name, train, tmp_path, monkeypatch):
     seen = []
     next_step = data.Batches.__next__

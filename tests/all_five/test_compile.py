@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from repetitions import one_of
 from runs import metrics, run, script
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -27,7 +28,7 @@ def test_without_a_compiler_the_run_says_why_and_trains_eagerly(name, tmp_path, 
     assert asked == eager
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "pi3"))
 def test_bench_compiles_what_the_trainer_compiles(name, tmp_path, tmp_path_factory, monkeypatch):
     regions = []
 

@@ -12,6 +12,7 @@ import pytest
 import torch
 from contract import NETWORKS, RULES, Subject
 from PIL import Image
+from repetitions import repetition
 from runs import QUICK_START, ROOT, difference, run
 from test_common_io import png
 from test_pi3_model import X_SIZES, tiny_x
@@ -26,9 +27,27 @@ from stereo.nets.depth_anything import FrozenDepthAnything
 QUICK = set(product(["cpu"], RULES.keys() - {"teacher", "cast_training"}, NETWORKS))
 QUICK |= set(product(["h100"], ["tensors"], ["lbm", "stereo", "moge2", "pi3x", "mvdiff"]))
 QUICK.add(("h100", "autocast", "pi3x"))
+# The networks with which `make test` checks each rule
+KEPT = {
+    ("cpu", "autocast"): ("lbm", "pi3", "mvdiff"),
+    ("cpu", "arrays"): ("moge1", "pi3x"),
+    ("cpu", "tensors"): ("stereo", "moge2"),
+    ("cpu", "mistakes"): ("lbm", "moge1", "pi3"),
+    ("cpu", "state"): ("stereo", "mvdiff"),
+    ("cpu", "casts"): ("moge1", "pi3"),
+    ("cpu", "containers"): ("lbm", "moge2", "pi3x"),
+    ("h100", "tensors"): ("moge2",),
+}
+
+
+def marks_of(device: str, rule: str, name: str):
+    if (device, rule, name) not in QUICK:
+        return pytest.mark.slow
+    return () if name in KEPT.get((device, rule), ()) else repetition
+
+
 CASES = [
-    pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow)
-    for case in product(["cpu", "h100"], RULES, NETWORKS)
+    pytest.param(*case, marks=marks_of(*case)) for case in product(["cpu", "h100"], RULES, NETWORKS)
 ]
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from invariances import Change
 from open_scenes import render_scene, write_omega
+from repetitions import one_of
 from runs import call
 
 from common.files import disk
@@ -245,7 +246,9 @@ def pairs(folder, disparity):
     return folder
 
 
-@pytest.mark.parametrize("mark", [np.nan, -999, -9999, -32768, np.finfo(np.float32).min])
+@pytest.mark.parametrize(
+    "mark", one_of([np.nan, -999, -9999, -32768, np.finfo(np.float32).min], -9999)
+)
 def test_negative_disparities_are_counted_and_the_offset_keeps_them(mark, tmp_path, capsys):
     disparity = np.tile(np.linspace(-4.1, 11.9, 64), (48, 1))
     disparity[:8] = mark

@@ -23,6 +23,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of, repetition
 from runs import ROOT, call, section
 from torch import nn
 from videos import make_video
@@ -300,7 +301,9 @@ def seen_points(depth: np.ndarray, focal: float) -> np.ndarray:
     return np.stack([(u - width / 2) * depth / focal, (v - height / 2) * depth / focal, depth], -1)
 
 
-@pytest.mark.parametrize("inner", [{"grid": (6, 8)}, {"canvas": (84, 112)}, {}])
+@pytest.mark.parametrize(
+    "inner", one_of([{"grid": (6, 8)}, {"canvas": (84, 112)}, {}], {"grid": (6, 8)})
+)
 def test_the_moge_example_recovers_a_known_depth_and_camera(inner, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_image("photo.jpg", picture(42, 56) if inner else picture(90, 120))
@@ -316,6 +319,7 @@ def test_the_moge_example_recovers_a_known_depth_and_camera(inner, tmp_path, mon
 
 
 @pytest.mark.parametrize("size", [(60, 76), pytest.param(None, marks=pytest.mark.slow)])
+@repetition  # of test_moge_v1, with the other network
 def test_moge_v2(size, way, tmp_path):
     export = module("moge.export")
     torch.manual_seed(0)
@@ -360,7 +364,7 @@ def assert_cameras(values: dict, network: nn.Module, rtol: float = 1e-7) -> None
     np.testing.assert_allclose(values["intrinsics"], intrinsics, atol=1e-2)
 
 
-@pytest.mark.parametrize("width", [120, 160])
+@pytest.mark.parametrize("width", one_of([120, 160], 160))
 def test_pi3_crops_images_to_a_file_of_fixed_size(width, tmp_path, monkeypatch, capsys):
     """4:3 and 16:9 for a 4:3 file: the middle 120 x 90 pixels are seen, by the same camera."""
     monkeypatch.chdir(tmp_path)

@@ -17,6 +17,7 @@ import forks
 import numpy as np
 import pytest
 import runs
+from repetitions import one_of
 from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from test_common_data import batches
@@ -60,7 +61,7 @@ def attempts(source: data.Batches, count: int) -> list[int]:
 # ------------------------------------------------------------------------------ data
 
 
-@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("workers", one_of([0, 2], 0))
 @pytest.mark.parametrize(("missing", "seconds"), [(10, 50), (1, 1)], ids=["all", "one file"])
 def test_briefly_missing_data_replaces_no_sample(missing, seconds, workers, clock):
     def read(position, attempt):
@@ -165,7 +166,7 @@ print([next(batches)[0]["position"].item() for _ in range(8)])
 """
 
 
-@pytest.mark.parametrize("gpu", [None, "h100"])
+@pytest.mark.parametrize("gpu", one_of([None, "h100"], None))
 def test_workers_are_restarted_after_tmpdir_is_cleaned(gpu):
     output = runs.run("-c", CLEANED, gpu=gpu)
     assert "if TMPDIR was cleaned" in output and "[1, 2, 3, 4, 5, 6, 7, 8]" in output

@@ -4,6 +4,7 @@ import json
 
 import pytest
 import torch
+from repetitions import one_of, repetition
 from runs import checkpoint, script
 from safetensors.torch import save_file
 from systems import MOGE, SYSTEMS, tiny_data
@@ -37,7 +38,7 @@ LAST_BLOCK = MOGE | {"encoder_options": MOGE["encoder_options"] | {"trained_bloc
     "name, option, frozen",
     [
         ("pi3", "--freeze_encoder", "encoder."),
-        ("stereo", "--freeze_encoder", "feature.stages."),
+        pytest.param("stereo", "--freeze_encoder", "feature.stages.", marks=repetition),
         ("moge", f"model={json.dumps(LAST_BLOCK)}", "backbone.blocks.0."),
     ],
     ids=["pi3", "stereo", "moge"],
@@ -124,7 +125,7 @@ def Clips():
 """
 
 
-@pytest.mark.parametrize("option", ["lora=2", "trained_stages=0"])
+@pytest.mark.parametrize("option", one_of(["lora=2", "trained_stages=0"], "lora=2"))
 def test_a_fourth_channel_trains_in_a_frozen_backbone(option, train, tmp_path):
     (tmp_path / "rgbd.py").write_text(RGBD)
     train("lbm")

@@ -1,6 +1,6 @@
 """The scripts and `infer` on the pretended GPU, with 16 bits and the default kernels.
 
-`make test` runs each kind of test on one card or for some systems, `make test-long` all the others.
+CI runs each kind of test on one card or for some systems, `make test-long` all the others.
 """
 
 import json
@@ -23,6 +23,7 @@ import test_small
 import torch
 from gpu_programs import assert_near
 from pretended_gpu import CARDS
+from repetitions import one_of, repetition
 from runs import checkpoint, difference, log_of, metrics, run
 from systems import NAMES, SYSTEMS, tiny_data
 from test_export import list_files, picture
@@ -35,13 +36,17 @@ slow = pytest.mark.slow
 PRECISION = {"h100": "bfloat16", "t4": "float16"}
 
 
-def cases(names=NAMES, **short: str):
-    """Parametrize by `name` and `card`. short: the card of the names that `make test` runs."""
-    values = [
-        pytest.param(name, card, marks=() if short.get(name) == card else slow)
-        for name in names
-        for card in CARDS
-    ]
+def cases(names=NAMES, kept=NAMES, **short: str):
+    """Parametrize by `name` and `card`. short: each name's card that is not marked slow. kept: the
+    names that `make test` runs on that card; the others are repetitions.
+    """
+
+    def marks(name: str, card: str):
+        if short.get(name) != card:
+            return slow
+        return () if name in kept else repetition
+
+    values = [pytest.param(name, card, marks=marks(name, card)) for name in names for card in CARDS]
     return pytest.mark.parametrize("name, card", values)
 
 
@@ -100,7 +105,7 @@ def test_its_command_line():
 # ------------------------------------------------------------------------------ train.py
 
 
-@cases(lbm="h100", stereo="h100", moge="h100", pi3="t4", mvdiff="h100")
+@cases(kept=["mvdiff"], lbm="h100", stereo="h100", moge="h100", pi3="t4", mvdiff="h100")
 def test_training_validates_draws_saves_and_resumes(name, card, train, tmp_path):
     """In float16 the first steps only search for the scale of the loss."""
     last = 2 if card == "h100" else 16
@@ -133,7 +138,7 @@ def test_two_ranks(name, train, tmp_path):
     assert "x 2 processes" in log_of(tmp_path / "run")
 
 
-@cases(moge="t4", mvdiff="h100")
+@cases(kept=["moge"], moge="t4", mvdiff="h100")
 def test_fine_tuning_with_replay_and_lora(name, card, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     words = [f"{name}/train.py", "--config", f"{name}/configs/own.yaml", "--init", "small"]
@@ -251,6 +256,7 @@ def test_lbm_trains_with_cuda_graphs(train, tmp_path):
     assert replayed["train/grad_norm"] == pytest.approx(eager["train/grad_norm"], rel=1e-2)
 
 
+@repetition  # test_lbm_trains_with_cuda_graphs compares the gradients, too
 def test_lbm_gets_the_same_gradients_from_cuda_graphs_and_fused_attention():
     """By the tests that `make gpu` runs on a real one."""
     words = ["tests/lbm/test_lbm_model.py", "-n0", "-m", "gpu", "-k", "graphs or fused"]
@@ -269,7 +275,7 @@ def test_lbm_says_what_cuda_graphs_need():
 # ------------------------------------------------------------------------------ the other scripts
 
 
-@cases(lbm="h100", pi3="t4")
+@cases(kept=["pi3"], lbm="h100", pi3="t4")
 def test_plain_training(name, card, tmp_path, tmp_path_factory):
     data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
     samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")
@@ -302,7 +308,9 @@ def assert_same_results(found, expected) -> None:
                     assert_near(np.load(found / file)[key], values)
 
 
-@cases(lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
+@cases(
+    kept=["stereo", "moge", "mvdiff"], lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4"
+)
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
     runs.script(*words, tmp_path / "cpu")
@@ -311,7 +319,7 @@ def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     assert output.count("attention kernel") == (name == "lbm")
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
 def test_amp_is_reported_as_unused_only_without_a_gpu(name, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
     assert "--amp has no effect" in runs.script(*words, "--out", tmp_path / "cpu")
@@ -332,7 +340,7 @@ def test_evaluation_finds_the_small_models_good(name, card, tmp_path):
     getattr(test_small, f"test_{name}")(evaluate)
 
 
-@cases(lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
+@cases(kept=["lbm", "pi3"], lbm="h100", stereo="h100", moge="h100", pi3="h100", mvdiff="h100")
 def test_infer_of_a_loaded_model(name, card):
     program("infers_as_on_a_cpu", name, card=card)
 

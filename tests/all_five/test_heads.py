@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of
 from runs import ROOT, checkpoint, log_of, metrics, script
 from systems import SYSTEMS, tiny_data
 from test_moge_train import V2
@@ -123,7 +124,7 @@ WITHOUT_LOSS = {
 }
 
 
-@pytest.mark.parametrize("name", WITHOUT_LOSS)
+@pytest.mark.parametrize("name", one_of(WITHOUT_LOSS, "moge", "pi3"))
 def test_a_head_without_a_loss_is_named(name, tmp_path, tmp_path_factory):
     options, heads = WITHOUT_LOSS[name]
     data = tiny_data(tmp_path_factory, name)
@@ -140,7 +141,7 @@ NEW = {
 }
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
 def test_init_allow_names_what_is_new_or_left_over(name, tmp_path, tmp_path_factory):
     """The error's own advice makes the run start, from all other weights."""
     data = tiny_data(tmp_path_factory, name)

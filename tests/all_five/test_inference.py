@@ -19,6 +19,7 @@ import forks
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of, repetition
 from runs import run, script
 from scipy.spatial import cKDTree
 from videos import make_video, moving
@@ -159,7 +160,7 @@ def test_an_error_comes_after_the_results_before_it(where):
     assert threading.active_count() == threads
 
 
-@pytest.mark.parametrize("name", ["lbm", "moge-video"])
+@pytest.mark.parametrize("name", one_of(["lbm", "moge-video"], "moge-video"))
 def test_an_error_in_a_thread_ends_in_one_line(name, home, tmp_path, monkeypatch):
     def write(*_):
         assert threading.current_thread() is not threading.main_thread()
@@ -170,7 +171,9 @@ def test_an_error_in_a_thread_ends_in_one_line(name, home, tmp_path, monkeypatch
     assert output.splitlines()[-1] == "error: the encoder has failed" and "Traceback" not in output
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda it: it.name)
+@pytest.mark.parametrize(
+    "number", one_of([signal.SIGINT, signal.SIGTERM], signal.SIGTERM), ids=lambda it: it.name
+)
 def test_a_signal_ends_a_long_video_and_keeps_its_frames(number, home, tmp_path):
     make_video(tmp_path / "clip.mp4", FRAMES * 100, options={"preset": "ultrafast"})
     words = command("moge-video", tmp_path, tmp_path / "out")
@@ -185,7 +188,10 @@ def test_a_signal_ends_a_long_video_and_keeps_its_frames(number, home, tmp_path)
 # ------------------------------------------------------------------------------ continuing
 
 
-@pytest.mark.parametrize(("name", "calls"), [("moge", 8), ("stereo", 8), ("moge-video", 20)])
+@pytest.mark.parametrize(
+    ("name", "calls"),
+    one_of([("moge", 8), ("stereo", 8), ("moge-video", 20)], ("moge-video", 20)),
+)
 def test_the_same_command_continues_and_then_computes_anew(name, calls, home, tmp_path, network):
     """8 of a video's calls find the colour range."""
     words = command(name, home, tmp_path)
@@ -201,8 +207,11 @@ def test_the_same_command_continues_and_then_computes_anew(name, calls, home, tm
     assert network.calls == calls and results_in(tmp_path) == continued
 
 
-@pytest.mark.parametrize("name", ["moge", pytest.param("stereo", marks=SLOW), "moge-video"])
-@pytest.mark.parametrize("change", ["option", "input", "weights"])
+@pytest.mark.parametrize(
+    "name",
+    ["moge", pytest.param("stereo", marks=SLOW), pytest.param("moge-video", marks=repetition)],
+)
+@pytest.mark.parametrize("change", one_of(["option", "input", "weights"], "option"))
 def test_another_job_does_not_continue(name, change, home, tmp_path, network):
     home = shutil.copytree(home, tmp_path / "in")
     weights = shutil.copy(f"{name.partition('-')[0]}/small.safetensors", home)
@@ -218,7 +227,7 @@ def test_another_job_does_not_continue(name, change, home, tmp_path, network):
     assert "resuming" not in script(*words) and network.calls == calls
 
 
-@pytest.mark.parametrize("name", ["moge", "stereo"])
+@pytest.mark.parametrize("name", one_of(["moge", "stereo"], "stereo"))
 def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, network):
     home = shutil.copytree(home, tmp_path / "in")
     script(*command(name, home, tmp_path / "out"))
@@ -229,7 +238,7 @@ def test_only_added_and_changed_inputs_are_computed(name, home, tmp_path, networ
     assert "7 of 9" in script(*command(name, home, tmp_path / "out")) and network.calls == 2
 
 
-@pytest.mark.parametrize("name", ["moge", "stereo"])
+@pytest.mark.parametrize("name", one_of(["moge", "stereo"], "moge"))
 def test_a_job_of_the_previous_version_continues(name, home, tmp_path, network, monkeypatch):
     """That version recorded the digest of `job_of` for every input."""
     monkeypatch.setattr("common.inference.job_of", lambda *_: "of all inputs")
@@ -268,7 +277,7 @@ def test_without_room_for_both_a_video_is_replaced_after_its_first_frame(
     assert results_in(tmp_path) == before
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3", "mvdiff"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3", "mvdiff"], "pi3"))
 def test_main_runs_in_a_thread(name, home, tmp_path, monkeypatch):
     monkeypatch.setattr("sys.argv", list(map(str, command(name, home, tmp_path))))
     with ThreadPoolExecutor(1) as pool:
@@ -329,7 +338,7 @@ def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
     assert not (tmp_path / "tracks_unfinished.npz").exists()
 
 
-@pytest.mark.parametrize("name", ["stereo", "moge", "lbm"])
+@pytest.mark.parametrize("name", one_of(["stereo", "moge", "lbm"], "moge"))
 def test_two_ranks_write_what_one_does(name, home, tmp_path):
     run(*command(name, home, tmp_path / "one"))
     run(*command(name, home, tmp_path / "two"), ranks=2)
@@ -350,7 +359,7 @@ def test_a_folder_that_cannot_be_made_is_refused_before_the_network_loads(name, 
     assert "file is a file" in output and len(output.splitlines()) == 1
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", one_of(SYSTEMS, *SYSTEMS[:-1]))
 def test_results_that_do_not_fit_on_the_disk(name, home, tmp_path, monkeypatch):
     """A refusal where their size is known, and a warning where it depends on the compression."""
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Namespace(free=500))
@@ -368,7 +377,7 @@ def test_moge_announces_the_size_of_a_videos_results(home, tmp_path):
     assert announced == pytest.approx(sum(map(len, results_in(tmp_path).values())), rel=0.1)
 
 
-@pytest.mark.parametrize("name", ["moge", "stereo"])
+@pytest.mark.parametrize("name", one_of(["moge", "stereo"], "moge"))
 def test_a_full_disk_ends_the_job_at_once(name, home, tmp_path, monkeypatch, network):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -563,9 +572,9 @@ def test_a_folder_of_16_bit_images_is_listed_once(tmp_path, monkeypatch):
     ("name", "options", "lines"),
     [
         ("lbm", "--refine --csv", ["track", "refine", "tracks.csv", "draw"]),
-        ("moge-video", "", ["clip.mp4"]),
-        ("moge", "", ["infer"]),
-        ("stereo", "", ["infer"]),
+        pytest.param("moge-video", "", ["clip.mp4"], marks=repetition),
+        pytest.param("moge", "", ["infer"], marks=repetition),
+        pytest.param("stereo", "", ["infer"], marks=repetition),
         ("pi3", "--chunk 5 --overlap 2", ["read", "predict", "write"]),
     ],
 )
@@ -579,7 +588,7 @@ def test_a_log_shows_done_total_and_time_left(name, options, lines, home, tmp_pa
         assert found[-1].endswith(", 00:00 left")
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", one_of(SYSTEMS, "moge-video"))
 def test_on_a_gpu(name, home, tmp_path):
     output = run(*command(name, home, tmp_path), gpu="h100")
     assert "no effect" not in output and len(results_in(tmp_path)) >= 3

@@ -10,6 +10,7 @@ import invariances
 import numpy as np
 import pytest
 from invariances import CHANGES, unproject
+from repetitions import repetition
 from runs import ROOT, call
 
 from common.files import disk
@@ -40,15 +41,23 @@ QUICK = {
     "moge": ("unit_0.001", "wide", "off_centre", "skew"),
     "pi3": ("unit_0.001", "unit_1000", "utm_origin", "portrait", "fx_not_fy"),
 }
-TABLE = pytest.mark.parametrize(
-    ("system", "name"),
-    [
-        pytest.param(system, name, marks=() if name in QUICK[system] else pytest.mark.slow)
+
+
+def table(**kept: str):
+    """Parametrize by `system` and `name`. kept: the change with which `make test` runs a system."""
+
+    def marks(system, name):
+        if name not in QUICK[system]:
+            return pytest.mark.slow
+        return () if name == kept.get(system) else repetition
+
+    values = [
+        pytest.param(system, name, marks=marks(system, name))
         for system in WRITERS
         for name in CHANGES
         if name not in UNSEEN[system]
-    ],
-)
+    ]
+    return pytest.mark.parametrize(("system", "name"), values)
 
 
 def module(system, name):
@@ -100,7 +109,7 @@ def assert_converted(system, change, out):
     assert np.abs(image.astype(int) - true.image).mean() < 3  # JPEG
 
 
-@TABLE
+@table(lbm="portrait", pi3="utm_origin")
 def test_convert_keeps_the_labels_and_check_accepts_them(system, name, tmp_path, capsys):
     change = CHANGES[name]
     disk.tell_once.cache_clear()
@@ -291,14 +300,14 @@ def plain_samples(system, root, monkeypatch):
         yield {key: value[0] for key, value in plain.get_batch(samples, recipe, 0, index).items()}
 
 
-@TABLE
+@table(stereo="wide", moge="off_centre")
 def test_samples_of_train_py(system, name, painted, monkeypatch):
     source, out = painted(system, CHANGES[name])
     for root in [out, source] if system in ("stereo", "pi3") else [out]:  # these need no convert
         assert_right_and_whole(system, CHANGES[name], train_samples(system, root, monkeypatch))
 
 
-@TABLE
+@table(stereo="wide", moge="off_centre")
 def test_samples_of_plain_py(system, name, painted, monkeypatch):
     source, out = painted(system, CHANGES[name])
     assert_right_and_whole(system, CHANGES[name], plain_samples(system, out, monkeypatch))

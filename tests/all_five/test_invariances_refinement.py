@@ -10,6 +10,7 @@ import pytest
 import torch
 from invariances import Change
 from PIL import Image
+from repetitions import one_of
 from runs import script
 from scipy.spatial.transform import Rotation
 
@@ -94,7 +95,7 @@ def rotation_error(found: dict[str, np.ndarray], truth: dict[str, np.ndarray]) -
 # ------------------------------------------------------------------------------ pi3's refinement
 
 
-@pytest.mark.parametrize("name", [*CHANGES, "mixed"])
+@pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "mixed"))
 def test_refinement_returns_an_exact_prediction(name):
     frames = film(name)
     truth, K = exact(frames)
@@ -130,7 +131,7 @@ def test_a_stretch_that_the_network_misses_is_reported():
     assert len(said) == 1 and "stretched" in said[0] and "--conditions" in said[0]
 
 
-@pytest.mark.parametrize("has_true_poses", [False, True])
+@pytest.mark.parametrize("has_true_poses", one_of([False, True], False))
 def test_wrong_focal_lengths_for_a_portrait_are_not_believed(has_true_poses):
     """The factors are those of `base`."""
     frames = film("portrait")
@@ -145,7 +146,7 @@ def test_wrong_focal_lengths_for_a_portrait_are_not_believed(has_true_poses):
     assert len(said) == 1 and "very different fx and fy" in said[0]
 
 
-@pytest.mark.parametrize("name", ["off_centre", "fx_not_fy", "zoom"])
+@pytest.mark.parametrize("name", one_of(["off_centre", "fx_not_fy", "zoom"], "off_centre"))
 def test_refinement_keeps_known_intrinsics(name):
     frames = film(name)
     truth, K = exact(frames)
@@ -207,7 +208,10 @@ def scored(folder, monkeypatch, name: str, out: dict, **options) -> dict[str, np
     return scoring.find_scene(model, find_reader(folder), 0, [*range(VIEWS)], args, None)[0]
 
 
-@pytest.mark.parametrize("name, fault", [("fx_not_fy", "fx and fy"), ("off_centre", "off centre")])
+@pytest.mark.parametrize(
+    "name, fault",
+    one_of([("fx_not_fy", "fx and fy"), ("off_centre", "off centre")], ("fx_not_fy", "fx and fy")),
+)
 def test_eval_reports_intrinsics_that_are_not_kept(name, fault, tmp_path, monkeypatch, capsys):
     truth, K = exact(film(name))
     out = rough(truth, plain(K, truth["points"].shape, 100, 100))
@@ -276,7 +280,7 @@ def check_results(folder, frames, tolerance: float) -> tuple[dict[str, np.ndarra
     return found, len(model.cameras)
 
 
-@pytest.mark.parametrize("name", [*CHANGES, "mixed"])
+@pytest.mark.parametrize("name", one_of([*CHANGES, "mixed"], "zoom"))
 def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys):
     frames = film(name)
     truth, _ = exact(frames)
@@ -287,7 +291,7 @@ def test_result_files_give_the_exact_points(name, tmp_path, monkeypatch, capsys)
     assert "differs from the predicted points" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["off_centre", "fx_not_fy", "mixed"])
+@pytest.mark.parametrize("name", one_of(["off_centre", "fx_not_fy", "mixed"], "mixed"))
 def test_refined_result_files_agree(name, tmp_path, monkeypatch):
     frames = film(name)
     truth, _ = exact(frames)
@@ -306,7 +310,7 @@ def test_the_option_for_a_zoom_reaches_all_files(tmp_path, monkeypatch, capsys):
     assert "WARNING" not in said and "--focal_per_view has no effect" not in said
 
 
-@pytest.mark.parametrize("option", ["--refine", "--no-refine"])
+@pytest.mark.parametrize("option", one_of(["--refine", "--no-refine"], "--no-refine"))
 def test_result_files_keep_known_intrinsics(option, tmp_path, monkeypatch):
     frames = invariances.views(Change(focal=(190.0, 253.0), centre=(0.3, 0.62)), VIEWS)
     truth, K = exact(frames)

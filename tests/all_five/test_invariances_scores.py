@@ -17,6 +17,7 @@ import runs
 import torch
 from invariances import CHANGES, Change
 from PIL import Image
+from repetitions import one_of, repetition
 from scipy.spatial.transform import Rotation
 
 import lbm.eval
@@ -102,7 +103,7 @@ def score_pi3(evaluate, tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("name", [*CHANGES, "zoom", "tripod"])
+@pytest.mark.parametrize("name", one_of([*CHANGES, "zoom", "tripod"], "off_centre", "tripod"))
 def test_pi3_scores_the_truth_perfectly(name, score_pi3):
     change = (CHANGES | {"zoom": Change(zoom=1.6), "tripod": TRIPOD})[name]
     # At the files' own size, so that no resizing of the depth counts as an error
@@ -123,7 +124,13 @@ def test_pi3_scores_the_truth_perfectly(name, score_pi3):
 
 
 @pytest.mark.parametrize(
-    "change", [*(Change(unit=unit) for unit in UNITS), CHANGES["utm_origin"]], ids=str
+    "change",
+    [
+        Change(unit=UNITS[0]),
+        *(pytest.param(Change(unit=unit), marks=repetition) for unit in UNITS[1:]),
+        pytest.param(CHANGES["utm_origin"], marks=repetition),
+    ],
+    ids=str,
 )
 def test_pi3_scores_a_mistake_alike_in_any_unit(change, score_pi3):
     options = ("--width", 112, "--align_pixels", 20_000)
@@ -268,7 +275,7 @@ def score_moge(evaluate, tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize("name", one_of(CHANGES, "off_centre"))
 def test_moge_scores_the_truth_perfectly(name, score_moge):
     scores, screen = score_moge(CHANGES[name])
     assert {"depth_metric.rel", "normal.mae", "boundary.radius1_f1"} <= scores.keys()
@@ -278,7 +285,7 @@ def test_moge_scores_the_truth_perfectly(name, score_moge):
     assert "labels are ignored" not in screen
 
 
-@pytest.mark.parametrize("unit", UNITS)
+@pytest.mark.parametrize("unit", one_of(UNITS, UNITS[0]))
 def test_moge_scores_a_mistake_alike_in_any_unit(unit, score_moge):
     factor = ripple((192, 256))
     usual, _ = score_moge(Change(), factor=factor)
@@ -350,7 +357,7 @@ def know_disparities(monkeypatch, change, shift=0.0):
     monkeypatch.setattr(stereo.eval, "match", match)
 
 
-@pytest.mark.parametrize("name", WITHOUT_UNIT)
+@pytest.mark.parametrize("name", one_of(WITHOUT_UNIT, "portrait"))
 def test_stereo_scores_the_truth_perfectly(name, evaluate, tmp_path, monkeypatch):
     know_disparities(monkeypatch, CHANGES[name])
     content, screen = evaluate(stereo.eval, invariances.write_pairs(tmp_path / "d", CHANGES[name]))
@@ -400,7 +407,9 @@ def infer_stereo(capsys, data, out, *options):
     return capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", [name for name in CHANGES if name not in ("skew", "utm_origin")])
+@pytest.mark.parametrize(
+    "name", one_of([name for name in CHANGES if name not in ("skew", "utm_origin")], "fx_not_fy")
+)
 def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
     change = CHANGES[name]
     know_disparities(monkeypatch, change)
@@ -419,7 +428,7 @@ def test_stereo_results_give_the_depth(name, tmp_path, monkeypatch, capsys):
     np.testing.assert_allclose(points, expected, atol=1e-4 * change.unit)
 
 
-@pytest.mark.parametrize("format", ["pfm", "npz", "png"])
+@pytest.mark.parametrize("format", one_of(["pfm", "npz", "png"], "png"))
 def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeypatch, capsys):
     truth = np.tile(np.linspace(20, -20, 256, dtype=np.float32).round(), (192, 1))
     monkeypatch.setattr(stereo.eval, "match", lambda *_: truth + 32)
@@ -439,8 +448,10 @@ def test_stereo_negative_disparities_read_back_or_warn(format, tmp_path, monkeyp
         assert np.load(file)["visible"][0, [5, 128, 250]].tolist() == [False, True, False]
 
 
-@pytest.mark.parametrize(("turns", "way"), [(1, "clockwise"), (-1, "counterclockwise")])
-@pytest.mark.parametrize("x_offset", [0, 16])
+@pytest.mark.parametrize(
+    ("turns", "way"), one_of([(1, "clockwise"), (-1, "counterclockwise")], (1, "clockwise"))
+)
+@pytest.mark.parametrize("x_offset", one_of([0, 16], 16))
 def test_stereo_warns_of_a_vertical_pair(turns, way, x_offset, tmp_path, capsys):
     """np.rot90 turns counterclockwise, so the advice undoes it."""
     left, right, truth = invariances.pair(Change())
@@ -480,7 +491,9 @@ def score_lbm(evaluate, tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize("name", ["unchanged", "portrait", "wide", "off_centre", "fx_not_fy"])
+@pytest.mark.parametrize(
+    "name", one_of(["unchanged", "portrait", "wide", "off_centre", "fx_not_fy"], "portrait")
+)
 def test_lbm_scores_the_truth_perfectly(name, score_lbm):
     scores, screen = score_lbm(CHANGES[name])
     assert {scores[key] for key in lbm.eval.REPORTED} == {100} and scores["error"] < 1e-4
@@ -500,7 +513,7 @@ def test_lbm_leaves_out_what_the_data_does_not_define(score_lbm):
         score_lbm(Change(), visible[::-1])
 
 
-@pytest.mark.parametrize("name", ["unchanged", "portrait", "wide"])
+@pytest.mark.parametrize("name", one_of(["unchanged", "portrait", "wide"], "portrait"))
 def test_lbm_results_agree(name, tmp_path):
     frames = invariances.write_video(tmp_path / "room", CHANGES[name]) / "frames"
     places, visible = invariances.tracks(CHANGES[name])
@@ -548,7 +561,7 @@ def half_white(image, name):
     return image
 
 
-@pytest.mark.parametrize("change", [None, half_white])
+@pytest.mark.parametrize("change", one_of([None, half_white], half_white))
 def test_mvdiff_scores_the_truth_perfectly(change, score_mvdiff):
     scores, screen = score_mvdiff(change)
     best = {"psnr": 100, "psnr_unseen": 100, "normal_deg": 0, "normal_median": 0, "empty_masks": 0}

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import runs
 import torch
+from repetitions import one_of
 from runs import QUICK_START, ROOT
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -87,7 +88,7 @@ def test_git_has_no_symbolic_link():
     assert [line for line in files.splitlines() if line.startswith("120000")] == []
 
 
-@pytest.mark.parametrize("workers", [0, 3])
+@pytest.mark.parametrize("workers", one_of([0, 3], 3))
 def test_threads_give_the_batches_of_processes(workers):
     def read(key, attempt):
         if key == 5 and attempt == 0:
@@ -103,7 +104,7 @@ def test_threads_give_the_batches_of_processes(workers):
         next(data.in_threads(data.Guarded(lambda *_: 1 / 0), plan, workers))
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_a_training_without_fork_has_the_same_losses(name, tmp_path, tmp_path_factory, monkeypatch):
     folder = tiny_data(tmp_path_factory, name)
     losses = []
@@ -200,7 +201,11 @@ def test_moge_scores_on_the_cpu_beside_a_device_that_is_not_cuda(tmp_path_factor
 
 @pytest.mark.parametrize(
     ("name", "script"),
-    [(name, "infer") for name in NAMES] + [(name, "eval") for name in NAMES if name != "moge"],
+    one_of(
+        [(name, "infer") for name in NAMES] + [(name, "eval") for name in NAMES if name != "moge"],
+        ("moge", "infer"),
+        ("pi3", "eval"),
+    ),
 )
 def test_no_float64_on_the_device(name, script, tmp_path, tmp_path_factory):
     words = [*INFERENCE[name].split(), "--out", tmp_path]

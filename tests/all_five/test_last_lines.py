@@ -4,6 +4,7 @@ import shlex
 import shutil
 
 import pytest
+from repetitions import one_of
 from runs import ROOT, run, script
 from systems import NAMES, SYSTEMS, tiny_data
 from test_package import INFERENCE, environment, use, wheel
@@ -24,7 +25,7 @@ def printed_command(name: str, output: str) -> list[str]:
     return shlex.split(line.replace(f" {INPUTS.get(name, 'IMAGE')} ", f" {inputs} "))[2:]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_the_command_runs(name, tmp_path, tmp_path_factory):
     workspace = tmp_path / "my run"
     output = script(*training(name, workspace, tmp_path_factory))

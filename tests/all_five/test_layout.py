@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 import re
+from repetitions import one_of
 from runs import section, QUICK_START, ROOT, run
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -371,7 +372,7 @@ assert [name for name in sys.modules if name.startswith("common")] == ["common",
 """
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_a_folder_works_inside_another_project(name, tmp_path, tmp_path_factory):
     """Copied with `common` into a package of a project that has a `common` of its own: it is
     imported from there, and trains as a script.

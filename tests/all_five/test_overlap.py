@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from repetitions import one_of
 from runs import script
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -46,7 +47,7 @@ def warnings_in(output):
     ]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
 def test_a_copy_of_the_training_data_is_recognised(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     inner, options, eval_options = SETS[name]
@@ -186,7 +187,7 @@ def test_the_digest_of_labels_follows_their_content_only(tmp_path, monkeypatch):
     assert digest() == digest() == copy() == "" and len(lines) == 2
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "lbm", "moge"))
 def test_each_trainer_records_its_held_out_files(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     output = train(name, data, tmp_path, SYSTEMS[name].validate)

@@ -12,6 +12,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from repetitions import repetition
 from runs import ENV, QUICK_START, ROOT, log_of, run
 
 SITE = sysconfig.get_path("purelib")
@@ -175,6 +176,7 @@ def test_a_wheel_works_beside_other_packages(tmp_path):
     assert "lbm/infer.py" not in output
 
 
+@repetition  # test_stereo_released.py and others run old commands in the repository
 def test_old_commands_of_the_installed_package(tmp_path):
     """Those of modules whose commands are in tools/ today."""
     python = environment(tmp_path / "env", wheel(tmp_path))

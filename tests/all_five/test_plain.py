@@ -27,6 +27,7 @@ import pytest
 import runs
 import torch
 from PIL import Image
+from repetitions import one_of, repetition
 from runs import ROOT
 from safetensors.torch import load_file, save_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -187,6 +188,11 @@ def system(request):
     return request.param
 
 
+def kept(*systems: str):
+    """For a test that takes `system`: `make test` runs it with these only."""
+    return pytest.mark.parametrize("system", one_of(SYSTEMS, *systems), indirect=True)
+
+
 @pytest.fixture(scope="module")
 def data(system, tmp_path_factory):
     return generated(tmp_path_factory, system)
@@ -315,6 +321,7 @@ def test_the_recipe_is_that_of_train(name, config, trained, frozen):
             assert any(group["lr"] == pytest.approx(lr, rel=1e-3, abs=0) for lr in near), step
 
 
+@kept("lbm", "moge", "pi3")
 def test_loss_and_gradients_are_those_of_train(system, data, out, tmp_path, monkeypatch):
     """Of the first step of a training from these weights, which takes OUT as `init`."""
     found = {}
@@ -376,7 +383,7 @@ def test_loss_and_gradients_are_those_of_train(system, data, out, tmp_path, monk
         ("v1.json", "synthetic", "synthetic"),
         ("v1.json", "sfm", "sfm"),
         ("v1.json", "lidar", "lidar"),
-        ("v2.json", "synthetic", "synthetic"),
+        pytest.param("v2.json", "synthetic", "synthetic", marks=repetition),
         pytest.param("v2.json", "good_real", "sfm", marks=pytest.mark.slow),
         pytest.param("v2.json", "rough_real", "lidar", marks=pytest.mark.slow),
     ],
@@ -676,12 +683,14 @@ def test_no_training_without_the_pretrained_weights(name, hub, tmp_path_factory,
     assert not (tmp_path / "out").exists()
 
 
+@kept("moge", "mvdiff")
 def test_it_starts_from_its_own_run(system, data, out, tmp_path):
     run = train(system, data, tmp_path, "--init", out, "--steps", 0)
     assert has_weights(run.model, load(out)["model"])
 
 
 @pytest.mark.parametrize("script", ["infer", "eval"])
+@kept("moge", "mvdiff")
 def test_scripts_take_its_folder(system, script, data, out, tmp_path):
     words = COMMANDS[system][script].format(data=data).split()
     result = tmp_path / ("out" if script == "infer" else "out.json")
@@ -693,6 +702,7 @@ def test_scripts_take_its_folder(system, script, data, out, tmp_path):
 # ------------------------------------------------------------------------------ the run
 
 
+@kept("lbm", "moge", "pi3", "mvdiff")
 def test_tensorboard_has_the_tags_of_train(system, out):
     events = EventAccumulator(str(out)).Reload()
     last = {tag: events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
@@ -702,6 +712,7 @@ def test_tensorboard_has_the_tags_of_train(system, out):
     assert sum(last.values()) == pytest.approx(loss, rel=1e-5)
 
 
+@kept("lbm")
 def test_its_result_loads_without_common(system, out, tmp_path):
     """The lines of docs/copying.md, beside a copy of the files that plain.py needs."""
     copied = copy_alone(system, tmp_path).parent
@@ -713,6 +724,7 @@ def test_its_result_loads_without_common(system, out, tmp_path):
     assert runs.run("-c", code, cwd=tmp_path).endswith("False False\n")
 
 
+@kept("lbm", "mvdiff")
 def test_it_resumes_exactly(system, data, out):
     """Also without --seed: the run keeps its recipe."""
     killed = out.with_name("killed")
@@ -722,6 +734,7 @@ def test_it_resumes_exactly(system, data, out):
     assert "contains a run with tiny=True" in refusal(system, data, killed)
 
 
+@kept("moge")
 def test_a_resume_reports_a_new_length_and_hides_lost_steps(system, data, out, tmp_path):
     copied = shutil.copytree(out, tmp_path / "out")
     with PLAIN[system].SummaryWriter(copied) as writer:
@@ -735,13 +748,14 @@ def test_a_resume_reports_a_new_length_and_hides_lost_steps(system, data, out, t
     assert [point.step for point in events.Scalars("loss")] == [1, 2]
 
 
+@kept("lbm", "moge", "pi3", "mvdiff")
 def test_its_files_follow_the_umask(out, tmp_path):
     (tmp_path / "ordinary").touch()
     modes = {path.stat().st_mode for path in out.rglob("*") if path.is_file()}
     assert modes == {(tmp_path / "ordinary").stat().st_mode}
 
 
-@pytest.mark.parametrize("name", ["stereo", "moge", "mvdiff"])
+@pytest.mark.parametrize("name", one_of(["stereo", "moge", "mvdiff"], "moge"))
 def test_weights_are_averaged(name, tmp_path_factory, tmp_path):
     words = [generated(tmp_path_factory, name), tmp_path, "--tiny", "--steps"]
     before = train(name, *words, 0).model.state_dict()
@@ -753,6 +767,7 @@ def test_weights_are_averaged(name, tmp_path_factory, tmp_path):
         torch.testing.assert_close(saved["model"][key], 0.1 * before[key] + 0.9 * after[key])
 
 
+@kept("moge")
 def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     """With its network, whatever the recipe's is now, and each moment at its parameter."""
     place = ROOT / "tests/released/776e621" / system
@@ -773,6 +788,7 @@ def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     assert has_weights(again.model, run.model.state_dict())
 
 
+@kept("pi3")
 def test_a_bad_step_changes_nothing(system, data, out, tmp_path, monkeypatch):
     """Neither weights, moments nor batch statistics. Many in a row end the run, unsaved."""
     plain = PLAIN[system]
@@ -826,6 +842,7 @@ def read_file(path, read=read_file):
 """
 
 
+@kept("pi3")
 def test_fp16_on_a_gpu_resumes(system, data, tmp_path):
     """The loss scale comes back with the checkpoint, and scaled steps count."""
     script = copy_alone(system, tmp_path, ON_GPU)
@@ -949,7 +966,7 @@ def test_disparities_of_another_code_are_refused(own, tmp_path):
     assert "data.py convert" in refusal("stereo", root, tmp_path / "out", "--tiny", "--steps", 1)
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "pi3"))
 def test_a_run_without_a_loss_fails(name, tmp_path_factory, tmp_path):
     root = generated(tmp_path_factory, name)
     compute_loss = PLAIN[name].compute_loss

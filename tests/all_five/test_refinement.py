@@ -6,6 +6,7 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 import torch
+from repetitions import one_of
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
@@ -37,7 +38,7 @@ def compared(tmp_path) -> dict:
     return json.loads((tmp_path / "run/progress.json").read_text())["compared"]
 
 
-@pytest.mark.parametrize("name", HARMFUL)
+@pytest.mark.parametrize("name", one_of(HARMFUL, "stereo"))
 def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     first = script(*words)
@@ -57,7 +58,7 @@ def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
     assert read_weights(tmp_path / "run")[1]["inference"]["refine"] is True
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "pi3"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "pi3"], "pi3"))
 @pytest.mark.parametrize("place", [pytest.param("ranks", marks=pytest.mark.slow), "gpu"])
 def test_the_choice_is_stored(name, place, words, tmp_path):
     if place == "gpu":

@@ -8,11 +8,13 @@ import subprocess
 import sys
 from functools import cache, partial
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 import pytest
 import runs
+from repetitions import one_of, repetition
 from runs import ROOT
 
 from common import dist
@@ -45,6 +47,15 @@ ROUNDING = {"3": 1e-3, "4": 2e-2}
 NETWORKS = {"lbm": LBM, "stereo": FoundationStereo, "pi3": Pi3}
 
 
+def of_versions(versions, oldest: str, newest=surface.SYSTEMS):
+    """Parametrize by `system` and `version`. `make test` runs the oldest version of one system, and
+    the newest of some.
+    """
+    kept = [(oldest, versions[0]), *product(newest, versions[-1:])]
+    cases = product(surface.SYSTEMS, versions)
+    return pytest.mark.parametrize("system, version", one_of(cases, *kept))
+
+
 options_of = cache(surface.options_of)  # the same for all versions
 
 
@@ -60,8 +71,7 @@ def data(tmp_path_factory) -> Path:
     return shutil.copytree(HERE / "data", tmp_path_factory.mktemp("released") / "data")
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("system", surface.SYSTEMS)
+@of_versions(VERSIONS, oldest="lbm")
 def test_a_run_goes_on(version, system, data, tmp_path):
     """The same command continues as the run's own version did: with the same weights, moments, rate
     and samples, to the same losses.
@@ -108,7 +118,7 @@ def check_third_step(home: Path) -> None:
     assert runs.metrics(home / "run")[3]["loss/loss"] == pytest.approx(expected, rel=ROUNDING["3"])
 
 
-@pytest.mark.parametrize("system", ["lbm", "moge", "pi3"])
+@pytest.mark.parametrize("system", one_of(["lbm", "moge", "pi3"], "moge"))
 def test_a_finished_run_reports_refuses_and_extends(system, data, tmp_path):
     """Those of moge and pi3 are fine-tunings, whose start weights are gone."""
     home = tmp_path / "home"
@@ -162,8 +172,7 @@ EXTRAS = {
 CLIPS = "--scenes 0 --size 64x64 --val_scenes 1 --val_frames 2 --val_points 4"
 
 
-@pytest.mark.parametrize("version", VERSIONS[4:])
-@pytest.mark.parametrize("system", surface.SYSTEMS)
+@of_versions(VERSIONS[4:], oldest="moge", newest=["mvdiff"])
 def test_a_fork_of_train_takes_a_step(version, system, data, tmp_path):
     """A released train.py beside today's files resumes its run, to the same loss, and validates."""
     for folder in (system, "common"):
@@ -197,7 +206,7 @@ def test_the_upgrade_of_a_fork(tmp_path):
     assert (tmp_path / "lbm" / "my_train.py").read_text() == today + own_line
 
 
-@pytest.mark.parametrize("version", VERSIONS[1:])
+@pytest.mark.parametrize("version", one_of(VERSIONS[1:], VERSIONS[1], VERSIONS[-1]))
 def test_a_latent_cache_is_found(version, data, tmp_path):
     """A run resumes from it, and `cache` keeps its entries. Keys have changed twice."""
     home = tmp_path / "home"
@@ -212,7 +221,8 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
 
 # The losses to which the stored runs go on in their own versions, with `stereo_augmentation: true`
 @pytest.mark.parametrize(
-    ("version", "losses"), [("f27ce82", (66.336, 65.649)), ("776e621", (67.620, 67.167))]
+    ("version", "losses"),
+    [("f27ce82", (66.336, 65.649)), pytest.param("776e621", (67.620, 67.167), marks=repetition)],
 )
 def test_a_run_keeps_the_meaning_of_stereo_augmentation(version, losses, data, tmp_path):
     """Also at the second resume, whose checkpoint is of today."""
@@ -235,8 +245,7 @@ def scores(run: Path) -> dict:
     return {step: today(row) for step, row in rows.items()}
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("system", surface.SYSTEMS)
+@of_versions(VERSIONS, oldest="moge")
 def test_weights_give_what_they_gave(version, system, data, tmp_path, monkeypatch):
     """A command of that version's infer.py finds the same numbers today: with the weights of a run,
     and with each other form of them that the version writes.
@@ -266,7 +275,7 @@ class Accepted(BaseException):
     """Ends a training where its command line has been read."""
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", one_of(VERSIONS, VERSIONS[0], VERSIONS[-1]))
 @pytest.mark.parametrize("system", surface.SYSTEMS)
 def test_config_keys_are_accepted(version, system, monkeypatch):
     """Every key and every other name of one, and the config that a run has written."""

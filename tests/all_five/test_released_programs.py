@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import runs
+from repetitions import one_of
 from systems import SYSTEMS, tiny_data
 from test_released import stored_run
 
@@ -30,7 +31,7 @@ def python(*words, cwd: Path = CHECKOUT, **options) -> str:
     return subprocess.check_output(command, cwd=cwd, env=runs.ENV, text=True)
 
 
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize("name", one_of(SYSTEMS, "pi3"))
 def test_a_subclass_with_its_own_read(name, tmp_path, tmp_path_factory):
     options = SHORT | {"batch_size": 4, "max_steps": 2}
     _, *words = SYSTEMS[name].words(tiny_data(tmp_path_factory, name), tmp_path, options)

@@ -7,6 +7,7 @@ import shutil
 import cv2
 import numpy as np
 import pytest
+from repetitions import one_of
 from runs import call
 
 import synth.lbm
@@ -181,7 +182,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", one_of(KINDS, "horizon"))
 def test_hard_films_get_no_warning(tmp_path, kind):
     frames = [frame | KINDS[kind](frame, time) for time, frame in enumerate(walk())]
     (line,) = pi3_agreement.check([RGBDFolder(write_pi3(tmp_path / "pi3", [frames]))])

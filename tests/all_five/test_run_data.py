@@ -5,6 +5,7 @@ import shutil
 from collections import Counter
 
 import pytest
+from repetitions import one_of
 from runs import ROOT, script
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -20,7 +21,7 @@ LISTERS = {
 }
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3"))
 def test_each_set_is_opened_once(name, tmp_path, tmp_path_factory, monkeypatch):
     system = SYSTEMS[name]
     data = tiny_data(tmp_path_factory, name)

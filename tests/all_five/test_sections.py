@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from repetitions import one_of
 from runs import ROOT, log_of, script
 from systems import NAMES, tiny_data
 
@@ -20,7 +21,7 @@ def parse(name: str, workspace, *words: str):
 
 
 @pytest.mark.parametrize("included", ["small", "base"])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_descendants_get_the_section_and_other_weights_do_not(name, included, tmp_path):
     torch.manual_seed(0)
     weights = read_tensors(ROOT / name / f"{included}.safetensors")[0]

@@ -15,6 +15,7 @@ import pytest
 import torch
 import yaml
 from huggingface_hub import ModelCard, constants
+from repetitions import one_of
 from runs import ROOT, script
 from safetensors.torch import load_file, save_file
 from systems import NAMES, SYSTEMS, tiny_data
@@ -159,7 +160,7 @@ def test_a_converted_file_is_found_in_its_folder_but_hides_no_run(name, file, tm
     assert find_weights(tmp_path / "out").name == "00000003.pt"
 
 
-@pytest.mark.parametrize("name", ["stereo", "mvdiff"])
+@pytest.mark.parametrize("name", one_of(["stereo", "mvdiff"], "stereo"))
 def test_only_an_unedited_card_is_replaced(name, tmp_path):
     path = tmp_path / "README.md"
     assert "`small`" in shared(name, "small", tmp_path).text

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from repetitions import one_of, repetition
 from runs import ROOT, checkpoint, log_of, metrics, parts_table, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torchvision.models import resnet18
@@ -67,7 +68,7 @@ RANDOM = {
 }
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3", "mvdiff"))
 def test_every_run_names_the_weights_of_each_part(name, train):
     others = ["autoencoder", "image encoder"] if name == "mvdiff" else []
     frozen = dict.fromkeys(others, "mvdiff/tiny")
@@ -77,7 +78,7 @@ def test_every_run_names_the_weights_of_each_part(name, train):
     assert starts(train(name, {"max_steps": 2})) == dict.fromkeys(RANDOM[name], "step 1") | frozen
 
 
-@pytest.mark.parametrize("name", ["lbm", "stereo", "moge", "pi3"])
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "lbm", "moge"))
 def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
     encoder, *others = RANDOM[name]
     rows = parts_table(train(name, {"lr": 3e-4, "encoder_lr": 2e-5}))
@@ -119,7 +120,7 @@ def test_lbm_starts_from_imagenet_and_resumes_without_it(train, tmp_path, monkey
     ("name", "options", "file", "switch"),
     [
         ("lbm", WIDE, "resnet18", "allow_random_backbone"),
-        ("stereo", EDGENEXT, "cnn_checkpoint", "allow_random_cnn"),
+        pytest.param("stereo", EDGENEXT, "cnn_checkpoint", "allow_random_cnn", marks=repetition),
     ],
 )
 def test_without_internet_and_runs_that_began_at_random(

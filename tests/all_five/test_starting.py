@@ -2,13 +2,14 @@
 
 import pytest
 import runs
+from repetitions import one_of
 from systems import NAMES, SYSTEMS, tiny_data
 
 from common.log import Logger
 from common.runtime import watch
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
 def test_the_watchdog_waits_for_the_first_step(name, tmp_path, tmp_path_factory, monkeypatch):
     """Also after the data and the validation set have been checked."""
     system = SYSTEMS[name]

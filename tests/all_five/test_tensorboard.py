@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import runs
 import torch
+from repetitions import one_of
 from systems import NAMES, SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from test_common_log import Counts, lines, started, state
@@ -131,7 +132,7 @@ def test_the_log_of_two_ranks_finds_wrong_ground_truth_and_a_slow_rank(tmp_path,
         assert row["time/data"] >= 1000
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge"))
 def test_every_trainer_logs_the_same_answers(name, tmp_path, tmp_path_factory):
     system, root = SYSTEMS[name], tiny_data(tmp_path_factory, name)
     options = {"validate_every": 2, "vis_every": 1, "max_steps": 3, "accumulation": 2}
@@ -149,7 +150,7 @@ def test_every_trainer_logs_the_same_answers(name, tmp_path, tmp_path_factory):
     assert len(re.findall("vis/ grows .* num_vis_images", output)) == (name == "moge")
 
 
-@pytest.mark.parametrize("name", ["stereo", "moge"])
+@pytest.mark.parametrize("name", one_of(["stereo", "moge"], "moge"))
 def test_a_mixture_has_a_loss_for_each_set(name, tmp_path, tmp_path_factory):
     root = tiny_data(tmp_path_factory, name)
     entry = {"path": str(root / "train")}

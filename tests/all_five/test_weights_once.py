@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from contract import NETWORKS, Subject
+from repetitions import one_of
 from rounded import infer_in
 from runs import run
 from systems import tiny_data
@@ -43,7 +44,7 @@ class Copies(TorchDispatchMode):
         return out
 
 
-@pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.parametrize("name", one_of(NETWORKS, "moge1", "pi3"))
 def test_infer_holds_one_layer_twice_and_changes_none(name):
     subject = Subject(name, "cpu")
     before = {key: value.clone() for key, value in subject.model.state_dict().items()}

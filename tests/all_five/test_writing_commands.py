@@ -8,6 +8,7 @@ import re
 import shutil
 import sys
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,7 @@ import pytest
 import runs
 import stereo_trees
 import torch
+from repetitions import one_of, repetition
 from runs import ROOT
 from videos import make_video, moving
 
@@ -115,6 +117,11 @@ def name_of(command: str) -> str:
 
 def label(command: str) -> str:
     return f"{name_of(command)} {' '.join(re.findall(r'--(?:labels|pan|pub|dump_g)|mp4', command))}"
+
+
+def repeated(commands, kept: str) -> list:
+    """Parameters for the commands, of which `make test` runs those that match a pattern."""
+    return one_of(commands, *(each for each in commands if re.search(kept, each)))
 
 
 def test_every_command_is_listed():
@@ -238,7 +245,10 @@ SHARED = re.compile(
 
 @pytest.mark.parametrize(
     "command",
-    [*FOLDERS, *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS)],
+    [
+        *repeated(FOLDERS, "^(?!.*--(panorama|published))"),
+        *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS),
+    ],
     ids=label,
 )
 def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeypatch):
@@ -288,7 +298,7 @@ def aim_at(layouts: list[Path], command: str, start, tmp_path: Path) -> None:
         shutil.rmtree(out)
 
 
-@pytest.mark.parametrize("command", FOLDERS, ids=label)
+@pytest.mark.parametrize("command", repeated(FOLDERS, "data.py|--colmap"), ids=label)
 def test_data_of_its_own_system_stay(command, start, home, tmp_path):
     system = command.partition("/")[0]
     layouts = [*home.glob(f"layouts/{system}*"), *home.glob("layouts/pi3-*")]
@@ -328,10 +338,11 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-@pytest.mark.parametrize(
-    "version", ["5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e"]
-)
-@pytest.mark.parametrize("system", SETS)
+VERSIONS = ("5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e")
+OLDEST_AND_NEWEST = [("moge", VERSIONS[0]), *product(["lbm", "stereo", "pi3"], VERSIONS[-1:])]
+
+
+@pytest.mark.parametrize("system, version", one_of(product(SETS, VERSIONS), *OLDEST_AND_NEWEST))
 def test_folders_of_a_released_version_are_written_again(system, version, start, home, tmp_path):
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
@@ -390,7 +401,9 @@ def assert_nothing_lost(before: dict[str, bytes], folder: Path, output: str) -> 
     assert len(lost) == len(renewed), output  # event files are named after their time
 
 
-@pytest.mark.parametrize("command", AGAIN, ids=label)
+@pytest.mark.parametrize(
+    "command", repeated(AGAIN, "data.py|--csv|--glb|--colmap|--format"), ids=label
+)
 def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_path, audited):
     out = tmp_path / "out"
     paths = {name: shutil.copytree(home / name, tmp_path / name) for name in ("in", "data")}
@@ -456,7 +469,7 @@ FORMATS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("command", FORMATS, ids=label)
+@pytest.mark.parametrize("command", repeated(FORMATS, "^(lbm|moge)"), ids=label)
 def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_path, monkeypatch):
     first, second, computing, stale = FORMATS[command]
     monkeypatch.setattr("mvdiff.infer.add_mesh", lambda to, _: (to / "mesh.ply").write_text("a"))
@@ -473,7 +486,7 @@ def test_another_format_adds_files_and_stale_ones_go(command, start, home, tmp_p
     assert not files_in(tmp_path / "out").keys() & set(stale.split(", "))
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("order", one_of([1, -1], 1))
 def test_an_image_and_a_video_of_one_name_keep_their_results(order, start, tmp_path):
     contents = set()
     for words in 2 * ["{in}/0000.mp4 --fov_x 50", "{in}/left/0000.png --glb"][::order]:
@@ -500,9 +513,9 @@ def test_a_video_that_fails_keeps_its_clips_and_stays_held_out(start, tmp_path):
     "command",
     [
         "moge/tools/data.py convert rooms/a out",
-        "pi3/tools/data.py convert rooms/a out",
+        pytest.param("pi3/tools/data.py convert rooms/a out", marks=repetition),
         f"pi3/infer.py rooms/a/color {PI3} --out out",
-        f"lbm/infer.py rooms/a/color {SMALL} --grid 2 --out out",
+        pytest.param(f"lbm/infer.py rooms/a/color {SMALL} --grid 2 --out out", marks=repetition),
     ],
     ids=name_of,
 )
@@ -558,7 +571,7 @@ OPTIONS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("command", OPTIONS, ids=name_of)
+@pytest.mark.parametrize("command", repeated(OPTIONS, "^(lbm|mvdiff)|rooms/a"), ids=name_of)
 def test_a_data_set_does_not_depend_on_what_was_there(command, start, tmp_path):
     write_clip(tmp_path / "clip", 12)
     write_rooms(tmp_path / "rooms")
