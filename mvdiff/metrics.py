@@ -86,10 +86,13 @@ def mask_iou(a: Tensor, b: Tensor) -> Tensor:
 
 def chamfer(a: np.ndarray, b: np.ndarray) -> tuple[float, float, float]:
     """Mean distance of points a (N, 3) to the nearest of b (M, 3), of b to a, and their mean."""
-    # With SciPy's defaults, queries far from the surface take twice as long
-    options = {"balanced_tree": False, "compact_nodes": False}
-    to_b = cKDTree(b, **options).query(a)[0].mean()
-    to_a = cKDTree(a, **options).query(b)[0].mean()
+    # With SciPy's defaults, queries far from the surface take several times as long
+    options = {"leafsize": 64, "balanced_tree": False, "compact_nodes": False}
+    tree_a = cKDTree(a, **options)
+    tree_b = cKDTree(b, **options)
+    # In the order of their own tree, consecutive points visit the same nodes
+    to_b = tree_b.query(tree_a.data[tree_a.indices])[0].mean()
+    to_a = tree_a.query(tree_b.data[tree_b.indices])[0].mean()
     return float(to_b), float(to_a), float((to_b + to_a) / 2)
 
 
