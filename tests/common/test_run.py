@@ -13,7 +13,7 @@ import torch
 import trivial
 from repetitions import one_of
 from systems import NAMES, SYSTEMS, tiny_data
-from test_run_sequences import files_in, prepare, weight_in
+from test_run_sequences import files_in, home, weight_in  # noqa: F401
 
 from common import config, data, dist
 from common.resume.weights_digest import weights_digest
@@ -22,16 +22,14 @@ from common.runtime import watch
 
 
 @pytest.fixture
-def train(tmp_path, monkeypatch):
+def train(home):  # noqa: F811
     """Runs a command: 4 samples, 8 steps, and a validation that is best at a weight of 2.5."""
-    monkeypatch.chdir(tmp_path)
-    prepare(tmp_path)
     Path("val.json").write_text("[2, 3]")
     usual = {"data.root": "train.json", "val.root": "val.json", "workspace": "run", "epochs": 2}
 
     def command(gpus: int = 1, kill_after: int | None = None, **options) -> trivial.Outcome:
         options = {key.replace("__", "."): value for key, value in options.items()}
-        return trivial.train(tmp_path, usual | options, gpus, kill_after)
+        return trivial.train(home, usual | options, gpus, kill_after)
 
     return command
 

@@ -8,7 +8,7 @@ import pytest
 from manual_runs import run_manual
 from PIL import Image
 from repetitions import repetition
-from runs import ROOT, generated, manual_commands, run, share_once
+from runs import ROOT, generated, manual_commands, run, script, share_once
 
 from common.config import flatten, read
 
@@ -48,7 +48,7 @@ def place(tmp_path, tmp_path_factory):
         shutil.copytree(renders, tmp_path / name)
     start = ["mvdiff/train.py", "--config", "mvdiff/configs/tiny.yaml", *SMALL]
     one = ["--pred_type=mix", "--model.cd_attention_mid=false", "--workspace", tmp_path / "one"]
-    run(*start, NARROW, "--data.root", renders, *one)
+    script(*start, NARROW, "--data.root", renders, *one)
     shutil.copytree(tmp_path / "one/pipeline", tmp_path / "weights/sd-image-variations")
     lists = tmp_path / "data_lists"
     lists.mkdir()
@@ -98,6 +98,7 @@ def small_form(text: str) -> tuple[str, list]:
 def test_every_command_runs(place, monkeypatch):
     monkeypatch.setattr("mvdiff.inference.mesh._fit.COARSE_STEPS", 2)
     monkeypatch.setattr("mvdiff.inference.mesh._fit.FINE_STEPS", 1)
+    monkeypatch.setattr("mvdiff.inference.mesh._score.SAMPLES", 1000)
     run_manual("mvdiff", share_once(manual_commands("mvdiff")), place, small_form)
     assert (place / "out/mvdiff_check.png").exists()
     assert (place / "data/mvdiff_prepared/pack.json").exists()

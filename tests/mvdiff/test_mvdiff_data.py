@@ -10,14 +10,15 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from repetitions import repetition
 from runs import ROOT, call
 
+import synth.mvdiff
 from common import config, data
 from common.data import Guarded, loader
 from common.files.npy import write_arrays
-import synth.mvdiff
-from mvdiff import train
 from mvdiff import dataset as dataset_module
+from mvdiff import train
 from mvdiff.augment import background_color, compose
 from mvdiff.dataset import MultiViewDataset, open_data
 from mvdiff.draw import draw_object, to_uint8
@@ -511,6 +512,7 @@ def test_sets_prepared_by_version_8b84466_have_colours_first(root, tmp_path):
     assert np.array_equal(make(tmp_path).read(0)["rgba"], [normals, colors])
 
 
+@repetition  # of test_lbm_data.py: commands as they once were
 def test_commands_of_version_8b84466_run(root, tmp_path, capfd, monkeypatch):
     """`python mvdiff/dataset.py --check ROOT` and the like."""
     words = ["--config", "image.yaml", "--cache", "latents", "--init", "weights"]
