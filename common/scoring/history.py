@@ -179,12 +179,18 @@ class Progress:
         return self.best == step
 
     def repeats(self, step: float, results: dict[str, Result]) -> bool:
-        """Whether the weights of a step get the scores that they had, up to a GPU's rounding."""
-        for name, measure in product(SETS, self.measures):
+        """Whether the weights of a step get the scores that they had, up to a GPU's rounding.
+
+        The further measures are noisier. They count only where no digest can reveal other labels,
+        as in a user's class or a packed set.
+        """
+        first = self.measures[0]
+        for name, measure in product(SETS, [first] if self.labels else self.measures):
             then = self.score(step, name, measure)
             now = results[name].means.get(measure.name, math.nan) if name in results else math.nan
-            is_new = math.isnan(then) and measure != self.measures[0]  # since an earlier version
-            if not is_new and not np.isclose(then, now, rtol=1e-3, atol=0, equal_nan=True):
+            is_new = math.isnan(then) and measure != first  # since an earlier version
+            tolerance = 1e-3 if measure == first else NOTICEABLE
+            if not is_new and not np.isclose(then, now, rtol=tolerance, atol=0, equal_nan=True):
                 return False
         return True
 

@@ -100,9 +100,6 @@ def test_a_run_goes_on(version, system, data, tmp_path):
     # make.py has rounded moge's best weights: if that changes their score, old ones are set aside
     if version in VERSIONS[8:] and system == "moge" and (run / "earlier_1").exists():
         run = run / "earlier_1"
-    # In these runs the rounding changes the depth error by 0.15 %, so the weights are scored again
-    if system == "pi3" and version in ("5285555", "93241f1", "a23c528"):
-        run = run / "earlier_1"
     assert before == {step: row for step, row in scores(run).items() if step in before}
 
 

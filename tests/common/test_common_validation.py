@@ -220,6 +220,15 @@ def test_a_change_in_any_measure_outdates_the_stored_scores():
     assert progress.repeats(0, results(6.2)) and not progress.repeats(0, results(5.53))
 
 
+@pytest.mark.parametrize(("labels", "auc"), [("", 55.21), ("a digest", 53.0)])
+def test_noise_in_a_further_measure_does_not_outdate_the_stored_scores(labels, auc):
+    """Other bf16 kernels have changed pi3's AUC by 0.25 %. It jumps further with few samples."""
+    progress = Progress([ERROR, Measure("auc", "AUC")], 0.05, 0, {}, labels=labels)
+    progress.add(0, {"own": Result({"error": 1.0, "auc": 55.07}, {})})
+    assert progress.repeats(0, {"own": Result({"error": 1.0, "auc": auc}, {})})
+    assert not progress.repeats(0, {"own": Result({"error": 1.005, "auc": 55.07}, {})})
+
+
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize(
     ("labels", "steps"), [("a", [0, 10, 20, 30]), ("", [0, 10, 20, 30]), ("b", [0, 10, 30])]
