@@ -102,7 +102,7 @@ def _find(
     if name and name != folder.name:
         used = folder.with_name(name)
         if all(dist.gather((used / "done").exists())):
-            log.text("synth/ has changed; this run keeps its scenes, new runs get new ones")
+            log.text("synth/ has changed; this workspace keeps the scenes that it has used")
             folder = used
         else:
             log.text(f"WARNING: {used} no longer exists; synth/ has changed, so scenes may differ")

@@ -106,7 +106,7 @@ def test_a_workspace_keeps_its_scenes_when_synth_changes(version, tmp_path, monk
         (workspace / "log.txt").write_text(text)
     monkeypatch.setattr("common.training.replay._digest", lambda options: f"{len(options):016}")
     assert find(workspace) == find(workspace) == first
-    assert "synth/ has changed; this run keeps its scenes" in capsys.readouterr().out
+    assert "synth/ has changed; this workspace keeps the scenes" in capsys.readouterr().out
     edited = find(tmp_path / "new")
     assert edited != first
 
