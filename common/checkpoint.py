@@ -53,6 +53,7 @@ from .resume.record import FORMAT, Record
 from .resume.saved import Saved
 from .runtime import shell, system, watch
 from .runtime.errors import reason_of
+from .runtime.words import a_type
 from .state import TrainState
 from .weights import fit_weights, read_weights
 from .zoo.find import find_checkpoint
@@ -401,8 +402,8 @@ def snapshot(value, name: str = "checkpoint"):
         value = value.item()
     if value is None or type(value) in (str, int, float, bool, bytes):
         return value
-    kind = type(value).__name__
-    raise TypeError(f"{name} contains a {kind}: checkpoints can only store tensors and plain types")
+    kind = a_type(value)
+    raise TypeError(f"{name} contains {kind}: checkpoints can only store tensors and plain types")
 
 
 # ------------------------------------------------------------------------------ files

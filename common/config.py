@@ -21,6 +21,7 @@ import yaml
 
 from .files.disk import decode_text, read_file, write_whole
 from .options import hints, names, presets
+from .runtime.words import a_type
 
 
 @dataclass(frozen=True, eq=False)
@@ -126,7 +127,7 @@ def read(path, option_of: names.OptionOf | None = None) -> Config:
         is_json = Path(path).suffix.lower() == ".json"
         tree = read_json(text) if is_json else read_yaml(text, option_of)
         if not isinstance(tree, dict | None):
-            raise ValueError(f"expected a mapping of keys, found a {type(tree).__name__}")
+            raise ValueError(f"expected a mapping of keys, found {a_type(tree)}")
         return Config(tree or {})
     except (OSError, ValueError, TypeError, yaml.YAMLError, RecursionError) as error:
         reason = " ".join(str(error).split())

@@ -41,7 +41,7 @@ from common.files.frames import list_frames
 from common.files.index import listed
 from common.runtime import watch
 from common.runtime.errors import Failure
-from common.runtime.words import plural
+from common.runtime.words import a_type, plural
 
 from .formats import video_file
 
@@ -212,7 +212,7 @@ def _open_videos(path: Path, stack: ExitStack) -> Mapping[Any, dict]:
     if isinstance(content, list):
         content = {f"{path.stem}_{i:04d}": element for i, element in enumerate(content)}
     if not isinstance(content, dict):
-        raise ValueError(f"{path}: contains a {type(content).__name__}, expected a dict of videos")
+        raise ValueError(f"{path}: contains {a_type(content)}, expected a dict of videos")
     stack.callback(content.clear)  # free the memory before the next file is read
     return content
 

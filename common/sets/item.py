@@ -10,6 +10,7 @@ from numpy.typing import DTypeLike
 from PIL import Image
 
 from ..data import Loose
+from ..runtime.words import a_type
 
 Shape = tuple[int | str, ...]  # a name, such as "H", is a size on which all keys must agree
 _PLAIN = (int, float, str, list)  # a list of these holds nothing to load
@@ -214,7 +215,7 @@ class Item:
         value = self._values[key]
         array = _as_numbers(_in_colours(value) if is_image else value)
         if array is None:
-            found = f"is a {type(value).__name__}"
+            found = f"is {a_type(value)}"
             if isinstance(value, list | tuple):
                 found += " that cannot be converted to a numeric array"
             raise self.mistake(key, found, expected)

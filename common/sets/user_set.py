@@ -16,6 +16,7 @@ from torch.utils.data import IterableDataset
 from .. import dist
 from ..files.disk import tell_once
 from ..files.storage import CLASS_PATH, is_class as is_class
+from ..runtime.words import a_type
 from . import user_code, visits
 from .item import Form, Item, Mistake
 from .vocabulary import misnamed_keys
@@ -201,7 +202,7 @@ class UserSet:
     def _as_item(self, values: Any, where: str) -> Item:
         if not isinstance(values, dict):
             expected = "a dict of arrays or tensors; docs/changing.md lists the keys"
-            raise Mistake(f"{where} is a {type(values).__name__}, expected {expected}")
+            raise Mistake(f"{where} is {a_type(values)}, expected {expected}")
         item = Item(values, where, self.path, shared_keys=self.mode != "0.10")
         item.required = self.understood
         visits.note(item)
@@ -211,7 +212,7 @@ class UserSet:
 
     def _no_frames(self, index: int, raw: Any) -> Mistake:
         expected = "a sequence of frames, each a dict; docs/changing.md lists the keys"
-        return Mistake(f"{self.where(index)} is a {type(raw).__name__}, expected {expected}")
+        return Mistake(f"{self.where(index)} is {a_type(raw)}, expected {expected}")
 
     def _build(self) -> tuple[Any, int]:
         """The user's data set in this process, and its length."""
@@ -252,16 +253,16 @@ class UserSet:
         raise ValueError(f"{self}: the file has no '{self.name}': it defines {choices}")
 
     def _length_of(self, dataset: Any) -> int:
-        kind = type(dataset).__name__
+        kind = a_type(dataset)
         is_stream = hasattr(dataset, "__iter__") and not _is_indexed(dataset)
         if isinstance(dataset, IterableDataset) or is_stream:
             reason = "samples are read by index, so that a run resumes exactly"
             raise Mistake(f"{self} is an iterable data set, expected {_MAP_STYLE}: {reason}")
         if not _is_indexed(dataset) or isinstance(dataset, str):
-            raise Mistake(f"{self} returns a {kind}, expected {_MAP_STYLE}")
+            raise Mistake(f"{self} returns {kind}, expected {_MAP_STYLE}")
         if isinstance(dataset, Mapping) and 0 not in dataset:  # such as a DatasetDict
             keys = ", ".join(map(repr, list(dataset)[:5]))
-            raise Mistake(f"{self} returns a {kind} with the keys {keys}, expected {_MAP_STYLE}")
+            raise Mistake(f"{self} returns {kind} with the keys {keys}, expected {_MAP_STYLE}")
         with user_code.running(self.file, f"len({self})", 0):
             count = len(dataset)
         if count == 0:

@@ -27,6 +27,7 @@ from common.files import storage
 from common.files.cameras import normalised
 from common.files.disk import safe_join, tell_once
 from common.files.packed import address_of
+from common.runtime.words import a_type
 from common.sets.consistency import WIDEST, field_of_view
 from common.sets.item import Form, Item
 from common.sets.user_set import UserSet, is_class
@@ -206,5 +207,5 @@ def _segments_of(item: Item) -> dict[str, Any]:
     ids = item.array("segmentation", ("H", "W"), np.int32)
     labels = item.value("labels", {str(number): number for number in np.unique(ids).tolist()})
     if not isinstance(labels, Mapping):
-        raise item.mistake("labels", f"is a {type(labels).__name__}", "a dict {name: id}")
+        raise item.mistake("labels", f"is {a_type(labels)}", "a dict {name: id}")
     return {"segmentation": ids, "labels": dict(labels)}

@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 
+from common.runtime.words import a_type
 from common.sets.consistency import WIDEST, field_of_view
 from common.sets.item import Item, Mistake
 from common.sets.rgbd import Frame
@@ -223,7 +224,7 @@ def _flags_of(values: Item) -> dict[str, bool]:
     flags = {name: values.value(name, True) for name in _FLAGS}
     for name, flag in flags.items():
         if not np.isscalar(flag) or flag not in (0, 1):
-            raise values.mistake(name, f"is a {type(flag).__name__}", "True or False")
+            raise values.mistake(name, f"is {a_type(flag)}", "True or False")
     is_metric = None if "in_metres" in values else values.shared("is_metric")
     if is_metric is not None:
         flags["in_metres"] = is_metric

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from common.runtime.words import a_type
 from common.sets.item import Item
 from common.sets.user_set import UserSet
 
@@ -145,7 +146,7 @@ def _arrays_of(item: Item) -> Arrays:
         disparities["right"] = _masked(item, "right_disparity", "right_valid_mask")
     sparse = item.value("sparse", False)
     if not isinstance(sparse, int | np.bool_):
-        raise item.mistake("sparse", f"is a {type(sparse).__name__}", "True or False")
+        raise item.mistake("sparse", f"is {a_type(sparse)}", "True or False")
     maps, others = item.further(_RESERVED, follow=[("H", "W")])
     if "non_occluded" in item:  # for scoring, and an extra key like any other
         maps["non_occluded"] = item.array("non_occluded", ("H", "W"), bool)

@@ -80,7 +80,7 @@ def test_every_kind_of_name(tmp_path, name):
         ("class Other: pass", "the file has no 'Set': it defines Other"),
         ("class Set(torch.utils.data.IterableDataset): __iter__ = 0", "is an iterable data set"),
         ("def Set():\n    yield {}", "is an iterable data set"),
-        ("def Set(): return 3", "returns a int, expected a map-style data set"),
+        ("def Set(): return 3", "returns an int, expected a map-style data set"),
         ("def Set(): return {'train': []}", "with the keys 'train'"),
         ("def Set(): return []", "has length 0"),
         ("def Set(root): pass", "missing 1 required positional argument: 'root'"),

@@ -930,7 +930,7 @@ def test_tapvid_bad_input(tmp_path):
         ({"cat": make_element(0) | {"points": np.zeros((6, 11))}}, "'cat'"),
         ({"cat": {"video": 1}}, "'cat'"),
         ({"cat": make_element(0) | {"video": [b"no picture"] * 11}}, "'cat'"),
-        (7, "contains a int"),
+        (7, "contains an int"),
     ):
         file.write_bytes(pickle.dumps(value))
         with pytest.raises(ValueError, match=rf"tapvid_davis\.pkl.*{text}"):
