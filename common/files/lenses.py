@@ -13,7 +13,8 @@ _MODEL = r"(?:(?:pinhole|opencv|simple|radial|rad_tan|thin_prism)[-_ ]?)*"
 _MODEL += rf"(?:(?:{_LONG})(?:_?\d+| \d\b|[-_ ](?:{_LONG}))?|{_SHORT})"
 _MODEL += r"(?:[-_ ](?:none|radtan|camera|lens))?"
 _NUMBERS = r"(?:[ \t]+-?[\d.]\S*){4,}"
-_KEY = r"(?:camera\d?|lens|distortion|projection)?[._ ]?(?:model|type|model_type)?(?:_name)?"
+_KEY = r"(?:(?:camera\d?|lens|distortion|projection)?[._ ]?(?:model|type|model_type)"
+_KEY += r"|lens|distortion|projection)(?:_name)?"  # `camera` and `camera_name` hold a mere name
 # A whole entry that declares the model: a field, a leading word as in DSO, or a flag
 _PROOF = rf"{_KEY}\b[ :=]+({_MODEL})|({_MODEL}){_NUMBERS}"
 _PROOF += r"|((?:is_?|use_?)?fisheye(?:_?model)?) ?[:=] ?(?:true|yes|1)"

@@ -37,6 +37,8 @@ PINHOLES = [
     {"left": CAMERA | {"lens": "pinhole"}, "tracking": WIDE | {"lens": "fisheye"}},
     CAMERA | {"environment": {"file": "sky.hdr", "projection": "EQUIRECTANGULAR"}},
     CAMERA | {"model": "Panoramic Dome 5"},  # a product
+    CAMERA | {"camera_name": "fisheye", "distortion_model": "plumb_bob"},  # ROS
+    CAMERA | {"camera": "omni"},
 ]
 
 
