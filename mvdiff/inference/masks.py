@@ -46,7 +46,8 @@ def find_mask(image: Path) -> Path | None:
             if folder.absolute() != image.absolute().parent:
                 named = _images_in(folder, name_of).get(name_of(image), [])
                 numbered = _images_in(folder, _numbers_of).get(_numbers_of(image), [])
-                return pair_with([image], named or numbered, limit=0)[0]
+                unclaimed = [file for file in numbered if not _has_photo(file, image.parent)]
+                return pair_with([image], named or unclaimed, limit=0)[0]
     return None
 
 
@@ -61,6 +62,12 @@ def _images_in(folder: Path, key: Callable[[Path], str]) -> dict[str, list[Path]
 @until_changed
 def _mask_folders(place: Path) -> list[Path]:
     return [place / name for name in storage.list_folders(place) if name.lower() in FOLDERS]
+
+
+def _has_photo(mask: Path, folder: Path) -> bool:
+    """Whether a photo in the folder has the mask's name."""
+    files = _images_in(folder, name_of).get(name_of(mask), [])
+    return any(not MAP_NAME.search(file.stem) for file in files)
 
 
 def _numbers_of(file: Path) -> str:

@@ -97,6 +97,17 @@ def test_a_folder_is_listed_once_to_find_its_masks(mask, tmp_path, monkeypatch):
     assert masks.find_mask(pairs[0][0]) is None
 
 
+def test_an_image_without_a_mask_does_not_take_that_of_another(tmp_path):
+    (tmp_path / "masks").mkdir()
+    for name in ("cup", "mug", "left_1", "right_1", "masks/cup", "masks/left_1_mask"):
+        (tmp_path / f"{name}.png").touch()
+    found = [masks.find_mask(tmp_path / f"{it}.png") for it in ("cup", "mug", "left_1", "right_1")]
+    assert found == [tmp_path / "masks/cup.png", None, tmp_path / "masks/left_1_mask.png", None]
+    for name in ("photo_2", "2_depth", "masks/2"):
+        (tmp_path / f"{name}.png").touch()
+    assert masks.find_mask(tmp_path / "photo_2.png") == tmp_path / "masks/2.png"
+
+
 @pytest.mark.parametrize("kind", ["nrgbd", "re10k", "eth3d"])
 def test_the_cameras_of_a_sequence_are_read_once(kind, tmp_path, monkeypatch):
     pi3_downloads.WRITERS[kind](tmp_path)
