@@ -48,19 +48,20 @@ def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
         return None
     file.seek(len(_HEADER))
     entries = {}
-    starts, note = [], ()
+    starts, shape, image_ids = [], (), ()
     name = previous = ""
     with blame(path, "not a readable pickle"):
         for code, argument, position in _opcodes(file):
             if code in ("PROTO", "STOP") and len(starts) == 2:
-                entries[name] = Entry(starts[0], starts[1], position, *note)
-                starts, note = [], ()
+                entries[name] = Entry(starts[0], starts[1], position, shape, image_ids)
+                starts, shape, image_ids = [], (), ()
             if code == "PROTO":
                 starts.append(position)
                 name = previous
             elif code == "POP":
-                shape, image_ids = json.loads(previous)
-                note = tuple(shape), tuple((size, checksum) for size, checksum in image_ids)
+                sizes, pairs = json.loads(previous)
+                shape = tuple(sizes)
+                image_ids = tuple((size, checksum) for size, checksum in pairs)
             elif isinstance(argument, str):
                 previous = argument
     return entries
