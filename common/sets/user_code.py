@@ -25,7 +25,7 @@ import torch
 from torch.utils.data import get_worker_info
 from tqdm import TMonitor
 
-from ..runtime import system
+from ..runtime import ranks, system
 from ..runtime.errors import ROOT
 from .generators import generator_states, reseed_generators, state_restorer
 from .user_imports import import_folders, import_package, name_clash, project_root
@@ -147,6 +147,7 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
         if file.reads_until_reseed == 1 and file.module:
             worker = get_worker_info()
             seed = worker.seed if worker else os.getpid()
+            seed += ranks.rank() << 64  # the workers of all ranks have the same seeds
             reseed_generators(file.module, _datasets_of(file), seed)
         file.reads_until_reseed = max(0, file.reads_until_reseed - 1)
         return file.built[name]

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from common import data
+from common.runtime import ranks
 from common.sets import user_code
 from common.sets.user_set import UserSet
 
@@ -124,6 +125,13 @@ def test_a_seeded_generator_differs_between_workers_but_not_between_runs(tmp_pat
         folder.mkdir()
         runs.append(draws_of_workers(opened(folder, "self.split.random()"), 4))
     assert runs[0] == runs[1] and len(set(runs[0])) == 4
+
+
+def test_a_seeded_generator_differs_between_ranks(tmp_path, monkeypatch):
+    source = opened(tmp_path, "self.split.random()")
+    first = draws_of_workers(source, 4)
+    monkeypatch.setattr(ranks, "rank", lambda: 1)
+    assert set(first).isdisjoint(draws_of_workers(source, 4))
 
 
 def test_a_second_data_set_does_not_hide_the_draws_of_the_first(tmp_path):
