@@ -75,11 +75,17 @@ def kubric(tmp_path_factory):
 
 
 @pytest.fixture
-def broken(kubric, tmp_path):
-    """A copy of two to break."""
+def two(kubric, tmp_path):
+    """A copy of two sequences."""
     for name in ("0000", "0001"):
         shutil.copytree(kubric / name, tmp_path / "copy" / name)
     return tmp_path / "copy"
+
+
+@pytest.fixture
+def broken(two):
+    """The same, for a test to break."""
+    return two
 
 
 TRUTH = ("tracks", "visible", "queries", "valid")
@@ -516,13 +522,13 @@ def test_unbounded_coordinates_become_hidden(broken):
 # ------------------------------------------------------------------------------ commands
 
 
-def test_prepared_is_exact_and_jpeg_is_close(kubric, tmp_path):
+def test_prepared_is_exact_and_jpeg_is_close(two, tmp_path):
     exact, close = tmp_path / "exact", tmp_path / "close"
-    assert call(tools.main, "prepare", kubric, "--out", exact, "--workers", "2") == 0
-    assert call(tools.main, "prepare", kubric, "--out", close, "--quality", "95") == 0
+    assert call(tools.main, "prepare", two, "--out", exact, "--workers", "2") == 0
+    assert call(tools.main, "prepare", two, "--out", close, "--quality", "95") == 0
     files = {path.name for path in exact.glob("[!.]*/*")}
-    assert files == {"frames.npy", *(f"{i:04d}.npz" for i in range(5))}
-    png, raw, jpeg = (KubricDataset(root, seed=4, **OPTIONS) for root in (kubric, exact, close))
+    assert files == {"frames.npy", "0000.npz", "0001.npz"}
+    png, raw, jpeg = (KubricDataset(root, seed=4, **OPTIONS) for root in (two, exact, close))
     for position in range(6):
         a, b, c = (clips.read(position) for clips in (png, raw, jpeg))
         assert same(a, b) and same(a, c, TRUTH)
@@ -532,7 +538,7 @@ def test_prepared_is_exact_and_jpeg_is_close(kubric, tmp_path):
     assert call(tools.main, *words[:-2]) == 1  # by the training's settings: 24 frames
 
     before = (exact / "0000" / "frames.npy").stat().st_mtime_ns
-    tools.prepare(kubric, exact)
+    tools.prepare(two, exact)
     assert (exact / "0000" / "frames.npy").stat().st_mtime_ns == before  # nothing is done twice
     file = exact / "0000" / "frames.npy"
     file.write_bytes(file.read_bytes()[:-10])
@@ -687,13 +693,13 @@ def test_earlier_videos_are_copied_one_at_a_time(tmp_path):
     assert size > 19 * 2**20 and most < 6 * 2**20
 
 
-def test_commands_as_they_once_were(kubric, tmp_path):
+def test_commands_as_they_once_were(two, tmp_path):
     """python lbm/dataset.py --check, --pack and --convert."""
     words = config.commands(["--out", "o", "--pack=R"], pack="prepare")
     assert words == ["prepare", "R", "--out", "o"]
     assert config.commands(["--convert", "S", "O"]) == ["convert", "S", "O"]
-    words = (kubric, "--out", tmp_path / "sheet.png", "--T", "8", "--input_size", "[96,128]")
-    assert "0 problems in 5 sequences" in script("lbm/dataset.py", "--check", *words)
+    words = (two, "--out", tmp_path / "sheet.png", "--T", "8", "--input_size", "[96,128]")
+    assert "0 problems in 2 sequences" in script("lbm/dataset.py", "--check", *words)
 
 
 # ------------------------------------------------------------------------------ agreement

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 
 import pytest
+from repetitions import repetition
 from runs import ROOT, checkpoint, metrics, readme_commands, run, script
 from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -193,6 +194,7 @@ def test_a_new_head_on_old_weights(tmp_path, tmp_path_factory):
     assert "[True, False]" in output
 
 
+@repetition  # of test_a_new_head_on_old_weights, with another trainer
 def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
     fetch(ENCODER)
     command = re.search(r"python (moge/train.py .*)", SECTIONS["A new head on old weights"])

@@ -159,7 +159,8 @@ def test_an_own_loss_gets_all_labels(term, is_held, lidar, tmp_path, monkeypatch
 def test_labels_train_wherever_an_image_has_them(init, lidar, images, tmp_path):  # noqa: F811
     words = "data.datasets.0.depth_unit=1 val.datasets=[] steps=8 data.replay=0.5"
     # Aligning the published numbers of points and patches would take most of the time
-    words += """ loss.synthetic.global.params.align_resolution=16
+    words += """ loss.sfm.global.params.align_resolution=16
+        loss.synthetic.global.params.align_resolution=16
         loss.synthetic.patch_4.params.align_resolution=8
         loss.synthetic.patch_16.params.num_patches=16
         loss.synthetic.patch_64.params.num_patches=64"""

@@ -111,6 +111,7 @@ def test_two_ranks_train_on_the_samples_of_one_and_back(tiny, tmp_path, straight
     assert "resumed at step 2" in output
 
 
+@repetition  # of test_stereo_train.py: the user's command
 def test_the_users_command(images, tmp_path):
     """Their flags and their configuration, on two ranks, and what the run leaves behind."""
     theirs = f"""--config moge/configs/v1.json --workspace {tmp_path}/v1 --checkpoint latest
