@@ -8,6 +8,7 @@ import sys
 from string import Template
 from types import ModuleType
 
+from repetitions import repetition
 from runs import ROOT, run
 from test_readme import SHORT
 
@@ -15,6 +16,7 @@ from common.images import read_image
 from common.zoo.pretrained import ENCODER
 
 
+@repetition  # of test_readme.py: the demo fine-tunes the same model on the same photographs
 def test_notebook(tmp_path, monkeypatch, fetch):
     fetch(ENCODER)
     shown = []
