@@ -12,6 +12,8 @@ import lbm_runs
 import numpy as np
 import pytest
 from open_scenes import render_scene, write_omega, write_wai
+from remember import remembered
+from repetitions import repetition
 from runs import ROOT, call, generated, script
 from stereo_trees import forms, put, random_pair
 from systems import SYSTEMS
@@ -20,8 +22,12 @@ from test_pi3_data import small_scenes, write_co3d, write_scannet
 from test_pi3_own import walk, write_sequence
 
 from common.files import storage
+from lbm.formats import agreement as lbm_agreement
 from lbm.readers import load_pickle
+from stereo import readers as stereo_readers
 from stereo.dataset import open_sets
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 CLASSES = """
 Clips = Items(lambda i: clip(), 2)
@@ -36,6 +42,13 @@ def disc(i):
 
 Objects = Items(disc, 2)
 """
+
+
+@pytest.fixture(autouse=True)
+def compare_once(monkeypatch):
+    """Each form of a data set has the same samples, whose labels are compared with them once."""
+    monkeypatch.setattr(lbm_agreement, "check", remembered(lbm_agreement.check))
+    monkeypatch.setattr(stereo_readers, "check", remembered(stereo_readers.check))
 
 
 @pytest.fixture
@@ -126,6 +139,7 @@ def pairs(tmp_path, tmp_path_factory):
     return shutil.copytree(generated(tmp_path_factory, "stereo", *options), tmp_path / "own")
 
 
+@repetition  # of test_lbm and test_pi3, with another system
 def test_stereo(pairs, check, classes, tmp_path):
     for root in stored(pairs, tmp_path):
         assert check("stereo", root).endswith("0 problems in 6 pairs\n")
@@ -153,6 +167,7 @@ def test_stereo_trains_without_the_pairs_that_check_lists(pairs, check, tmp_path
 # ------------------------------------------------------------------------------ moge
 
 
+@repetition  # of test_lbm and test_pi3, with another system
 def test_moge(check, classes, tmp_path, tmp_path_factory):
     options = ("--scenes", "6", "--val_scenes", "2", "--size", "64x80")
     images = shutil.copytree(generated(tmp_path_factory, "moge", *options), tmp_path / "own")
@@ -215,6 +230,7 @@ def test_pi3_reads_own_sequences_with_the_names_of_scannet(frames, check, tmp_pa
 # ------------------------------------------------------------------------------ mvdiff
 
 
+@repetition  # of test_lbm and test_pi3, with another system
 def test_mvdiff(check, classes, tmp_path, tmp_path_factory):
     renderings = generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
     objects = shutil.copytree(renderings, tmp_path / "own")

@@ -209,6 +209,7 @@ def test_sparse_depth_that_was_interpolated(size):
         assert consistency.fades_into_holes([resized]) == (method == cv2.INTER_LINEAR)
 
 
+@pytest.mark.usefixtures("run_opencv_once")
 @pytest.mark.parametrize(
     ("key", "value", "said"),
     [

@@ -18,6 +18,7 @@ import time
 import forks
 import pytest
 import torch
+from repetitions import repetition
 from runs import ROOT, STARTED_FROM, checkpoint, difference, metrics, once
 from systems import NAMES, SYSTEMS, tiny_data
 
@@ -35,12 +36,11 @@ LOGGED = (3, 4)
 OWN = ("loss/", "train/", "metric/", "val/")
 
 
-def each(*regular: str, names: tuple[str, ...] = NAMES):
+def each(*regular: str, repeated: tuple[str, ...] = (), names: tuple[str, ...] = NAMES):
     """Parametrise over the systems; those not named here are long tests."""
-    marks = lambda name: () if name in regular else pytest.mark.slow
-    return pytest.mark.parametrize(
-        "name", [pytest.param(name, marks=marks(name)) for name in names]
-    )
+    marks = dict.fromkeys(regular, ()) | dict.fromkeys(repeated, repetition)
+    values = [pytest.param(name, marks=marks.get(name, pytest.mark.slow)) for name in names]
+    return pytest.mark.parametrize("name", values)
 
 
 class Lab:
@@ -153,7 +153,7 @@ def test_stop_signals_and_resumes_leave_no_trace(name, lab, straight):
     assert {pair for pair in again if pair[0] in dict(first)} == first
 
 
-@each("lbm", "mvdiff")
+@each("lbm", repeated=("mvdiff",))
 def test_one_process_goes_on_where_it_was(name, lab):
     """Bit for bit; stereo, moge and pi3 show it beside what else is theirs, in test_X_train.py."""
     short = {"max_steps": 2, "save_every": 1, "log_every": 2}

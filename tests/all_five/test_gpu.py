@@ -196,6 +196,7 @@ def test_third_stage(name, card, train, tmp_path):
 
 
 @cases(["lbm"], lbm="h100")
+@repetition  # test_lbm_model.py compiles the step on a CPU
 def test_lbm_is_compiled_by_default(name, card, train):
     """By Dynamo and AOTAutograd, without Inductor."""
     assert "compile: on" in train(name, card, {"compile": "auto", "max_steps": 1})

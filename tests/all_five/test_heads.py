@@ -43,6 +43,7 @@ def rgbd(tmp_path_factory):
 def fine_tune(rgbd, workspace, *more, code=0):
     words = ["--data.datasets.0.path", rgbd / "own", "--init", rgbd / "model.pt"]
     words += ["--loss.sfm.patch_16.params.num_patches", 8, "--workspace", workspace]
+    words += [f"loss.sfm.{term}.params.align_resolution=6" for term in ("global", "patch_4")]
     return script("moge/train.py", *OWN.split(), *words, *more, code=code)
 
 

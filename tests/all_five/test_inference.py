@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 import torch
 from repetitions import one_of, repetition
-from runs import run, script
+from runs import ROOT, run, script
 from scipy.spatial import cKDTree
 from videos import make_video, moving
 
@@ -29,14 +29,18 @@ from common.files.faults import in_one_line
 from common.files.video import VideoReader
 from common.images import read_image, read_video, write_image
 from common.runtime.io_threads import ahead, in_threads
+from common.weights import read_weights
 from lbm.draw import Drawing, colours
 from lbm.model import LBM, Tracks
+from lbm.weights import load_model as load_lbm
 from moge.model import MoGe
 from moge.weights import load_model as load_moge
 from pi3.inference import chunks
 from stereo import eval as stereo_eval
 from stereo.formats import agreement
 from stereo.inference.results import _has_neighbours
+
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
 SMALL = ["--checkpoint", "small"]
 SLOW = pytest.mark.slow
@@ -51,6 +55,10 @@ def home(tmp_path_factory) -> Path:
         write_image(home / f"right/{number}.png", np.roll(frame, -3, 1))
     make_video(home / "clip.mp4", FRAMES)
     cv2.imwrite(str(home / "object.png"), np.dstack([FRAMES[0], np.eye(32, 64, dtype="u1") * 255]))
+    smaller = {"input_size": (64, 128)}  # `small` on a sixth of its pixels
+    weights = load_lbm("small", **smaller).state_dict()
+    about = read_weights(ROOT / "lbm" / "small.safetensors")[1]
+    torch.save({"model": weights, "config": about["config"] | smaller}, home / "lbm.pt")
     return home
 
 
@@ -64,7 +72,8 @@ def command(name: str, home: Path, out: Path) -> list:
         "pi3": [home / "left", "--pixel_limit", 1200],
         "mvdiff": [home / "object.png", "--steps", 1],
     }
-    return [f"{name.partition('-')[0]}/infer.py", *words[name], *SMALL, "--out", out]
+    weights = ["--checkpoint", home / "lbm.pt"] if name == "lbm" else SMALL
+    return [f"{name.partition('-')[0]}/infer.py", *words[name], *weights, "--out", out]
 
 
 def results_in(folder: Path) -> dict[str, bytes]:
@@ -317,6 +326,7 @@ def test_lbm_saves_what_it_has_tracked(home, tmp_path, monkeypatch):
     words = command("lbm", home, tmp_path)
     script(*words)
     whole = dict(np.load(tmp_path / "tracks.npz"))
+    assert whole["visible"][1:].any()
     finished = results_in(tmp_path)
     follow = LBM.follow
 
@@ -406,7 +416,7 @@ def test_a_job_that_does_not_fit_into_memory_is_refused(
     name, free, options, words, home, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("common.runtime.memory.free_memory", lambda *_: free)
-    assert words in script(*command(name, home, tmp_path), *options.split(), code=2)
+    assert words in script(*command(name, home, tmp_path), *SMALL, *options.split(), code=2)
     assert not results_in(tmp_path)
 
 

@@ -20,6 +20,8 @@ from moge.readers import read_instance
 from pi3.formats.folder import RGBDFolder
 from stereo.readers import list_pairs, read_truth, read_views
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 FRAMES = 6
 SAMPLES = 40
 WRITERS = {

@@ -23,6 +23,8 @@ from pi3.nets.geometry import inference_size, scale_intrinsics, transform, unpro
 from pi3.readers import find_reader
 from stereo.baselines import refine as refine_disparity
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 # pi3 gets no far origin, as its outputs are float32 in a frame of their own, and it has no skew
 CHANGES = {
     name: invariances.CHANGES[name]

@@ -37,6 +37,8 @@ from pi3.metrics import depth_errors
 from pi3.readers import find_reader
 from stereo.formats.agreement import check, find_points
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 TRIPOD = Change(travel=0.0, origin=(3.1, -0.7, 12.9))
 UNITS = (1e-6, 1e-3, 1e3)
 WITHOUT_UNIT = [name for name in CHANGES if not name.startswith(("unit", "utm"))]

@@ -5,12 +5,14 @@ import shutil
 import signal
 import zlib
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import cv2
 import numpy as np
 import pytest
 import runs
+from repetitions import one_of
 from test_pi3_data import write_scannet
 
 from common.files import storage
@@ -111,7 +113,7 @@ def project(system, tmp_path, capsys, monkeypatch) -> Project:
     return Project(system, tmp_path, capsys)
 
 
-@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("system", one_of(ALL, "lbm", "pi3"))
 def test_a_renamed_or_copied_tree_is_not_converted_again(project):
     project.add("b", "c", "d")
     assert "WARNING" not in project.convert()
@@ -128,7 +130,7 @@ def test_a_renamed_or_copied_tree_is_not_converted_again(project):
     assert "WARNING" not in project.convert() and project.samples() == before
 
 
-@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("system", one_of(SPLITTING, "stereo", "moge"))
 def test_added_and_relabelled_sources_move_nothing(project):
     project.add("b", "c")
     project.convert()
@@ -151,7 +153,7 @@ def test_added_and_relabelled_sources_move_nothing(project):
         assert any(after[name][1] != before[name][1] for name in before if is_held(name))
 
 
-@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("system", one_of(SPLITTING, "lbm", "pi3"))
 def test_another_val_acts_and_names_what_moves(project):
     project.add("a", "b", "c")
     project.convert()
@@ -175,7 +177,7 @@ def test_a_command_that_fails_does_not_move_the_split(project, monkeypatch):
     assert "WARNING" not in project.convert() and project.held_out() == ["c"]
 
 
-@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("system", one_of(ALL, "moge", "mvdiff"))
 def test_a_missing_source_is_reported_and_returns_to_its_side(project):
     project.add("a", "b", "c")
     project.convert()
@@ -186,7 +188,7 @@ def test_a_missing_source_is_reported_and_returns_to_its_side(project):
     assert "WARNING" not in project.convert() and project.contents() == before
 
 
-@pytest.mark.parametrize("system", ALL)
+@pytest.mark.parametrize("system", one_of(ALL, "stereo", "mvdiff"))
 def test_a_copy_of_a_held_out_source_is_a_warning(project):
     project.add("a", "b")
     project.convert()
@@ -206,7 +208,7 @@ def test_a_new_source_may_take_the_former_name_of_another(project):
     assert before.items() < project.samples().items()
 
 
-@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("system", one_of(SPLITTING, "lbm", "moge"))
 def test_one_recording_on_both_sides_is_a_warning_and_stays_so(project):
     project.add("b", count=8)
     assert "come from one recording" in project.convert()
@@ -224,7 +226,7 @@ def test_a_large_last_scene_is_a_warning(project):
     assert "for training, 9 held out" in output and "more than twice --val 4" in output
 
 
-@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("system", one_of(SPLITTING, "stereo", "pi3"))
 @pytest.mark.parametrize(("val", "held_out"), [(1, ["c"]), (2, ["c", "z"])])
 def test_a_set_without_a_record_of_sources_keeps_its_split(project, val, held_out):
     project.add("b", "c")
@@ -235,7 +237,7 @@ def test_a_set_without_a_record_of_sources_keeps_its_split(project, val, held_ou
     assert project.held_out() == held_out
 
 
-@pytest.mark.parametrize("system", SPLITTING)
+@pytest.mark.parametrize("system", one_of(SPLITTING, "lbm"))
 @pytest.mark.parametrize("damage", ["all", "end", "foreign"])
 def test_a_damaged_record_does_not_move_the_split(project, damage):
     project.add("b", "c")
@@ -251,9 +253,14 @@ def test_a_damaged_record_does_not_move_the_split(project, damage):
     assert "sources.jsonl has no entry for" in output and "has no entry" not in project.convert()
 
 
-@pytest.mark.parametrize("system", ALL)
-@pytest.mark.parametrize("is_first", [True, False])
-@pytest.mark.parametrize("stop", ["SIGINT", "SIGKILL"])
+INTERRUPTIONS = one_of(
+    product(["SIGINT", "SIGKILL"], [True, False], ALL),
+    *product(["SIGINT"], [True], ALL),
+    ("SIGKILL", False, "lbm"),
+)
+
+
+@pytest.mark.parametrize("stop, is_first, system", INTERRUPTIONS)
 def test_an_interrupted_conversion_continues(project, is_first, stop, monkeypatch):
     if stop == "SIGKILL" and not hasattr(os, "fork"):
         stop = "SIGINT"

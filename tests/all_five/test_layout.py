@@ -22,10 +22,20 @@ LIFTED = ("plain.py", "model.py", "loss.py", "metrics.py")
 
 
 @functools.cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text())
+
+
+@functools.cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(tree))
+
+
+@functools.cache
 def imported(path) -> set[str]:
     """First names of all absolute imports of a file."""
     names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in nodes_of(parsed(path)):
         if isinstance(node, ast.Import):
             names |= {alias.name.split(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.level == 0:
@@ -60,14 +70,14 @@ def modules() -> dict[str, ast.Module]:
         for path in (ROOT / folder).rglob("*.py"):
             parts = path.relative_to(ROOT).with_suffix("").parts
             if "compat" not in parts:
-                found[".".join(parts)] = ast.parse(path.read_text())
+                found[".".join(parts)] = parsed(path)
     return found
 
 
 def own_imports(module: str, tree: ast.AST) -> set[str]:
     """The project's modules that a part of a module imports, wherever in it."""
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -95,7 +105,7 @@ def test_imports_form_no_circle():
 def test_own_modules_are_imported_at_the_top():
     late = set()
     for module, tree in modules().items():
-        for node in ast.walk(tree):
+        for node in nodes_of(tree):
             if isinstance(node, ast.FunctionDef):
                 late |= {(module, name) for name in own_imports(module, node)}
     assert late == LATE
@@ -116,7 +126,7 @@ def private_imports(module: str, tree: ast.Module, known: set[str]) -> set[str]:
     or as `a._b`. An inner module may have such a name itself.
     """
     bound, used = {}, set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import):
             bound |= {alias.asname or alias.name: alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -124,8 +134,8 @@ def private_imports(module: str, tree: ast.Module, known: set[str]) -> set[str]:
             base = ".".join([*above, *filter(None, [node.module])])
             bound |= {alias.asname or alias.name: f"{base}.{alias.name}" for alias in node.names}
             used |= {(base, alias.name) for alias in node.names}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute):
+    for node in nodes_of(tree):
+        if isinstance(node, ast.Attribute) and node.attr.startswith("_"):
             used.add((bound.get(ast.unparse(node.value)), node.attr))
     own = {(base, name) for base, name in used if {base, f"{base}.__init__"} & known}
     return {f"{base}.{name}" for base, name in own if re.match("_[^_]", name)} - known
@@ -136,7 +146,7 @@ def test_no_file_imports_a_private_name_of_another():
     for name in (*FOLDERS, "common"):
         for path in (ROOT / name).glob("**/compat/*.py"):
             parts = (path.parent.parent / path.stem).relative_to(ROOT).parts
-            trees.setdefault(".".join(parts), ast.parse(path.read_text()))
+            trees.setdefault(".".join(parts), parsed(path))
     for module, tree in trees.items():
         assert not private_imports(module, tree, set(trees)), module
 
@@ -299,6 +309,8 @@ def test_scripts_start_without_what_takes_seconds_to_import():
 
 LOADED = """
 import sys
+assert not [module for module in sys.modules if module.split(".")[0] in ("common", "{name}")]
+sys.path.insert(0, sys.argv[1])
 from {name}.weights import load_model
 print(*sys.modules)
 import {name}.infer
@@ -316,9 +328,9 @@ FOR_INFER = {
 
 
 @pytest.mark.parametrize("name", FOLDERS)
-def test_load_model_and_infer_import_no_training_or_data_set_code(name):
-    command = [sys.executable, "-c", LOADED.format(name=name)]
-    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+def test_load_model_and_infer_import_no_training_or_data_set_code(name, tmp_path):
+    """Outside the repository, a forked process has PyTorch, but none of the project's modules."""
+    lines = run("-c", LOADED.format(name=name), ROOT, cwd=tmp_path, PYTHONPATH="").splitlines()
     own = ("common.", f"{name}.")
     by_weights, by_infer = (
         {module.partition(".")[2] for module in line.split() if module.startswith(own)}

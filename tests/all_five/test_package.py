@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from repetitions import repetition
-from runs import ENV, QUICK_START, ROOT, log_of, run
+from runs import ENV, QUICK_START, ROOT, log_of, once, run
 
 SITE = sysconfig.get_path("purelib")
 DATA = ROOT / "tests" / "released" / "data"
@@ -168,8 +168,14 @@ runpy.run_module("trainers3d.lbm.infer", run_name="__main__", alter_sys=True)  #
 """
 
 
-def test_a_wheel_works_beside_other_packages(tmp_path):
-    python = environment(tmp_path / "env", wheel(tmp_path))
+@pytest.fixture
+def python(tmp_path_factory) -> Path:
+    """That of an environment with the wheel, which is built and compiled once for all tests."""
+    install = lambda folder: environment(folder / "env", wheel(folder))
+    return once(tmp_path_factory, "installed_wheel", install) / "env" / "bin" / "python"
+
+
+def test_a_wheel_works_beside_other_packages(python, tmp_path):
     output = check(python, tmp_path / "place", ("lbm",), ("stereo",), code=PYTHON)
     assert "usage: python -m trainers3d.lbm.infer" in output
     assert "python -m trainers3d.lbm.infer clip.mp4" in output
@@ -177,9 +183,8 @@ def test_a_wheel_works_beside_other_packages(tmp_path):
 
 
 @repetition  # test_stereo_released.py and others run old commands in the repository
-def test_old_commands_of_the_installed_package(tmp_path):
+def test_old_commands_of_the_installed_package(python, tmp_path):
     """Those of modules whose commands are in tools/ today."""
-    python = environment(tmp_path / "env", wheel(tmp_path))
     pairs = shutil.copytree(DATA / "stereo" / "train", tmp_path / "pairs")
     modules = [f"{name}.dataset" for name in TRAINING]
     modules += ["pi3.weights", "stereo.codec", "stereo.textures"]
@@ -199,9 +204,8 @@ replay.folder_of("generated", Path("scenes"), log.Logger("."), "to try", "moge",
 """
 
 
-def test_the_installed_package_fine_tunes_with_replay_and_a_reference(tmp_path):
+def test_the_installed_package_fine_tunes_with_replay_and_a_reference(python, tmp_path):
     """It generates both with its own synth."""
-    python = environment(tmp_path / "env", wheel(tmp_path))
     data = shutil.copytree(DATA / "moge", tmp_path / "data")
     for name in ("replay", "generated"):  # as if generated before: 232 scenes take a minute
         shutil.copytree(data, tmp_path / "run" / name)
@@ -247,8 +251,8 @@ def test_scripts_name_their_package_as_python_3_15_wants(script):
 
 
 def test_every_script_does():
-    for path in ROOT.glob("*/**/*.py"):
-        if path.parts[len(ROOT.parts)] in TRAINING:
+    for name in TRAINING:
+        for path in (ROOT / name).rglob("*.py"):
             text = path.read_text()
             assert text.count("    __package__ = ") == text.count("    __spec__ = "), path
 

@@ -12,6 +12,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+import test_plain
 import torch
 import yaml
 from huggingface_hub import ModelCard, constants
@@ -306,7 +307,7 @@ def test_folders_of_mvdiff_that_earlier_versions_wrote_are_mended(
 ):
     old = tmp_path / "old"
     data = tiny_data(tmp_path_factory, "mvdiff")
-    script("mvdiff/plain.py", data, old, "--tiny", "--steps", 1, "--batch_size", 1)
+    test_plain.train("mvdiff", data, old, "--tiny", "--steps", 1)
     files = list(old.glob("*/*.safetensors"))
     assert [read_metadata(file) for file in files] == 2 * [{"format": "pt"}]
     for file in files:

@@ -30,6 +30,8 @@ RELEASED = ROOT / "tests" / "released"
 sys.path.append(str(RELEASED))
 import surface
 
+pytestmark = pytest.mark.usefixtures("run_opencv_once")
+
 SMALL = "--checkpoint small"
 MOGE = f"{SMALL} --num_tokens 16 --fov_x 60"
 STEREO = f"stereo/infer.py {{in}}/left {{in}}/right {SMALL} --iters 1 --scale 1"
