@@ -117,7 +117,8 @@ class Validation:
         stored = ""
         if dist.is_main() and self.path.exists() and not begins:
             stored = self.path.read_text(encoding="utf-8")
-        self._has_same_options = progress.load(dist.gather(stored)[0], any_options=True)
+        is_alike = progress.load(dist.gather(stored)[0], any_options=True)
+        self._has_same_options = dist.gather(is_alike)[0]  # other nodes may have other paths
         progress.drop_after(step)
         files = find_files(self.checkpoints, progress, step)
         self._is_confirmed = begins or not (progress.scores or files.paths)

@@ -221,15 +221,18 @@ def test_every_trainer_finds_an_incomplete_copy_of_its_data(name, tmp_path, tmp_
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name", [it if it == "moge" else pytest.param(it, marks=pytest.mark.slow) for it in NAMES]
+)
 def test_every_trainer_takes_a_copy_of_its_data_at_another_path(name, tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, name)
     copy = shutil.copytree(data, tmp_path / "copy")
     commands = [local_training(name, folder, tmp_path / "run") for folder in (data, copy)]
-    for _ in ("trains", "reports"):
-        output, _ = [node.end(0, 600) for node in start_nodes(tmp_path, *commands)]
-    assert "the run already finished at step 1" in output and "code changed" not in output
+    for steps in (1, 2, 2):  # it trains, resumes, and reports
+        nodes = start_nodes(tmp_path, *([*words, f"max_steps={steps}"] for words in commands))
+        output, _ = [node.end(0, 300) for node in nodes]
+    assert "the run already finished at step 2" in output and "code changed" not in output
+    assert not (tmp_path / "run" / "earlier_1").exists()
 
 
 def test_a_rank_of_a_released_version_is_named(monkeypatch):
