@@ -290,7 +290,7 @@ def quick(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
-@pytest.mark.parametrize("system", NAMES)
+@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "moge"))
 def test_training_follows_the_sources(system, seed, tmp_path: Path):
     project = Project(system, tmp_path, seed)
     changes = ["add", "remove", "restore", "rename", "relabel"] * 2 + ["change_val"] * (seed % 2)

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from repetitions import one_of
 from runs import ROOT, run, script
 
 from common.files import copies, fingerprints, packed, storage
@@ -338,7 +339,7 @@ LABELS = {
 }
 
 
-@pytest.mark.parametrize("system", LABELS)
+@pytest.mark.parametrize("system", one_of(LABELS, "moge"))
 def test_labels_of_other_images_with_the_same_names_are_refused(tmp_path, system):
     def label(name: str, code: int = 0) -> str:
         words = [*LABELS[system].format(tmp_path / name).split(), "--checkpoint", "small"]

@@ -332,6 +332,7 @@ def test_moge_v2(size, way, tmp_path):
         torch.testing.assert_close(found[name], value, rtol=1e-3, atol=1e-3)
 
 
+@repetition  # of test_moge_v1, with another network
 def test_pi3(way, tmp_path, monkeypatch):
     """Any number of scenes, views, and pixels."""
     monkeypatch.chdir(tmp_path)
@@ -423,6 +424,7 @@ def test_rotary_positions_as_a_file(tmp_path):
     exporting.export(tmp_path / "x.onnx", network, {"images": images}, free, checks, limits, {})
 
 
+@repetition  # of test_moge_v1, with another network
 def test_stereo(way, tmp_path, monkeypatch):
     """Any batch; images of another size are padded."""
     monkeypatch.chdir(tmp_path)
@@ -450,6 +452,7 @@ def test_stereo(way, tmp_path, monkeypatch):
         file(left[..., :32], right[..., :32])
 
 
+@repetition  # of test_moge_v1, with another network
 def test_lbm(way, tmp_path, monkeypatch):
     """A whole video, frame by frame, in which the memory is read."""
     monkeypatch.chdir(tmp_path)

@@ -309,9 +309,7 @@ def assert_same_results(found, expected) -> None:
                     assert_near(np.load(found / file)[key], values)
 
 
-@cases(
-    kept=["stereo", "moge", "mvdiff"], lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4"
-)
+@cases(kept=["moge"], lbm="t4", stereo="h100", moge="h100", pi3="h100", mvdiff="t4")
 def test_inference_gives_the_results_of_a_cpu(name, card, tmp_path):
     words = [f"{name}/infer.py", *INFER[name].split(), "--checkpoint", "small", "--out"]
     runs.script(*words, tmp_path / "cpu")

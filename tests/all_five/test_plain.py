@@ -321,7 +321,7 @@ def test_the_recipe_is_that_of_train(name, config, trained, frozen):
             assert any(group["lr"] == pytest.approx(lr, rel=1e-3, abs=0) for lr in near), step
 
 
-@kept("lbm", "moge", "pi3")
+@kept("moge", "pi3")
 def test_loss_and_gradients_are_those_of_train(system, data, out, tmp_path, monkeypatch):
     """Of the first step of a training from these weights, which takes OUT as `init`."""
     found = {}
@@ -1160,7 +1160,7 @@ def test_a_folder_without_a_sample_is_named_and_replaced(name, stray, own):
     assert all(np.array_equal(found[key], expected[key]) for key in expected)
 
 
-@pytest.mark.parametrize("files", ["RGBA and masks", "RGBA", "RGB and masks"])
+@pytest.mark.parametrize("files", one_of(["RGBA and masks", "RGBA", "RGB and masks"], "RGBA"))
 def test_images_of_samples(files, own):
     """As train.py reads them: on white, with normals in the axes of the input image."""
     root = own("mvdiff")

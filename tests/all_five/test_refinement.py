@@ -6,7 +6,7 @@ from dataclasses import asdict
 import numpy as np
 import pytest
 import torch
-from repetitions import one_of
+from repetitions import one_of, repetition
 from runs import checkpoint, once, run, script
 from systems import SYSTEMS, tiny_data
 
@@ -49,6 +49,7 @@ def test_a_harmful_refinement_is_turned_off(name, words, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["stereo"])
+@repetition  # of the test of 0.12's comparison, with an older version
 def test_a_run_of_0_10_keeps_refining(name, words, tmp_path, monkeypatch):
     monkeypatch.setattr(*HARMFUL[name])
     with monkeypatch.context() as patch:

@@ -71,7 +71,7 @@ def data(tmp_path_factory) -> Path:
     return shutil.copytree(HERE / "data", tmp_path_factory.mktemp("released") / "data")
 
 
-@of_versions(VERSIONS, oldest="lbm")
+@of_versions(VERSIONS, oldest="moge", newest=["pi3", "mvdiff"])
 def test_a_run_goes_on(version, system, data, tmp_path):
     """The same command continues as the run's own version did: with the same weights, moments, rate
     and samples, to the same losses.

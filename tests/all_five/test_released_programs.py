@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import runs
-from repetitions import one_of
+from repetitions import one_of, repetition
 from systems import SYSTEMS, tiny_data
 from test_released import stored_run
 
@@ -122,6 +122,7 @@ def memory_size(weights, *options) -> int:
     return int(python(PROGRAMS / "memory_size.py", *words).split()[-1])
 
 
+@repetition  # of test_a_resumed_lbm_run_keeps_its_memory, with another trainer
 def test_a_resumed_stereo_run_keeps_its_iterations(tmp_path):
     python(PROGRAMS / "iterations.py", resumed("stereo", tmp_path), tmp_path / "a.onnx")
 

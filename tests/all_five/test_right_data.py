@@ -7,7 +7,7 @@ import shutil
 import cv2
 import numpy as np
 import pytest
-from repetitions import one_of
+from repetitions import one_of, repetition
 from runs import call
 
 import synth.lbm
@@ -284,6 +284,7 @@ def listed(tools, root, *words):
     return str(file)
 
 
+@repetition  # of test_moge_names_and_excludes_a_bad_image, with another system
 def test_pi3_names_and_excludes_a_bad_sequence_and_stops_for_a_bad_set(tmp_path):
     root = write_pi3(tmp_path / "set", [walk(), inverted(walk())])
     (line,) = pi3_agreement.check([RGBDFolder(root)])
@@ -324,6 +325,7 @@ def test_moge_checks_its_own_sets_but_not_published_ones(tmp_path, capsys):
         assert ("depth_unit may be wrong" in capsys.readouterr().out) == (name == "mine")
 
 
+@repetition  # of test_moge_names_and_excludes_a_bad_image, with another system
 def test_stereo_names_and_excludes_a_bad_pair_and_stops_for_a_bad_set(tmp_path):
     left, right, truth = stereo_pair(0)
     root = write_stereo(tmp_path / "set", [(left, right, truth), (right, left, truth)])
@@ -348,6 +350,7 @@ def test_stereo_never_refuses_a_named_benchmark(tmp_path, capsys):
     assert "WARNING: 1 of 1 checked sample may be wrong" in capsys.readouterr().out
 
 
+@repetition  # of test_moge_names_and_excludes_a_bad_image, with another system
 def test_lbm_names_and_excludes_a_bad_clip_and_never_refuses_a_published_set(tmp_path):
     rng = np.random.default_rng(2)
     video, tracks, visible = clip_of(rng, *film(rng, (96, 128), "turning", count=8))

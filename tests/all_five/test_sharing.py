@@ -111,7 +111,7 @@ def strip(source: Path, target: Path) -> Path:
 # ------------------------------------------------------------------------------ the folder
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", one_of(NAMES, "moge", "pi3"))
 def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp_path, publish):
     folder = tmp_path / "yes: [1.0].pt"
     card = shared(name, "small", folder)

@@ -11,6 +11,7 @@ import invariances
 import numpy as np
 import pytest
 from invariances import Change
+from repetitions import one_of
 from runs import call
 
 from common.files import disk
@@ -218,7 +219,9 @@ def converts_and_passes(tmp_path, capsys, *options):
     return read_instance(out / "s/000")
 
 
-@pytest.mark.parametrize(("unit", "scale"), [(300, 1), (2e5, 1), (1e-5, 1), (15, 1000), (1, 0.001)])
+@pytest.mark.parametrize(
+    ("unit", "scale"), one_of([(300, 1), (2e5, 1), (1e-5, 1), (15, 1000), (1, 0.001)], (300, 1))
+)
 def test_an_unusual_unit_can_be_confirmed(unit, scale, tmp_path, capsys):
     change = SMALL._replace(unit=unit)
     invariances.write_sequence(tmp_path / "s", change, 2)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from invariances import CHANGES
+from repetitions import one_of
 from runs import ROOT
 
 from common import config
@@ -126,7 +127,7 @@ def test_samples_of_4_to_3_are_as_without_the_options(system, tmp_path):
     np.testing.assert_equal(*found)
 
 
-@pytest.mark.parametrize("system", ["moge", "pi3"])
+@pytest.mark.parametrize("system", one_of(["moge", "pi3"], "moge"))
 @pytest.mark.parametrize("in_file", [False, True])
 def test_a_given_size_is_used_and_still_reaches_the_ends(system, in_file, tmp_path):
     key, value = ("resolution", "[56,42]") if system == "pi3" else ("image_sizes", "[[56,42]]")
@@ -216,7 +217,7 @@ def points_of(dataset, count: int) -> dict[int, set[int]]:
 
 
 @SHAPES
-@pytest.mark.parametrize("init", ["official", "base"])
+@pytest.mark.parametrize("init", one_of(["official", "base"], "base"))
 def test_lbm_trains_every_point(shape, init, tmp_path):
     _, dataset = opened("lbm", tmp_path, [shape], f"init={init}")
     assert len(points_of(dataset, 20)) == 100

@@ -248,7 +248,7 @@ SHARED = re.compile(
 @pytest.mark.parametrize(
     "command",
     [
-        *repeated(FOLDERS, "^(?!.*--(panorama|published))"),
+        *repeated(FOLDERS, "^(moge|pi3)(?!.*--panorama)"),
         *(pytest.param(each, marks=pytest.mark.slow) for each in SLOW_FOLDERS),
     ],
     ids=label,
@@ -764,7 +764,9 @@ def assert_follows_umask(folder: Path) -> None:
 
 def slow_unless_weights(command: str):
     is_quick = re.search(r"/convert\.py|mvdiff/plain|--colmap|data\.py (convert|pack)", command)
-    return pytest.param(command, marks=() if is_quick else pytest.mark.slow)
+    if not is_quick:
+        return pytest.param(command, marks=pytest.mark.slow)
+    return pytest.param(command, marks=() if command.startswith("moge") else repetition)
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from unittest import mock
 
 import pytest
 import torch
+from repetitions import one_of
 from runs import run
-from systems import SYSTEMS
 
 from bench import gpu, plan, recipes
 from bench.imagined_gpu import GPUS, SHARES
@@ -97,18 +97,21 @@ NARROW = {
 }
 
 
-def test_tiny_steps(tmp_path):
-    """All five systems as one of eight processes. Without this, `test_devices` finds tensors on a
-    wrong device.
+@pytest.mark.parametrize("systems", one_of(["pi3", "lbm stereo moge mvdiff"], "pi3"))
+def test_tiny_steps(systems, tmp_path):
+    """Each system as one of eight processes. Without this, `test_devices` finds tensors on a wrong
+    device.
     """
     words = []
     for recipe, (options, _) in TINY.items():
-        words += [recipe, *options.split()]
+        if RECIPES[recipe].system in systems.split():
+            words += [recipe, *options.split()]
     rows = steps(tmp_path, *words, "--ranks", 8)
-    assert {RECIPES[row["recipe"]].system for row in rows} == SYSTEMS.keys()
+    assert {RECIPES[row["recipe"]].system for row in rows} == set(systems.split())
     for row in rows:
         check(row, TINY[row["recipe"]][1])
-    assert [row["wait_count"] for row in rows if row["recipe"] == "pi3-highres"] == [1]
+    if systems == "pi3":
+        assert [row["wait_count"] for row in rows] == [1]
 
 
 @pytest.mark.slow

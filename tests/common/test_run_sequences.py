@@ -366,9 +366,9 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.parametrize("first", one_of(range(0, 200, 100), 0))
+@pytest.mark.parametrize("first", one_of(range(0, 200, 25), 0))
 def test_sequences_of_five_commands(first, home):
-    for seed in range(first, first + 100):
+    for seed in range(first, first + 25):
         play(seed, home)
 
 

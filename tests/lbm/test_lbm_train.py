@@ -14,6 +14,7 @@ import lbm_runs
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import ROOT, checkpoint, command, log_of, metrics, run, script, start
 from torchvision.models import resnet18
 from videos import make_video
@@ -49,6 +50,7 @@ def trained(tmp_path_factory):
     return lbm_runs.trained(tmp_path_factory)
 
 
+@repetition  # of test_stereo_train.py: the user's command
 def test_the_users_command_from_training_to_pictures(clips, trained, tmp_path):
     """The document's flags; validation with the best weights; evaluation of them; tracks of a
     video.

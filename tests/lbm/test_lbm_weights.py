@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from repetitions import one_of
+from repetitions import one_of, repetition
 from runs import checkpoint, log_of, metrics, script
 from systems import tiny_data
 
@@ -65,6 +65,7 @@ def test_only_base_is_marked_for_refinement():
     assert load_model("base").default_memory_size == 20
 
 
+@repetition  # of test_stereo_settings.py: a run inherits the settings
 def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "common.scoring.refinement_ablation.Comparison.choose", lambda *_: None

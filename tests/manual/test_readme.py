@@ -102,7 +102,7 @@ def test_commands_and_folders_named_in_the_readme_exist():
         assert (ROOT / path).exists(), path
     for name in SYSTEMS:
         assert f"`python {name}/infer.py " in text
-    assert "make test" in (ROOT / ".ci" / "run").read_text()
+    assert "make test\nmake test-repetitions\n" in (ROOT / ".ci" / "run").read_text()
 
 
 def test_the_first_picture(tmp_path, fetch):

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import checkpoint, difference, log_of, metrics, same_end, script
 from test_moge_train import V1, V2, images, unwatched  # noqa: F401 - fixtures
 
@@ -249,6 +250,7 @@ def test_plain_stores_the_tokens_that_it_trains(images, tmp_path, monkeypatch): 
     assert weights.load_model(tmp_path).tokens_at() == 9
 
 
+@repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_eval_gives_the_best_score_with_the_options_of_the_note(images, tmp_path):  # noqa: F811
     words = ("data.replay=0", "val.keep=off", "val.images=1", "val.datasets.0.width=56", "steps=2")
     fine_tune("small", images, tmp_path, *words, "val.datasets.0.height=42")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from repetitions import one_of
+from repetitions import one_of, repetition
 from runs import ROOT, generated, log_of, metrics, script
 from test_mvdiff_train import small
 
@@ -68,6 +68,7 @@ def test_a_run_stores_what_it_trained_and_validated(coloured, tmp_path):
         assert weights.load_model(coloured, tmp_path / name).inference_settings == expected
 
 
+@repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
     words = ["--checkpoint", coloured, "--data", coloured.with_name("data"), "--no_check"]
     words += ["--num_validation_samples", 1, "--out", tmp_path / "scores.json"]
@@ -126,6 +127,7 @@ def test_objects_get_the_size_that_they_had_in_training(
     assert list(map(object_size, conditions)) == [expected, expected]
 
 
+@repetition  # of test_stereo_settings.py: a run inherits the settings
 def test_a_run_without_validation_inherits_the_settings(coloured, renders, tmp_path):
     """And keeps them when it resumes, although its initial weights have changed."""
     shutil.copytree(coloured / "pipeline", tmp_path / "start")
@@ -155,6 +157,7 @@ def test_validation_keeps_to_what_is_trained_unless_told_otherwise(renders, tmp_
     assert "--num_validation_samples 1 --steps 2 --seed 3" in log_of(tmp_path / "b")
 
 
+@repetition  # of test_released_programs.py: a resumed run keeps its settings
 def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monkeypatch):
     options = {"val__objects": 1, "val__guidance": "[1.0,2.0]", "validate_every": 2}
     words = small(renders, tmp_path / "run", **options)
@@ -186,6 +189,7 @@ def test_the_attributes_of_a_unet_and_its_settings_are_one():
     assert not np.array_equal(model.infer(IMAGE)["color"], two)
 
 
+@repetition  # of test_lbm_weights.py: plain.py keeps the settings
 def test_plain_keeps_the_settings_and_its_weights_convert_for_the_official_code(renders, tmp_path):
     options = {"val__objects": 1, "validate_every": 1, "steps": 1, "model__num_views": 6}
     script(*small(renders, tmp_path / "run", **options))

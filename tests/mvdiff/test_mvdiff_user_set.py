@@ -163,6 +163,7 @@ def test_a_run_is_that_of_the_files_and_its_weights_never_import_the_class(rende
     assert not (tmp_path / "imported").exists()
 
 
+@repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
 def test_further_keys_reach_the_loss_and_all_sampling(renders, mine, tmp_path, monkeypatch):
     """Also where objects of a folder are replayed, and with a class for `val.keep`."""
     trained, sampled = [], []

@@ -196,6 +196,7 @@ def test_further_keys_reach_the_loss_in_a_mixture_and_in_validation(
     assert "reference/point_error" in metrics(tmp_path)[3]
 
 
+@repetition  # of test_moge_classes.py: a million items open without being read
 def test_a_million_sequences_are_read_only_where_they_are_chosen(home, tmp_path):
     name = f"{home}/mine.py:Million"
     read = lambda: (home / "read.txt").read_text().splitlines()

@@ -7,6 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import section, generated, metrics, script
 from test_pi3_loss import WEIGHTS, make_batch, prediction
 from test_pi3_own import walk, write_colmap
@@ -83,6 +84,7 @@ def posed(tmp_path_factory):
     return folder
 
 
+@repetition  # of test_few_labels.py: the manual's commands train
 def test_the_commands_of_the_manual(posed, tmp_path):
     outputs = []
     for command in re.search(r"```bash\n(.*?)```", PAGE, re.S)[1].splitlines():

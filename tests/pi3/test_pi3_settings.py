@@ -7,6 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import ROOT, checkpoint, log_of, metrics, script
 from test_pi3_class import SOURCE, fit
 from test_pi3_own import walk, write_sequence
@@ -48,6 +49,7 @@ def test_base_has_its_settings_in_its_file():
     assert load_model("small").inference_settings == {} == Pi3(**WIDTHS).inference_settings
 
 
+@repetition  # of test_stereo_settings.py: a run inherits the settings
 def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
     assert checkpoint(home / "run", 3)["inference"].items() >= STORED.items()
     words = ["pi3/infer.py", home / "data/one/color", "--checkpoint", home / "run", "--out"]
@@ -58,6 +60,7 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
     assert "refine off (option)" in output and "refining with" not in output
 
 
+@repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_eval_prints_the_figures_of_the_table(home, tmp_path):
     said = log_of(home / "run")
     assert "--table" in said and "--no-refine" in said

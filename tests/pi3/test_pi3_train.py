@@ -13,6 +13,7 @@ import golden
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import (
     ROOT,
     STARTED_FROM,
@@ -158,6 +159,7 @@ X += ["conditions.plain=0.2", "conditions.poses=0.7", "model.dec_depth=4"]
 
 
 @pytest.mark.parametrize("parallel", ["fsdp", pytest.param("ddp", marks=slow)])
+@repetition  # of test_more_ranks_give_the_losses_of_one, with the other network
 def test_pi3x_trains_with_known_cameras_and_depth(
     make, scenes, tmp_path, monkeypatch, capsys, parallel
 ):
@@ -208,6 +210,7 @@ def test_pi3x_trains_with_known_cameras_and_depth(
         call(monkeypatch, evaluation, *words, "--checkpoint", "small", "--conditions", "poses")
 
 
+@repetition  # of test_stereo_train.py: the user's command
 def test_three_stages_by_the_users_commands(make, tmp_path, monkeypatch, capsys):
     """Recipes named as in the official commands, with official keys, each from the one before."""
     folder = {name: tmp_path / name for name in ("lowres", "highres", "conf")}

@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch._dynamo
 import torch._functorch.config
+from repetitions import repetition
 
 from stereo.loss import foundation_stereo_loss
 from stereo.model import FoundationStereo
@@ -83,6 +84,7 @@ def step(model: FoundationStereo, height: int = 64, width: int = 96, batch: int 
     return gradients | {"loss": loss.detach()}
 
 
+@repetition  # of test_lbm_model.py: a compiled step changes nothing
 def test_two_graphs_serve_all_iterations_and_change_nothing():
     model = tiny(checkpointing=True)
     expected = step(model)

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.nn.functional as F
+from repetitions import repetition
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -98,6 +99,7 @@ def test_checkpointing_keeps_less_and_changes_nothing():
 
 
 @pytest.mark.parametrize("backend", ["eager", pytest.param("aot_eager", marks=pytest.mark.slow)])
+@repetition  # of test_lbm_model.py: a compiled step changes nothing
 def test_compiled_training_changes_nothing(backend):
     model = tiny(n_gru_layers=3).train()
     for module in model.modules():

@@ -229,6 +229,7 @@ def test_what_the_other_camera_does_not_see_is_0():
     assert maps["right_b"].tolist() == [[0, 1, 0, 0, 2, 3, 6, 7]]
 
 
+@repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
 def test_a_mixture_with_replay_and_validation_keeps_further_keys(
     file, folder, tmp_path, monkeypatch
 ):
@@ -272,6 +273,7 @@ def test_a_key_that_a_loss_lacks_is_named(part, file, tmp_path, monkeypatch):
     assert (tmp_path / "config.yaml").exists() == (part == "out")  # whether the run has started
 
 
+@repetition  # of test_moge_classes.py: further keys reach the loss, the network and the validation
 def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypatch):
     forward = model.FoundationStereo.forward
     calls = []
@@ -298,6 +300,7 @@ def test_a_further_input_reaches_the_network_everywhere(file, tmp_path, monkeypa
     assert [int(box.sum()) for _, _, box in calls] == [pytest.approx(56, abs=8), 15 * 15]
 
 
+@repetition  # of test_lbm_own_class.py, with another system
 def test_eval_scores_a_class_as_its_files(file, folder, tmp_path):
     def scores(path, *more) -> dict:
         words = "stereo/eval.py --checkpoint small --iters 1 --limit 2 --no_check --scale 1"
@@ -309,6 +312,7 @@ def test_eval_scores_a_class_as_its_files(file, folder, tmp_path):
     assert scores(f"{file}:Masked", "--mask", "noc")["pixels"] == 2 * 30 * 30
 
 
+@repetition  # of test_lbm_own_class.py, with another system
 def test_check_of_a_class(file, tmp_path):
     def check(name, code) -> str:
         words = "--out", tmp_path / "check.png", "--exclude", tmp_path / f"{name}.txt"

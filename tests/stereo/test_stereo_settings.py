@@ -6,6 +6,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from repetitions import repetition
 from runs import ROOT, call, checkpoint, log_of, metrics, script
 
 from stereo import baselines, export
@@ -42,6 +43,7 @@ def evaluate(place, weights, *more) -> tuple[float, str]:
     return result["per_image"]["epe"], output
 
 
+@repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_the_table_names_the_options_that_reproduce_it(place):
     (note,) = [line for line in (place / "run/log.txt").open() if "eval.py reproduces" in line]
     assert "unrefined" in note
@@ -104,6 +106,7 @@ def test_the_table_of_best_weights_without_settings_names_their_iterations(place
     assert "eval.py reproduces these metrics with --iters 2 --scale 1" in log_of(place / "earlier")
 
 
+@repetition  # of test_lbm_weights.py: plain.py keeps the settings
 def test_plain_keeps_the_settings_of_its_init(place):
     init = place / "run/checkpoint/best.pt"
     words = "--tiny --steps 1 --batch_size 1".split()

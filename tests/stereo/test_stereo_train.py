@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import runs
 import torch
-from repetitions import repetition
+from repetitions import one_of, repetition
 from runs import ROOT, call, checkpoint, generated, metrics, run
 from stereo.codes import encode_pfm
 
@@ -146,7 +146,7 @@ def test_the_users_switch_and_their_learning_rates():
     assert factors == pytest.approx([1e-3, 1, 1, 0.1])
 
 
-@pytest.mark.parametrize("option", ["checkpoint", "init"])
+@pytest.mark.parametrize("option", one_of(["checkpoint", "init"], "init"))
 def test_weights_of_no_run_start_one(option, tmp_path, straight):
     """Once it has begun, a run does without them: their file may be gone."""
     weights = checkpoint(straight, 4)["model"]
@@ -223,6 +223,7 @@ WRONG = [
 ]
 
 
+@repetition  # of test_moge_train.py: each mistake gives one line
 def test_each_mistake_gives_one_line(tiny, tmp_path, straight, monkeypatch):
     weights = checkpoint(straight, 4)["model"]
     partial = {name: value for name, value in weights.items() if not name.startswith("cnet")}
