@@ -72,7 +72,8 @@ def held_out_row(
     height = ROW_HEIGHT // 2 - 2
     views = zip(truth["images"][:count], frames, strict=False)
     labelled = [label(at_height(image, height), f"frame {frame}") for image, frame in views]
-    true_maps, predicted_maps = maps[:count], maps[count:]
+    true_maps = maps[:count]
+    predicted_maps = maps[count:]
     error_maps = [colorize(error, 0, 0.25) for error in errors]
     columns = [labelled, true_maps, predicted_maps, error_maps]
     grids = [contact_sheet(images, (count + 1) // 2, height=height) for images in columns]

@@ -48,13 +48,15 @@ def index(path: Path, file: BinaryIO) -> dict[str, Entry] | None:
         return None
     file.seek(len(_HEADER))
     entries = {}
-    starts, shape, image_ids = [], (), ()
+    starts = []
+    shape = image_ids = ()
     name = previous = ""
     with blame(path, "not a readable pickle"):
         for code, argument, position in _opcodes(file):
             if code in ("PROTO", "STOP") and len(starts) == 2:
                 entries[name] = Entry(starts[0], starts[1], position, shape, image_ids)
-                starts, shape, image_ids = [], (), ()
+                starts = []
+                shape = image_ids = ()
             if code == "PROTO":
                 starts.append(position)
                 name = previous
