@@ -24,8 +24,8 @@ import threading
 import time
 import traceback
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from unittest import mock
 
 import deprecations
 import pretended_gpu
@@ -106,9 +106,11 @@ def serve() -> None:
     os.unlink(f"{ADDRESS}.lock")
 
 
-def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd: str, env: dict):
+def launch(
+    words: list[str], ranks: int, restarts: int, output: str, faults: dict, cwd: str, env: dict
+):
     """In the forked process: its own session, output and environment; then the script, or torchrun
-    with these options.
+    with so many ranks.
     """
     os.setsid()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
@@ -119,34 +121,25 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     os.environ.clear()
     os.environ.update(env)
     os.chdir(cwd)
-    if not torchrun:
+    if not ranks:
         to_the_end(lambda: script(words, faults))
+    waiting = fork_ranks(ranks * (restarts + 1), faults)
 
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
-    # Ranks that are forked after torchrun has looked for a GPU could not use it
-    asked = "torch.accelerator" if "torch.accelerator" in sys.modules else "torch.cuda"
-    no_gpu = mock.patch(f"{asked}.is_available", return_value=False)
-    no_gpu.start()
-
     class Rank(subprocess.Popen):
-        """Forked instead of started: `python -u WORDS` by torchrun's agent."""
+        """A waiting rank takes the place of the `python -u WORDS` that torchrun would start."""
 
         def __init__(self, args, env, **_):
             self.env = env
             super().__init__(args)
 
         def _execute_child(self, args, *_):
-            self.pid = os.fork()
-            if not self.pid:
-                os.setsid()
-                for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-                    signal.signal(number, signal.SIG_DFL)  # the agent has handlers
-                os.environ.update(self.env)
-                no_gpu.stop()
-                to_the_end(lambda: script(list(args[2:]), faults))
+            self.pid, pipe = waiting.pop(0)
+            with open(pipe, "w") as file:
+                json.dump({"words": args[2:], "env": self.env}, file)
             self._child_created = True
 
     subprocess_handler.SubprocessHandler._popen = lambda self, args, env: Rank(args, env)
@@ -154,7 +147,40 @@ def launch(words: list[str], torchrun: list[str], output: str, faults: dict, cwd
     dynamic_rendezvous.get_method_name = lambda: ""
     # It waits up to 0.3 s at random, so that many machines do not all call at once
     dynamic_rendezvous._delay = lambda seconds: time.sleep(0.01)
-    to_the_end(lambda: run.main([*torchrun, "--monitor-interval=0.02", *words]))
+    options = ["--standalone", f"--nproc_per_node={ranks}", f"--max-restarts={restarts}"]
+    to_the_end(lambda: run.main([*options, "--monitor-interval=0.02", *words]))
+
+
+def fork_ranks(count: int, faults: dict) -> list[tuple[int, int]]:
+    """Fork ranks that wait for their command; return each one's process id and pipe.
+
+    Call this before torchrun starts its threads. The store's thread looks up the name of each rank
+    that connects, and a rank forked at that moment inherits the resolver's lock and hangs.
+    """
+    waiting = []
+    for _ in range(count):
+        reading, writing = os.pipe()
+        pid = os.fork()
+        waiting.append((pid, writing))
+        if not pid:
+            for _, pipe in waiting:
+                os.close(pipe)  # or the ranks would not see their pipes end
+            to_the_end(partial(rank, reading, faults))
+        os.close(reading)
+    return waiting
+
+
+def rank(pipe: int, faults: dict) -> None:
+    """Run the command that torchrun sends, if it sends one before it ends."""
+    os.setsid()
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_DFL)  # a background job may ignore them
+    with open(pipe) as file:
+        text = file.read()
+    if text:
+        command = json.loads(text)
+        os.environ.update(command["env"])
+        script(command["words"], faults)
 
 
 def to_the_end(work) -> None:
@@ -331,16 +357,14 @@ def start(
     words = [str(word) for word in words]
     if words[0] not in ("-m", "-c"):
         words[0] = str(cwd / words[0])
-    torchrun = []
-    if ranks:
-        torchrun = ["--standalone", f"--nproc_per_node={ranks}", f"--max-restarts={restarts}"]
     base = {key: value for key, value in os.environ.items() if key not in OF_TORCHRUN}
     base |= variables(gpu)
     output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text("")
     job = {
         "words": words,
-        "torchrun": torchrun,
+        "ranks": ranks,
+        "restarts": restarts,
         "output": str(output),
         "faults": faults or {},
         "cwd": str(cwd),
