@@ -8,6 +8,7 @@ import ast
 import copy
 import io
 import json
+import multiprocessing
 import os
 import re
 import shutil
@@ -909,8 +910,13 @@ def test_the_data_set_is_an_ordinary_one(system, data):
 def test_a_damaged_file_is_named_by_a_worker(own, tmp_path):
     root = own("mvdiff")
     (root / "000/00000/rgb_000_back.png").write_bytes(b"")
+    others = multiprocessing.active_children()
     with mock.patch.dict(QUICK, workers=1):
         line = refusal("mvdiff", root, tmp_path / "out", "--tiny", "--steps", 1)
+    # The traceback keeps the loader, and the garbage collector would wait 5 s for its worker
+    for worker in set(multiprocessing.active_children()) - set(others):
+        worker.terminate()
+        worker.join()
     assert line.startswith(f"plain.py: error: {root}/000/00000: ") and "rgb_000_back.png" in line
 
 
