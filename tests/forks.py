@@ -254,6 +254,15 @@ def descendants(pid: int) -> list[int]:
     return family
 
 
+def is_alive(pid: int) -> bool:
+    """Whether a process runs that may be nobody's child here."""
+    try:
+        with open(f"/proc/{pid}/stat") as file:
+            return " Z " not in file.read()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def kill_all(pid: int) -> None:
     """SIGKILL to the process, its ranks and their loader workers, as when the machine is taken
     away.

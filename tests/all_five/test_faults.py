@@ -167,15 +167,6 @@ def test_one_process_goes_on_where_it_was(name, lab):
     assert len(logged(lab.folder / "run")[2]) >= 6
 
 
-def is_alive(pid: int) -> bool:
-    """Whether a process runs that may be nobody's child here."""
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            return " Z " not in file.read()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-
-
 @each("pi3")
 @pytest.mark.parametrize("whom", ["launcher", "gone", pytest.param("all", marks=pytest.mark.slow)])
 def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
@@ -195,10 +186,10 @@ def test_stop_signal_to_the_launcher_or_all(name, lab, straight, whom):
         os.kill(pid, signal.SIGUSR1 if whom == "gone" else signal.SIGTERM)
     time.sleep(0.5)
     while whom == "gone" and run.output().count("torchrun has exited") < 2:
-        assert any(map(is_alive, others)), run.output()
+        assert any(map(forks.is_alive, others)), run.output()
         time.sleep(0.05)
     go.touch()
-    while whom == "gone" and any(map(is_alive, others)):
+    while whom == "gone" and any(map(forks.is_alive, others)):
         time.sleep(0.1)
     output = run.end(0 if whom == "all" else None)
     assert "stop signal: saved at step 2" in output

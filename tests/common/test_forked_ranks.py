@@ -1,7 +1,6 @@
 """tests/forks.py, which starts the ranks of the other tests."""
 
 import time
-from pathlib import Path
 
 import forks
 
@@ -29,13 +28,6 @@ def test_ranks_inherit_nothing_from_torchruns_store(tmp_path):
     assert lines.count("attempt 1: 0 sockets") == 2
 
 
-def is_alive(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
-
-
 def test_ranks_for_unused_restarts_end_with_torchrun(tmp_path):
     script = tmp_path / "wait.py"
     script.write_text(
@@ -50,6 +42,6 @@ def test_ranks_for_unused_restarts_end_with_torchrun(tmp_path):
     assert run.end().count("started") == 1
     assert len(family) == 4  # torchrun, and a rank for each attempt
     deadline = time.monotonic() + 60
-    while any(map(is_alive, family)):
+    while any(map(forks.is_alive, family)):
         assert time.monotonic() < deadline
         time.sleep(0.01)
