@@ -32,7 +32,7 @@ import outputs
 import surface
 
 VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621", "6f41629", "5285555", "93241f1")
-VERSIONS += ("08b5cf4", "d59a467", "a23c528", "6f70d6e")
+VERSIONS += ("08b5cf4", "d59a467", "a23c528", "6f70d6e", "d2b4151")
 # Widths that 8b84466 had no option for; make.py wrote them into its code
 WIDTHS = {
     "lbm": ["model.embed_dim=8"],

@@ -340,7 +340,7 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-VERSIONS = ("5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e")
+VERSIONS = ("5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e", "d2b4151")
 OLDEST_AND_NEWEST = [("moge", VERSIONS[0]), *product(["lbm", "stereo", "pi3"], VERSIONS[-1:])]
 
 
@@ -356,7 +356,7 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
             command = command.removesuffix(" --labels {home}/labels")
         shorter = command.replace(" --csv", "").replace(" --glb", "")
         # Unpacked inputs count as changed: other formats would be stale
-        if version in ("08b5cf4", "d59a467", "a23c528", "6f70d6e"):
+        if version in VERSIONS[2:]:
             shorter = command
         code, output = start(shorter, **paths)
         assert code in (0, 1), output

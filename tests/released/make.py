@@ -19,6 +19,7 @@ VERSION/SYSTEM/ holds
     plain.json      its data, what was changed in its TINY, and the losses of steps 3 and 4
     train.py.txt    its train.py, as somebody's fork of it
     results.tar.xz  folders that its infer.py and data tools have written, see results.py
+    converted.tar.xz  sources, and the set that its convert has made of them, see converted.py
 VERSION/ holds surface.json, see surface.py; modules.txt and signatures.json, see signatures.py.
 data/ is small generated data of every kind, written by 8b84466.
 """
@@ -158,7 +159,7 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-LATER = "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e"
+LATER = "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e d2b4151"
 for version in LATER.split():
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
@@ -174,6 +175,7 @@ FINISHED = {
 }
 FINISHED["5285555"] = FINISHED["93241f1"] = FINISHED["08b5cf4"] = FINISHED["6f41629"]
 FINISHED["d59a467"] = FINISHED["a23c528"] = FINISHED["6f70d6e"] = FINISHED["6f41629"]
+FINISHED["d2b4151"] = FINISHED["6f41629"]
 # These have no plain.py, and only their module paths are stored, not their signatures or train.py
 EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
 # The data of plain.py below data/, and what replaces arguments of its TINY["model"]
@@ -401,7 +403,7 @@ def pack(home: Path) -> None:
             file.add(home / "finished", "run")
         shutil.rmtree(home / "finished")
     tidy(home / "run", f"released/{home.parent.name}/{home.name}", "released/data")
-    for path in home.glob("set/.written/*"):
+    for path in home.glob("set/.written/**/*.json"):
         path.write_text(path.read_text().replace(str(HERE), "/released"))
     shutil.rmtree(home / "first", ignore_errors=True)
     shutil.copy(home / "run" / "config.yaml", home / "run.yaml")
