@@ -32,12 +32,16 @@ def metrics(pred: Tensor, truth: Tensor, mask: Tensor) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def training_metrics(out: dict, batch: dict) -> dict[str, Tensor]:
-    """Metrics of the last disparity of a batch, and the mean error of the first."""
+    """Metrics of the last disparity of a batch, and two more mean errors: first_epe after the first
+    iteration, upsampled like the last, and init_epe of the cost volume, upsampled bilinearly.
+    """
     truth, mask = batch["disparity"], batch["disparity_mask"]
     values = metrics(out["preds"][-1].squeeze(1), truth, mask)
-    first = 4 * F.interpolate(out["init"], size=truth.shape[-2:], mode="bilinear").squeeze(1)
-    values["init_epe"] = metrics(first, truth, mask)["epe"]
-    return {f"metric/{name}": values[name] for name in (*NAMES, "init_epe")}
+    start = 4 * F.interpolate(out["init"], size=truth.shape[-2:], mode="bilinear")
+    for name, pred in (("init_epe", start), ("first_epe", out["preds"][0])):
+        error = (pred.squeeze(1) - truth).abs()
+        values[name] = torch.where(mask, error, 0.0).double().sum() / mask.sum()
+    return {f"metric/{name}": values[name] for name in (*NAMES, "init_epe", "first_epe")}
 
 
 def summary(rows: list | dict | None = None, *, sums: dict | None = None) -> dict:

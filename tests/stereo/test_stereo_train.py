@@ -121,6 +121,7 @@ def test_the_users_command(pairs, tmp_path):
     row = metrics(tmp_path / "v1")[2]
     assert {"loss/loss", "loss/disparity_l1", "loss/multi_scale"} <= row.keys()
     assert {"metric/epe", "metric/rmse", "metric/d1_kitti", "metric/init_epe"} <= row.keys()
+    assert row["metric/first_epe"] == pytest.approx(row["metric/epe"])  # of one iteration
     assert {"val/epe", "val/bp2"} <= row.keys()
     assert row["train/lr"] == pytest.approx(1e-4 * 1 / 1000)  # the second step of their warm-up
     drawn = "gt/0000/info.json gt/0001/mask.png step_00000002/0001/pred_disparity_vis.png"
