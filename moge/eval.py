@@ -54,7 +54,7 @@ from common.zoo.messages import NAMES
 from common.zoo.pretrained import included
 
 from .augment import draw_view, evaluation_sample
-from .baselines import constant_plane, load_baseline
+from .baselines import constant_plane, load_baseline, ramp
 from .draw import held_out_row
 from .formats.agreement import check_set
 from .formats.extra_inputs import further_inputs, input_keys_of
@@ -579,7 +579,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--limit", type=positive, help="evaluate only the first LIMIT images per data set")
     add("--oracle", action="store_true", help="give the model the true field of view")
     add("--fov_augmentation", type=int, metavar="SEED", help="evaluate random crops with this seed")
-    add("--baselines", action="store_true", help="also evaluate a constant plane")
+    add("--baselines", action="store_true", help="also evaluate a constant plane and a ramp")
     add("--baseline", metavar="FILE.py", help="also evaluate the Baseline class in this file")
     words = "results files: .json, or .csv with one row per image"
     add("--out", "--output", "--json", type=Path, action="append", default=[], help=words)
@@ -638,6 +638,7 @@ def main() -> None:
     methods = {}
     if args.baselines:
         methods["constant plane"] = constant_plane
+        methods["ramp by row"] = ramp
     if args.baseline:
         methods[Path(args.baseline).stem] = load_baseline(args.baseline)
     method = Path(args.checkpoint).stem

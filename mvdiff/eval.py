@@ -343,7 +343,8 @@ def parse_arguments() -> argparse.Namespace:
     words = "what to generate and evaluate; default: what the weights were trained on, or joint"
     add("--domain", choices=PRED_TYPES, help=words)
     add("--guidance", type=float, nargs="+", help="scales; default: 1 and the checkpoint's (or 3)")
-    add("--baselines", action="store_true", help="also evaluate input-copy and VAE baselines")
+    words = "also evaluate the input in every view, with normals that face the camera, and the VAE"
+    add("--baselines", action="store_true", help=words)
     words = "also compute LPIPS; requires the lpips package and downloads VGG-16 (528 MB)"
     add("--lpips", action=argparse.BooleanOptionalAction, default=False, help=words)
     add("--out", type=Path, help="results file: .json, or .csv with one row per object")
@@ -395,7 +396,7 @@ def main() -> None:
     warn_if_trained(args.unet or args.checkpoint, lambda: [opened_objects("--data", dataset)])
     runs = {}
     if args.baselines:
-        runs["input in every view"] = baselines.repeat_input
+        runs["input in every view"] = baselines.face_camera
         runs["ground truth, autoencoded"] = partial(baselines.autoencode, frozen)
     steps = args.steps
     samplers = {}

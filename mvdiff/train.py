@@ -40,7 +40,7 @@ from common.zoo import provenance
 from common.zoo.find import find_weights
 
 from .augment import compose
-from .baselines import repeat_input
+from .baselines import face_camera
 from .command_line import SHARED, fit_to_colours, idle_options
 from .dataset import MultiViewDataset, open_data, read_pictures, training_data, with_held_out
 from .eval import MEASURES, sample_others, sampler, validate
@@ -391,7 +391,7 @@ def _build_validation(
         score=lambda data, drawn: validate(generate, data, cfg, device, drawn, state.log.text),
         reference=sets.reference_source(),
         labels=sets.label_digest(),
-        baseline=("input in every view", lambda data: validate(repeat_input, data, cfg, device)),
+        baseline=("input in every view", lambda data: validate(face_camera, data, cfg, device)),
         columns=["input, samples; ground truth below"],
         given=0,
         height=max(320, rows * cfg.data.resolution),
@@ -427,6 +427,7 @@ from common.scoring.history import Measure  # noqa: F401
 from common.resume import backups as aside  # noqa: F401
 from common.training.replay import named  # noqa: F401
 from common.validation import warn_if_shared  # noqa: F401
+from .baselines import repeat_input  # noqa: F401
 from .dataset import names_of, reference_source, with_further_keys, with_replay  # noqa: F401
 from .weights import tell_start  # noqa: F401
 

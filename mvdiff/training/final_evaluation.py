@@ -13,7 +13,7 @@ from common.scoring.history import Result
 from common.scoring.refinement_ablation import Refinement
 from common.state import TrainState
 
-from ..baselines import repeat_input
+from ..baselines import face_camera
 from ..dataset import MultiViewDataset
 from ..eval import validate
 from ..inference.settings import DEFAULTS, from_config
@@ -52,5 +52,5 @@ def final_evaluation(
         score,
         describe=describe,
         validated={"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]},
-        baseline=lambda: evaluate(repeat_input),
+        baseline=lambda: evaluate(face_camera),
     )
