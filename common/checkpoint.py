@@ -27,6 +27,7 @@ A checkpoint's "format" is a number. Each format adds to the one before:
 7  in the record, `first_format`: the format in which the run began, 6 for all earlier ones;
    `init_section`: its section of own.yaml. Beside the weights, `provenance`: the weights that the
    run started from, and their licences
+8  nothing: `first_format` tells which runs began with the own.yaml of 0.14
 """
 
 import errno

@@ -17,7 +17,7 @@ save_every: 500
 validate_every: 250
 small: &small                          # overrides for `--init small`, which needs no GPU
   data: {resolution: 64, background: white, replay: 0.5}
-  val: {train_objects: 0, steps: 20, guidance: [1.0]}
+  val: {train_objects: 0, steps: 5, guidance: [1.0]}
   noise: {timestep_sharing: object}
   steps: 800
   batch_size: 4

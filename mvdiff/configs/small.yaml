@@ -13,7 +13,7 @@ data:
 val:
   objects: 8
   train_objects: 0
-  steps: 20
+  steps: 5
   guidance: [1.0]
 model: {cd_attention_mid: true, block_out_channels: [32, 64, 64]}
 noise: {timestep_sharing: object}

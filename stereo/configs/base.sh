@@ -16,5 +16,5 @@ if [ ! -e $collage ]; then
 fi
 
 python stereo/train.py --config stereo/configs/base.yaml --init small
-# In 16 bits, and marked so that the scripts refine its disparities by OpenCV
-python -c "from common.weights import write_small; write_small('workspace/stereo_base', 'workspace/stereo_base.safetensors', inference={'refine': True})"
+# In 16 bits, and marked so that the scripts run one iteration and refine its disparities with OpenCV
+python -c "from common.weights import write_small; write_small('workspace/stereo_base', 'workspace/stereo_base.safetensors', inference={'iters': 1, 'refine': True})"

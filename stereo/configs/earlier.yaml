@@ -1,6 +1,7 @@
 # Only for runs and commands of earlier versions: see common/options/presets.py.
 changed:  # keys of own.yaml that changed in each version, by checkpoint format
   7: []
+  8: [small.val.iters, small.train_iters, base.val.iters, base.train_iters]
 base_until_0_10:
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
   val: {iters: 8}

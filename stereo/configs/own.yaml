@@ -30,8 +30,8 @@ validate_every: 100
 vis_every: 0
 small: &small                            # overrides for `--init small`, which needs no GPU
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
-  val: {iters: 8}
-  train_iters: 3
+  val: {iters: 1}                        # further iterations of the included models correct nothing
+  train_iters: 1
   optimizer:
     type: AdamW
     no_decay_1d: true

@@ -3,7 +3,7 @@
 # python -m synth stereo data/small/stereo --scenes 1000 --near 0.06 0.3 --val_scenes 24
 # python stereo/train.py --config stereo/configs/tiny.yaml --model.max_disp 64 --data.datasets.0.path data/small/textures --data.image_augmentation [] --val.datasets [] --train_iters 1 --loss.stereo.sequence.params.init_weight 30 --max_steps 600 --workspace workspace/stereo_textures
 # python stereo/train.py --config stereo/configs/small.yaml --init workspace/stereo_textures
-# python -c "from common.weights import write_small; write_small('workspace/stereo_small', 'stereo/small.safetensors')"
+# python -c "from common.weights import write_small; write_small('workspace/stereo_small', 'stereo/small.safetensors', inference={'iters': 1})"
 data:
   datasets:
     - {name: generated, path: data/small/stereo/train}

@@ -54,8 +54,14 @@ def add_network_options(add: Callable) -> None:
 
 
 def choose_settings(args: argparse.Namespace, stored: dict) -> str:
-    """Set `iters` and `refine` as the weights say, unless given. Returns a line about them."""
-    return settings.fill_in(args, SETTINGS, stored)
+    """Set `iters` and `refine` as the weights say, unless given. Returns a line about them, and a
+    warning if --hiera cannot help: its full-size pass relies on the iterations.
+    """
+    line = settings.fill_in(args, SETTINGS, stored)
+    if getattr(args, "hiera", 0) and stored.get("iters") == 1:
+        fault = "--hiera gives only the half-size result with weights that use one iteration"
+        line += f"\nWARNING: {fault}: omit it, or use the faster --scale 0.5"
+    return line
 
 
 def load_with_range(

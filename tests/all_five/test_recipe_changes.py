@@ -1,6 +1,7 @@
 """configs/earlier.yaml lists what own.yaml has changed, so that earlier runs keep their recipe."""
 
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -30,5 +31,6 @@ def test_the_changed_keys_are_listed(name):
         now = recipe(configs / "own.yaml", section, free)
         keys = then.keys() | now.keys()
         changed = {key for key in keys if then.get(key, ...) != now.get(key, ...)}
-        listed = [key.removeprefix(f"{section}.") for key in earlier.get("changed", {}).get(7, [])]
+        listed = chain(*earlier.get("changed", {}).values())
+        listed = [key.removeprefix(f"{section}.") for key in listed]
         assert changed == {key for key in listed if key.partition(".")[0] not in presets.INCLUDED}

@@ -1,0 +1,67 @@
+"""The included models run at their best settings, and their tensors never change."""
+
+from argparse import Namespace
+
+import numpy as np
+import pytest
+import torch
+from runs import ROOT
+from test_sections import parse, stored_run
+
+from common import config
+from common.resume.weights_digest import weights_digest
+from common.weights import read_tensors
+from stereo.baselines import refine
+from stereo.inference.network import choose_settings
+from stereo.metrics import training_metrics
+from stereo.tools.data import textured_pair
+
+
+@pytest.mark.parametrize(
+    "file, settings, digest",
+    [
+        ("stereo/small", {"iters": 1}, "4d8530a7ef7914d1"),
+        ("stereo/base", {"iters": 1, "refine": True}, "d277a384ad70962d"),
+        ("mvdiff/small", {"steps": 5, "guidance": 1.0, "crop_size": 0.54}, "b20a724534118719"),
+    ],
+)
+def test_stored_settings_and_tensors(file, settings, digest, tmp_path):
+    """Users' runs know their initial weights by this digest."""
+    path = ROOT / f"{file}.safetensors"
+    assert read_tensors(path)[1]["inference"] == settings
+    assert weights_digest(path, tmp_path) == digest
+
+
+@pytest.mark.parametrize(
+    "name, init, key, now, then",
+    [
+        ("stereo", "small", "train_iters", 1, 3),
+        ("stereo", "base", "val.iters", 1, 8),
+        ("mvdiff", "small", "val.steps", 5, 20),
+    ],
+)
+def test_a_run_of_0_13_keeps_its_iterations(name, init, key, now, then, tmp_path):
+    assert config.find(parse(name, tmp_path, f"init={init}"), key) == now
+    began = parse(name, tmp_path, f"init={init}", f"{key}={then}")
+    stored_run(began, class_mode="varied", first_format=7, init_section=init)
+    assert config.find(parse(name, tmp_path, f"init={init}"), key) == then
+
+
+@pytest.mark.parametrize("hiera, stored, warns", [(1, 1, True), (1, 8, False), (0, 1, False)])
+def test_hiera_warns_where_the_iterations_are_idle(hiera, stored, warns):
+    lines = choose_settings(Namespace(hiera=hiera), {"iters": stored})
+    assert ("WARNING: --hiera" in lines) == warns
+
+
+def test_the_log_has_the_error_of_the_first_iteration():
+    truth = torch.full((1, 8, 8), 4.0)
+    out = {"init": torch.zeros(1, 1, 2, 2), "preds": [truth[None] + error for error in (3, 2, 1)]}
+    logged = training_metrics(out, {"disparity": truth, "disparity_mask": truth > 0})
+    assert [logged[f"metric/{name}epe"] for name in ("init_", "first_", "")] == [4, 3, 1]
+
+
+def test_a_matcher_that_sees_noise_does_not_overwrite_the_network():
+    rng = np.random.default_rng(0)
+    *views, truth = textured_pair(rng, (96, 256), 60.0)
+    dark = [np.uint8(0.1 * view + rng.normal(40, 8, view.shape)) for view in views]
+    assert np.abs(refine(*dark, truth) - truth)[:, 60:].max() <= truth.max() / 5
