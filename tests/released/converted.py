@@ -10,7 +10,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from make import HERE, run
+from make import HERE, hide_paths, run
 
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE.parent / "all_five")]
 from test_changing_data import SYSTEMS
@@ -27,8 +27,7 @@ def main(checkout: str, version: str) -> None:
             words += [f"--val={val}" for val in vals[:1]]
             commands.append([f"{system}/tools/data.py", "convert", *words])
         run(Path(checkout), commands)
-        for path in Path(folder).glob("*/set/.written/*"):
-            path.write_text(path.read_text().replace(folder, "/released"))
+        hide_paths(Path(folder))
         for system in SYSTEMS:
             with tarfile.open(HERE / version / system / "converted.tar.xz", "w:xz") as file:
                 for name in ("sources", "set"):

@@ -351,6 +351,7 @@ def make_cache(checkout: Path, place: Path) -> None:
         unpack(place, home, DATA)
         _, *options = filled((place / "command.txt").read_text(), home, DATA, home / "run")
         run(checkout, [["mvdiff/tools/data.py", "cache", home / "cache", *options]])
+        hide_paths(home)
         with tarfile.open(place / "cache.tar.xz", "w:xz") as file:
             file.add(home / "cache", "cache")
 
@@ -395,6 +396,13 @@ def tidy(run: Path, home: str, data: str) -> None:
         path.write_text(path.read_text().replace(str(DATA), "{data}"))
 
 
+def hide_paths(folder: Path) -> None:
+    """Replace this machine's folders in the records of the data tools."""
+    local = rf'{re.escape(str(HERE))}|{re.escape(tempfile.gettempdir())}/[^/"]+'
+    for path in folder.glob("**/.written/**/*.json*"):
+        path.write_text(re.sub(local, "/released", path.read_text()))
+
+
 def pack(home: Path) -> None:
     """Run and data to one file, and a finished run to another."""
     if (home / "finished").exists():
@@ -403,8 +411,7 @@ def pack(home: Path) -> None:
             file.add(home / "finished", "run")
         shutil.rmtree(home / "finished")
     tidy(home / "run", f"released/{home.parent.name}/{home.name}", "released/data")
-    for path in home.glob("set/.written/**/*.json"):
-        path.write_text(path.read_text().replace(str(HERE), "/released"))
+    hide_paths(home)
     shutil.rmtree(home / "first", ignore_errors=True)
     shutil.copy(home / "run" / "config.yaml", home / "run.yaml")
     with tarfile.open(home / "stored.tar.xz", "w:xz") as file:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-from make import DATA, HERE, run
+from make import DATA, HERE, hide_paths, run
 from surface import filled
 
 SMALL = "--checkpoint small"
@@ -105,6 +105,7 @@ def store(checkout: Path, version: str, system: str) -> None:
             path.rename(path.with_name(f"events.out.tfevents.{number}{ending}"))
         shrink_previews(home)
         update_records(home)
+        hide_paths(home)
         with tarfile.open(place / "results.tar.xz", "w:xz") as file:
             for path in sorted(home.iterdir()):
                 file.add(path, path.name)
