@@ -1,0 +1,236 @@
+"""Run a train.py or plain.py under a loss scale, and record what each of its steps does.
+
+    python watched_training.py JOB
+
+JOB is JSON with the arguments of `main`. Each rank writes FOLDER/rank_N.pkl, a dict of:
+
+steps          one dict a step: see `Watcher.train_step`
+validations    by step, what a train.py has scored: see `Watcher.validate`
+saved          the weights in the checkpoints of a plain.py, which are not written
+
+Tensors are stored as arrays, thousands of which are much quicker to read.
+"""
+
+import json
+import os
+import pickle
+import sys
+import zlib
+from contextlib import ExitStack
+from importlib import import_module
+from pathlib import Path
+from unittest import mock
+
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from common import data, dist
+from common.validation import Validation
+
+LOSS_SCALE = 1024.0
+IMAGES = ("video", "left_image", "image", "images", "pictures", "rgba", "background")  # of a batch
+
+
+def digest(values: torch.Tensor | np.ndarray) -> int:
+    return zlib.crc32(np.asarray(values).tobytes())
+
+
+def as_arrays(tensors: dict) -> dict:
+    return {name: tensor.numpy().copy() for name, tensor in tensors.items()}
+
+
+def first_sample_twice(batch: dict) -> dict:
+    return {
+        name: torch.cat([value[:1], value[:1]]) if torch.is_tensor(value) else 2 * value[:1]
+        for name, value in batch.items()
+    }
+
+
+class Watcher(ExitStack):
+    """Wraps the functions that every loop has. On exit, all is as it was."""
+
+    def __init__(self):
+        super().__init__()
+        self.steps = []
+        self.validations = {}
+        self.saved = []
+        self.model = None
+
+    def replace(self, owner, name: str, value) -> None:
+        self.enter_context(mock.patch.object(owner, name, value))
+
+    def wrap(self, owner, name: str, around) -> None:
+        """Have owner.name(...) call around(the original, ...)."""
+        original = getattr(owner, name)
+        self.replace(owner, name, lambda *args, **options: around(original, *args, **options))
+
+    def train_step(self, original, net, *args):
+        """Record "before" and "after", the weights; "random", the state of PyTorch's generator;
+        "batches", see `note_input` and `note_loss`; and "updates", see `note_update`.
+        """
+        self.model = getattr(net, "module", net)
+        step = {"before": as_arrays(self.model.state_dict()), "batches": [], "updates": []}
+        step["random"] = digest(torch.get_rng_state())
+        self.steps.append(step)
+        with ExitStack() as hooks:
+            hooks.enter_context(register_optimizer_step_pre_hook(self.note_update))
+            hooks.enter_context(self.model.register_forward_pre_hook(self.note_input))
+            for name, parameter in self.trained().items():
+                hooks.enter_context(parameter.register_hook(self.gradient_hook(name)))
+            result = original(net, *args)
+        step["after"] = as_arrays(self.model.state_dict())
+        return result
+
+    def trained(self) -> dict:
+        return {name: it for name, it in self.model.named_parameters() if it.requires_grad}
+
+    def note_input(self, model, inputs) -> None:
+        """Begin the record of a micro-batch: the network's "inputs", and what is "in_eval_mode"."""
+        batch = {"inputs": [digest(it) for it in inputs if torch.is_tensor(it)], "gradients": {}}
+        batch["in_eval_mode"] = [name for name, it in model.named_modules() if not it.training]
+        self.steps[-1]["batches"].append(batch)
+
+    def note_loss(self, loss: torch.Tensor, batch: dict) -> None:
+        """Record a micro-batch's "items" and "images". Its backward pass adds "factor", by which
+        the loop has multiplied the loss; "is_cleared"; and the "gradients" of that product.
+        """
+        record = self.steps[-1]["batches"][-1]
+        record["items"] = batch["item"].tolist()
+        record["images"] = tuple(digest(batch[key]) for key in IMAGES if key in batch)
+
+        def before_backward(factor):
+            gradients = [it.grad for it in self.model.parameters() if it.grad is not None]
+            record["is_cleared"] = not any(gradient.any() for gradient in gradients)
+            record["factor"] = factor.item()
+
+        loss.register_hook(before_backward)
+
+    def gradient_hook(self, name: str):
+        def note(gradient):
+            self.steps[-1]["batches"][-1]["gradients"][name] = gradient.numpy().copy()
+
+        return note
+
+    def note_update(self, optimizer, *_) -> None:
+        """Record the "gradients", "rates", "decays" and "momenta" that the optimizer gets."""
+        groups = {it: group for group in optimizer.param_groups for it in group["params"]}
+        update = {"gradients": {}, "rates": {}, "decays": {}}
+        update["momenta"] = [group["betas"][0] for group in optimizer.param_groups]
+        for name, parameter in self.trained().items():
+            update["rates"][name] = groups[parameter]["lr"]
+            update["decays"][name] = groups[parameter]["weight_decay"]
+            if parameter.grad is not None:
+                update["gradients"][name] = parameter.grad.numpy().copy()
+        self.steps[-1]["updates"].append(update)
+
+    def validate(self, original, validation, step: int) -> None:
+        """Record "used", digests of the weights of all modules that run; "in_train_mode", the
+        classes of some of them; and "weights", digests of those that this rank would keep.
+        """
+        record = {"used": set(), "in_train_mode": set()}
+        seen = set()
+
+        def note(module, _):
+            if module.training:
+                record["in_train_mode"].add(type(module).__name__)
+            if module not in seen:
+                seen.update(module.modules())
+                record["used"].update(map(digest, module.state_dict().values()))
+
+        with register_module_forward_pre_hook(note):
+            original(validation, step)
+        record["weights"] = list(map(digest, validation.model.state_dict().values()))
+        self.validations[step] = record
+
+
+def run_train(watcher: Watcher, train, twice: bool) -> None:
+    def next_batches(original, batches):
+        found = []
+        for batch in original(batches):
+            names = batch.get("sequence") or data.sample_names(batch)
+            batch = batch | {"item": torch.tensor([zlib.crc32(it.encode()) for it in names])}
+            if twice:
+                batch = first_sample_twice(batch) | {"item": batch["item"]}
+            found.append(batch)
+        return found
+
+    def total_loss(original, out, batch, *args, **options):
+        losses = original(out, batch, *args, **options)
+        watcher.note_loss(losses["loss"], batch)
+        return losses
+
+    watcher.wrap(data.Batches, "__next__", next_batches)
+    watcher.wrap(train, "total_loss", total_loss)
+    watcher.wrap(Validation, "run", watcher.validate)
+    dist.run(train.main)
+
+
+def run_plain(watcher: Watcher, plain, recipe: dict, twice: bool) -> None:
+    def load(original, samples, index, *args):
+        return original(samples, index % count(samples), *args) | {"item": index}
+
+    def get_batch(original, samples, recipe, *args):
+        half = recipe | {"batch_size": recipe["batch_size"] // 2}
+        return first_sample_twice(original(samples, half, *args))
+
+    def compute_loss(original, net, batch, *args):
+        loss = original(net, batch, *args)
+        watcher.note_loss(loss, batch)
+        return loss
+
+    def save_checkpoint(checkpoint, path):
+        watcher.saved.append(as_arrays(checkpoint["model"]))
+
+    # Items are drawn with replacement: among a million, none comes twice by chance
+    count = plain.Samples.__len__
+    watcher.replace(plain.Samples, "__len__", lambda samples: 10**6)
+    watcher.wrap(plain.Samples, "load", load)
+    watcher.wrap(plain, "compute_loss", compute_loss)
+    watcher.replace(plain, "save_checkpoint", save_checkpoint)
+    watcher.replace(plain, "TINY", plain.TINY | recipe)
+    if twice:
+        watcher.wrap(plain, "get_batch", get_batch)
+    if twice and plain.__package__ == "mvdiff":
+        share_noise(watcher)
+    plain.main()
+
+
+def share_noise(watcher: Watcher) -> None:
+    """Give all objects of a batch the noise and the time steps that the first would have alone."""
+
+    def randint(original, high, size, **options):
+        return original(high, (1, *size[1:]), **options).expand(size)
+
+    watcher.wrap(torch, "randint", randint)
+    watcher.wrap(torch, "randn_like", lambda original, like: original(like[:1]).expand_as(like))
+    watcher.wrap(torch, "rand", lambda original, count, **options: original(1).expand(count))
+
+
+def main(module: str, words: list[str], folder: str, recipe: dict, twice: bool) -> None:
+    """words: the command line. recipe: entries that replace those of a plain.py's TINY. twice: a
+    batch of two samples holds the first of them twice.
+    """
+    loop = import_module(module)
+    scaler = torch.amp.GradScaler
+    with Watcher() as watcher:
+        for owner in (torch, torch.amp):  # a CPU's is otherwise off
+            watcher.replace(owner, "GradScaler", lambda kind, enabled: scaler(kind, LOSS_SCALE))
+        watcher.replace(nn.Dropout, "forward", lambda _, x: x)  # it depends on the batch's size
+        watcher.replace(sys, "argv", words)
+        watcher.wrap(loop, "train_step", watcher.train_step)
+        if module.endswith(".plain"):
+            run_plain(watcher, loop, recipe, twice)
+        else:
+            run_train(watcher, loop, twice)
+    record = {"steps": watcher.steps, "validations": watcher.validations, "saved": watcher.saved}
+    Path(folder, f"rank_{os.environ.get('RANK', 0)}.pkl").write_bytes(pickle.dumps(record))
+
+
+if __name__ == "__main__":
+    main(**json.loads(sys.argv[1]))
