@@ -276,7 +276,7 @@ def test_lbm_says_what_cuda_graphs_need():
 # ------------------------------------------------------------------------------ the other scripts
 
 
-@cases(kept=["pi3"], lbm="h100", pi3="t4")
+@cases(kept=[], lbm="h100")  # test_plain.py runs pi3 on the other card
 def test_plain_training(name, card, tmp_path, tmp_path_factory):
     data = runs.generated(tmp_path_factory, name, *test_plain.SYNTH[name].split())
     samples = data / {"lbm": "movi_f", "stereo": "train"}.get(name, "")

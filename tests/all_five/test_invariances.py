@@ -302,14 +302,14 @@ def plain_samples(system, root, monkeypatch):
         yield {key: value[0] for key, value in plain.get_batch(samples, recipe, 0, index).items()}
 
 
-@table(stereo="wide", moge="off_centre")
+@table()  # `make test` checks the labels of samples in test_training_invariants.py
 def test_samples_of_train_py(system, name, painted, monkeypatch):
     source, out = painted(system, CHANGES[name])
     for root in [out, source] if system in ("stereo", "pi3") else [out]:  # these need no convert
         assert_right_and_whole(system, CHANGES[name], train_samples(system, root, monkeypatch))
 
 
-@table(stereo="wide", moge="off_centre")
+@table()  # `make test` checks the labels of samples in test_training_invariants.py
 def test_samples_of_plain_py(system, name, painted, monkeypatch):
     source, out = painted(system, CHANGES[name])
     assert_right_and_whole(system, CHANGES[name], plain_samples(system, out, monkeypatch))

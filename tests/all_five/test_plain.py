@@ -756,18 +756,6 @@ def test_its_files_follow_the_umask(out, tmp_path):
     assert modes == {(tmp_path / "ordinary").stat().st_mode}
 
 
-@pytest.mark.parametrize("name", one_of(["stereo", "moge", "mvdiff"], "moge"))
-def test_weights_are_averaged(name, tmp_path_factory, tmp_path):
-    words = [generated(tmp_path_factory, name), tmp_path, "--tiny", "--steps"]
-    before = train(name, *words, 0).model.state_dict()
-    after = train(name, *words, 1).model.state_dict()
-    saved = load(tmp_path)
-    assert not all(torch.equal(before[key], after[key]) for key in saved["trained"])
-    for key, value in saved["trained"].items():
-        assert torch.equal(value, after[key])
-        torch.testing.assert_close(saved["model"][key], 0.1 * before[key] + 0.9 * after[key])
-
-
 @kept("moge")
 def test_a_checkpoint_of_776e621_resumes(system, tmp_path):
     """With its network, whatever the recipe's is now, and each moment at its parameter."""

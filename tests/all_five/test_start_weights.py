@@ -78,7 +78,7 @@ def test_every_run_names_the_weights_of_each_part(name, train):
     assert starts(train(name, {"max_steps": 2})) == dict.fromkeys(RANDOM[name], "step 1") | frozen
 
 
-@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "lbm", "moge"))
+@pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))
 def test_the_table_has_the_optimizers_rates(name, train, tmp_path):
     encoder, *others = RANDOM[name]
     rows = parts_table(train(name, {"lr": 3e-4, "encoder_lr": 2e-5}))

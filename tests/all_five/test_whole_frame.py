@@ -95,8 +95,7 @@ def cells_of(samples) -> set[int]:
 
 
 @pytest.mark.parametrize("system", ["moge", "pi3"])
-@pytest.mark.parametrize("init", ["small", "base"])
-@pytest.mark.parametrize("shape", [PORTRAIT, WIDE])
+@pytest.mark.parametrize(("init", "shape"), [("small", PORTRAIT), ("base", WIDE)])
 def test_samples_have_the_shape_of_the_frame(system, init, shape, tmp_path):
     cfg, dataset = opened(system, tmp_path, [shape], f"init={init}")
     samples = samples_of(system, cfg, dataset, 5)

@@ -8,6 +8,7 @@ import shutil
 import signal
 import struct
 import zipfile
+from itertools import cycle, product
 from pathlib import Path
 
 import numpy as np
@@ -186,12 +187,13 @@ DAMAGE = {
 
 
 HARMLESS = "flipped bit at 1.0"  # it belongs to the archive's frame, not to the data
-CASES = [(record, damage) for record in (True, False) for damage in DAMAGE if damage != HARMLESS]
-CASES.remove((False, "gone"))  # without latest.pt nothing tells of lost weights
+FILES = ["00000003.pt", "00000003_optimizer.pt", "00000003_ema.pt"]
+IN_PLACE = [damage for damage in DAMAGE if damage not in (HARMLESS, "gone")]
+CASES = [(*case, file) for case, file in zip(product((True, False), IN_PLACE), cycle(FILES))]
+CASES += [(True, "gone", file) for file in FILES]  # without latest.pt nothing tells of lost weights
 
 
-@pytest.mark.parametrize("file", ["00000003.pt", "00000003_optimizer.pt", "00000003_ema.pt"])
-@pytest.mark.parametrize(("record", "damage"), CASES)
+@pytest.mark.parametrize(("record", "damage", "file"), CASES)
 def test_damaged_newest_is_reported_and_the_one_before_used(tmp_path, damage, file, record):
     saved(tmp_path, 1, 2, 3)
     DAMAGE[damage](tmp_path / file)

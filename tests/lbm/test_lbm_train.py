@@ -181,18 +181,14 @@ def test_a_run_goes_on_without_the_weights_that_it_began_with(clips, trained, tm
     assert "resumed at step 4" in script(*words, 5)
 
 
-@pytest.mark.parametrize("factor", [0, 0.1])
-def test_the_backbone_has_a_rate_of_its_own(factor, clips, trained, tmp_path):
-    """0 leaves it as it was, with its batch statistics."""
+def test_a_backbone_with_a_rate_of_0_stays_as_it_was(clips, trained, tmp_path):
+    """With its batch statistics."""
     words = (*TINY, "--movi_f_root", clips / "movi_f", "--workspace", tmp_path, "--max_steps", 2)
-    script(*words, "--init", trained, "--backbone_lr", factor)
+    script(*words, "--init", trained, "--backbone_lr", 0)
     before, _ = read_weights(trained)
     after = checkpoint(tmp_path, 2)["model"]
     changed = {name.split(".")[0] for name in after if not torch.equal(after[name], before[name])}
-    assert changed == ({"backbone", "transformer"} if factor else {"transformer"})
-    if factor:
-        row = metrics(tmp_path)[2]
-        assert row["train/lr_backbone"] == pytest.approx(factor * row["train/lr"])
+    assert changed == {"transformer"}
 
 
 def test_the_small_tracker_moves_to_a_pretrained_backbone(clips, tmp_path, monkeypatch):

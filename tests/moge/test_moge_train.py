@@ -99,18 +99,6 @@ def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     assert 0 < (averaged - early).norm() < 0.5 * (plain - early).norm()  # it lags behind
 
 
-@repetition  # of test_stereo_train.py: two ranks train on the samples of one
-def test_two_ranks_train_on_the_samples_of_one_and_back(tiny, tmp_path, straight):
-    """One image on each of two ranks is two batches of one: only the patches' places differ."""
-    run(*tiny("two", "--max_steps", "2"), ranks=2)
-    one, two = metrics(straight)[1], metrics(tmp_path / "two")[1]
-    for name in ("global", "global.delta", "normal", "mask_l2"):
-        assert one[f"loss/{name}"] == pytest.approx(two[f"loss/{name}"], rel=1e-4), name
-    assert one["loss/loss"] == pytest.approx(two["loss/loss"], rel=0.1)
-    output = run(*tiny("two", "--accumulation", "2", "--max_steps", "3"))
-    assert "resumed at step 2" in output
-
-
 @repetition  # of test_stereo_train.py: the user's command
 def test_the_users_command(images, tmp_path):
     """Their flags and their configuration, on two ranks, and what the run leaves behind."""

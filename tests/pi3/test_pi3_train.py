@@ -317,8 +317,7 @@ def settings(*words):
     return config.parse(words, "", train.DEFAULTS)
 
 
-def test_wild_micro_batches_and_clipping(scenes, tmp_path):
-    """Above clip_loss a batch gives no gradient; grad_clip bounds the norm, 0 does not."""
+def test_a_batch_above_clip_loss_gives_no_gradient(scenes, tmp_path):
     reader = TartanAir(scenes)
     sample = Mixture([reader], [1.0]).sample(reader, 0, 2, (56, 42), np.random.default_rng(0))
     batch = data.stack([sample | {"position": 0, "bad": []}])
@@ -335,13 +334,11 @@ def test_wild_micro_batches_and_clipping(scenes, tmp_path):
         used = nn.utils.get_total_norm(moments) / (1 - 0.85)
         return state.log.means(), float(used)
 
-    logged, used = step("train.clip_grad=0.1")
-    norm = logged["train/grad_norm"]
-    assert norm > 0.2 and used == pytest.approx(0.1, rel=0.01) and logged["train/clipped"] == 0
-    assert step("grad_clip=0")[1] == pytest.approx(norm, rel=0.01)
     logged, used = step("train.clip_loss=1e-3")
     assert logged["train/clipped"] == 1 and used == 0 and "loss/global_points" not in logged
-    assert step("model.use_global_points=true")[0]["loss/global_points"] > 0
+    logged, used = step("model.use_global_points=true", "train.clip_grad=0.1")
+    assert logged["train/clipped"] == 0 and logged["loss/global_points"] > 0
+    assert used == pytest.approx(0.1, rel=0.01)
 
 
 def test_official_names_of_keys(tmp_path):

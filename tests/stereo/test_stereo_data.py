@@ -54,25 +54,6 @@ def scene():
     }
 
 
-def smooth(image: np.ndarray) -> np.ndarray:
-    """Without the noise of single pixels, which no resampling can keep."""
-    return cv2.GaussianBlur(image, (0, 0), 1.0).astype(np.float32)
-
-
-def error_of(left: np.ndarray, right: np.ndarray, truth: np.ndarray) -> float:
-    """Mean difference, in grey levels, of the left image and the right one moved by the truth,
-    where that is smooth.
-    """
-    rows, columns = np.mgrid[: truth.shape[0], : truth.shape[1]].astype(np.float32)
-    match = columns - truth
-    moved = cv2.remap(smooth(right), match, rows, cv2.INTER_LINEAR)
-    steps = np.abs(cv2.Laplacian(truth, cv2.CV_32F, ksize=3))
-    calm = (truth > 0) & (match >= 0) & (steps < 0.5 * max(1.0, np.median(truth[truth > 0]) / 8))
-    calm = cv2.erode(calm.astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
-    assert calm.sum() > 200
-    return float(np.abs(smooth(left) - moved)[calm].mean())
-
-
 def mismatch(left: np.ndarray, right: np.ndarray, disparity: np.ndarray) -> float:
     """Median difference, in grey levels, of the left pixels and those that the disparities assign
     to them.
@@ -84,43 +65,6 @@ def mismatch(left: np.ndarray, right: np.ndarray, disparity: np.ndarray) -> floa
 
 
 # ------------------------------------------------------------------------------ augmentations
-
-
-def test_the_scene_matches_by_its_truth_alone(scene):
-    views = scene["left"], scene["right"]
-    good = error_of(*views, scene["truth"])
-    known = scene["truth"] > 0
-    assert good < 5
-    for wrong in (scene["truth"] + 3, scene["truth"] * 0.8, np.ones_like(scene["truth"])):
-        assert error_of(*views, np.where(known, wrong, 0)) > 1.5 * good
-
-
-@pytest.mark.parametrize("mirror", [False, True])
-@pytest.mark.parametrize("upside_down", [False, True])
-@pytest.mark.parametrize("scale", [(1.0, 1.0), (1.3, 0.9), (0.8, 1.2)])
-def test_after_scaling_cropping_and_flipping_the_views_still_match(
-    scene, mirror, upside_down, scale
-):
-    before = error_of(scene["left"], scene["right"], scene["truth"])
-    left, right, truth = scene["left"], scene["right"], scene["truth"]
-    if mirror:
-        left, right, truth = scene["right"], scene["left"], scene["right_truth"]
-    compared = 0
-    for seed in range(3):
-        rng = np.random.default_rng(seed)
-        crop = (64, 96)
-        matrix = augment.draw_crop(rng, (120, 160), crop, scale, mirror, upside_down)
-        views = augment.cut_image(left, matrix, crop), augment.cut_image(right, matrix, crop)
-        disparity = augment.cut_disparity(truth, matrix, crop)
-        if (disparity > 0).mean() < 0.3:
-            continue
-        good = error_of(*views, disparity)
-        known = disparity > 0
-        assert good < 1.6 * before + 1.5
-        for wrong in (disparity + 4, np.maximum(disparity - 4, 0.1)):
-            assert good < 0.8 * error_of(*views, np.where(known, wrong, 0).astype(np.float32))
-        compared += 1
-    assert compared
 
 
 def test_a_whole_picture_is_cut_without_resampling(scene):

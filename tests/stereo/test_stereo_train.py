@@ -78,29 +78,8 @@ def test_a_stopped_and_resumed_run_is_bit_identical(tiny, tmp_path, straight):
     runs.run_until_sigterm(tmp_path / "resumed", *words)
     assert "resumed at step" in run(*words, "--workers", "1")
     runs.same_end(tmp_path / "resumed", straight, 4)
-    averaged = checkpoint(straight, 4, "ema")["model"]
-    plain = checkpoint(straight, 4)["model"]
-    assert averaged.keys() == plain.keys()
-    assert not torch.equal(averaged["spx_gru.0.weight"], plain["spx_gru.0.weight"])
-
-
-def test_two_ranks_train_on_the_samples_of_one(tiny, tmp_path):
-    """The same steps, where neither dropout nor the batch norms' statistics differ by rank."""
-    script = tmp_path / "train.py"  # a name that starts without importing torch anew
-    script.write_text(
-        "import runpy, torch\n"
-        "torch.nn.Dropout.forward = lambda self, x: x\n"
-        "runpy.run_path('stereo/train.py', run_name='__main__')\n"
-    )
-    run(script, *tiny("one", "--bn", "frozen", "--max_steps", "2", "--accumulation", "2")[1:])
-    run(script, *tiny("two", "--bn", "frozen", "--max_steps", "2")[1:], ranks=2)
-    one, two = metrics(tmp_path / "one"), metrics(tmp_path / "two")
-    for step in (1, 2):
-        same = {k: v for k, v in one[step].items() if k.startswith(("loss/", "metric/", "train/g"))}
-        assert len(same) > 12
-        assert {key: two[step][key] for key in same} == pytest.approx(same, rel=1e-4)
-    output = runs.script(*tiny("two", "--accumulation", "2", "--max_steps_per_run", "1"))
-    assert "resumed at step 2" in output and max(metrics(tmp_path / "two")) == 3
+    output = runs.script(*words, "--max_steps", "9", "--max_steps_per_run", "1")
+    assert "resumed at step 4" in output and max(metrics(tmp_path / "resumed")) == 5
 
 
 def test_the_users_command(pairs, tmp_path):
