@@ -10,7 +10,6 @@ import json
 import math
 import os
 import re
-import socket
 import stat
 import sys
 import tempfile
@@ -29,6 +28,7 @@ from . import config, data, dist, forks  # pyright: ignore - forks.py is in comp
 from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
+from .files.locks import lock
 from .runtime import shell, system
 from .runtime.bars import is_terminal
 from .runtime.errors import reason_of
@@ -632,31 +632,6 @@ def warn_if_short(log: Logger, rate_at: Callable[[int], float], last_step: int) 
     if rate_at(last_step - 1) < rate_at(last_step):
         ends = f"the run ends during warm-up, at step {last_step}"
         log.text(f"WARNING: {ends}, before the learning rate reaches its peak")
-
-
-def lock(folder: Path):
-    """Take the folder for this process; ValueError naming the host and process that hold it. Keep
-    the file that is returned: the lock ends with it or the process; no worker inherits it.
-    """
-    folder.mkdir(parents=True, exist_ok=True)
-    file = open(folder / "lock", "a+", encoding="utf-8", errors="replace")  # noqa: SIM115
-    try:
-        system.lock_file(file)
-    except (BlockingIOError, PermissionError):
-        file.seek(0)
-        holder = f"{folder} is in use by another run ({file.read()})"
-        raise ValueError(f"{holder}: stop it or choose another workspace") from None
-    except OSError as error:
-        print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)  # by its file system
-    file.seek(0)
-    if file.read(5) not in ("", "host "):
-        file.close()
-        fault = f"{folder / 'lock'} is not a run's lock file"
-        raise ValueError(f"{fault}: rename it, or choose another workspace")
-    file.seek(0)
-    file.truncate()
-    print(f"host {socket.gethostname()} pid {os.getpid()}", end="", file=file, flush=True)
-    return file
 
 
 # ------------------------------------------------------------------------------ released names

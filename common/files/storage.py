@@ -23,6 +23,7 @@ from ..runtime import watch
 from ..runtime.bars import progress_bar
 from . import copies
 from .disk import LEFTOVERS, blame, decode_text, read_file, tell_once
+from .locks import locked
 from .mapping import load_numpy
 from .outputs import Item, Outputs, add_overwrite
 from .packed import FILES, RECORD, address_of, open_packed, packed_at
@@ -170,17 +171,18 @@ def pack(root: str | Path, out: str | Path, overwrite: bool = False) -> None:
     files, _ = walk(root)
     if not files:
         raise FileNotFoundError(f"{root}: the folder is missing or empty")
-    if (out / RECORD).exists():  # not even its own: machines keep copies of its files
-        raise ValueError(f"{out} already contains a packed data set: choose another folder")
-    outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
-    item = Item("shards", [FILES, RECORD], [5 * "[0-9]" + ".tar"])
-    outputs.check([item])
-    tool = Path(sys.argv[0]).absolute().parent.parent.name
-    origin = copies.snapshot(out, root, ".*", [tool, "pack", "SOURCE", "NEW"])
-    with outputs.writing(item):
-        record = _write_shards(root, files, out) | {"sources": [copies.portable(origin)]}
-        (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
-    outputs.release(item)  # scripts that upload a packed set expect files only
+    with locked(out):
+        if (out / RECORD).exists():  # not even its own: machines keep copies of its files
+            raise ValueError(f"{out} already contains a packed data set: choose another folder")
+        outputs = Outputs(out, "pack", (root / file for file in files), overwrite, "folder")
+        item = Item("shards", [FILES, RECORD], [5 * "[0-9]" + ".tar"])
+        outputs.check([item])
+        tool = Path(sys.argv[0]).absolute().parent.parent.name
+        origin = copies.snapshot(out, root, ".*", [tool, "pack", "SOURCE", "NEW"])
+        with outputs.writing(item):
+            record = _write_shards(root, files, out) | {"sources": [copies.portable(origin)]}
+            (out / RECORD).write_text(json.dumps(record), encoding="utf-8")
+        outputs.release(item)  # scripts that upload a packed set expect files only
     print(f"train with {out} instead of {root}, or with a copy of that folder")
 
 

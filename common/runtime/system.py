@@ -90,6 +90,14 @@ def lock_file(file: IO[str]) -> None:
         raise OSError("this Python has no fcntl")
 
 
+def remove_and_close(path: Path, file: IO[str]) -> None:
+    """Remove a locked file, while it is still locked; Windows removes only closed files."""
+    with file:
+        if sys.platform == "win32":
+            file.close()
+        path.unlink()
+
+
 def user() -> str:
     """A word that tells the users of a machine apart."""
     return str(os.getuid()) if hasattr(os, "getuid") else getpass.getuser()

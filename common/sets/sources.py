@@ -320,7 +320,6 @@ class Sources:
         for entry in self.missing:
             entry.is_missing = True
             entry.val = None
-        new_folders = [it for it in (self._record.parent, folder) if not it.exists()]
         size_before = self._record.stat().st_size if self._record.exists() else 0
         names = (source.name for source in self.all)
         size_planned = None
@@ -332,7 +331,7 @@ class Sources:
                 self.save()
         except Exception as error:
             if size_planned and not is_full(error) and size_planned == self._record.stat().st_size:
-                self._undo(size_before, new_folders)
+                self._undo(size_before)
             raise
         if self.unchanged < len(self.all):  # an index does not watch every scene
             for part in ("", "train", "val", "kubric"):
@@ -341,14 +340,11 @@ class Sources:
             share = f"{self.unchanged} of {plural(len(self.all), 'source')}"
             print(f"{share} unchanged, not converted again")
 
-    def _undo(self, size: int, new_folders: list[Path]) -> None:
+    def _undo(self, size: int) -> None:
         """Forget a command that has converted nothing, so that a mistake cannot move the split."""
         os.truncate(self._record, size)
         if not size:
             self._record.unlink()
-        with suppress(OSError):  # not empty
-            for folder in new_folders:
-                folder.rmdir()
 
     def save(self, source: Source | None = None) -> None:
         """Record what has changed in all entries, or in that of one source."""

@@ -17,6 +17,7 @@ import cv2
 import numpy as np
 
 from common import config, dist
+from common.files.locks import locked
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.runtime.bars import progress_bar
 from common.sets.collage import detailed_place, read_photos
@@ -176,7 +177,7 @@ def main() -> None:
     outputs.check([item])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    with outputs.converting(item) as stage:
+    with locked(args.out), outputs.converting(item) as stage:
         for number in progress_bar(range(args.clips), "collage", unit="clip"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many clips

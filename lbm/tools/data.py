@@ -34,6 +34,7 @@ from common.files import check_picture, copies, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import in_one_line, noting
 from common.files.fingerprints import image_id, image_id_of
+from common.files.locks import locked
 from common.files.npy import write_arrays
 from common.files.outputs import Item, add_overwrite
 from common.files.unfinished import Journal
@@ -132,10 +133,7 @@ def prepare(
     names = list(list_sequences(root))
     root = Path(root)
     outputs = _prepared.open_outputs(root, Path(out or root), names, overwrite)
-    items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
-    _prepared.check(root, outputs, items)
     in_place = outputs.folder.resolve() == root.resolve()
-    origin = _prepared.snapshot(root, outputs.folder, quality)
     bad = []
     done = set()
 
@@ -159,9 +157,13 @@ def prepare(
                 else:
                     write_arrays(target, np.save, frames)
 
-    with ThreadPoolExecutor(workers) as pool:  # decoding and writing leave the interpreter's lock
-        list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
-    _prepared.record(root, outputs.folder, origin, names, done)
+    with locked(outputs.folder):
+        items = [_prepared.item_of(root, outputs.folder, name, quality) for name in names]
+        _prepared.check(root, outputs, items)
+        origin = _prepared.snapshot(root, outputs.folder, quality)
+        with ThreadPoolExecutor(workers) as pool:  # decoding and writing release the GIL
+            list(progress_bar(pool.map(write, items), "prepare", len(items), unit="sequence"))
+        _prepared.record(root, outputs.folder, origin, names, done)
     return bad
 
 
@@ -187,14 +189,15 @@ def convert(
         folders = [source]
     if not folders:
         raise FileNotFoundError(f"{source}: no tracks.npz found here or in any subfolder")
-    converted = _clips.Converted(out, folders, frames, stride, overwrite, source)
-    others = _clips.other_videos(out / "tapvid_davis.pkl", folders, converted, overwrite)
-    sources = converted.sources
-    sources.split(val, lambda some: last_recordings(len(some), val, "videos"))
-    has_held_out = bool(val) or not all(others.values())
     proof = Proof("clips")
-    with sources.converting():
-        clips, faults = _convert_videos(converted, others, has_held_out, proof)
+    with locked(out), locked(out / "kubric"):  # where `prepare` writes
+        converted = _clips.Converted(out, folders, frames, stride, overwrite, source)
+        others = _clips.other_videos(out / "tapvid_davis.pkl", folders, converted, overwrite)
+        sources = converted.sources
+        sources.split(val, lambda some: last_recordings(len(some), val, "videos"))
+        has_held_out = bool(val) or not all(others.values())
+        with sources.converting():
+            clips, faults = _convert_videos(converted, others, has_held_out, proof)
     if others and has_held_out:
         path = out / "tapvid_davis.pkl"
         print(f"{path} contains only the held-out videos, not the training videos")

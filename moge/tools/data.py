@@ -38,6 +38,7 @@ from common import config, dist
 from common.command_line import inside
 from common.files import check_picture, storage
 from common.files.index import forget
+from common.files.locks import locked
 from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
 from common.runtime.words import plural
@@ -158,10 +159,11 @@ def convert(
         if name not in known:
             raise ValueError(f"{source}: --{name} has no effect on data in this layout")
     then = partial(_lists.split_sources, val=val)
-    if reader:
-        names = convert_scenes(reader, out, stride, problems, overwrite, then, given)
-    else:
-        names = convert_folders(source, out, stride, problems, overwrite, None, then, **given)
+    with locked(out):
+        if reader:
+            names = convert_scenes(reader, out, stride, problems, overwrite, then, given)
+        else:
+            names = convert_folders(source, out, stride, problems, overwrite, None, then, **given)
     for line in problems:
         print(f"skipped: {line}")
     return names, problems
@@ -176,11 +178,12 @@ def write_index(root: Path, overwrite: bool = False) -> list[str]:
     names = [file.removesuffix("/meta.json") for file in files if file.endswith("/meta.json")]
     if not names:
         raise FileNotFoundError(f"{root}: no folder with a meta.json found")
-    earlier = _lists.read_lists(root)
-    outputs = Outputs(root, "index", (), overwrite or _lists_all(root, names), "folder")
-    with outputs.writing(Item("index", [".index.txt"]), keep=True):
-        _lists.write_lines(root / ".index.txt", names)
-    _lists.renew_split(root, names, earlier)
+    with locked(root):
+        earlier = _lists.read_lists(root)
+        outputs = Outputs(root, "index", (), overwrite or _lists_all(root, names), "folder")
+        with outputs.writing(Item("index", [".index.txt"]), keep=True):
+            _lists.write_lines(root / ".index.txt", names)
+        _lists.renew_split(root, names, earlier)
     return names
 
 

@@ -16,6 +16,7 @@ import json
 import sys
 import tempfile
 from collections import Counter
+from contextlib import ExitStack
 from importlib.util import spec_from_file_location
 from itertools import chain, islice
 from pathlib import Path
@@ -33,6 +34,7 @@ from common import config, data, dist
 from common.files import check_picture, copies, index, storage
 from common.files.disk import write_whole
 from common.files.faults import noting
+from common.files.locks import locked
 from common.files.npy import write_arrays
 from common.files.outputs import Item, Outputs, add_overwrite, some_of
 from common.files.photographs import MAP_NAME
@@ -124,23 +126,26 @@ def convert(
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
     outputs = Outputs(out, "convert", folders, overwrite, "folder")
     found = _as_sources(folders, out, (resolution, clockwise))
-    sources = Sources(outputs, source, found, dict.fromkeys(_objects_in(out), ""))
-    items = {it: _object_item(it, out, clockwise) for it in found}
-    sources.check(items)
-    bad = []
-    with sources.converting():
-        for done, (it, item) in enumerate(progress_bar(items.items(), "convert", unit="object")):
-            if sources.is_current(it, item):
-                continue
-            try:
-                with noting(bad):
-                    with outputs.staging(item) as stage:
-                        convert_object(it.path, stage / item.name, resolution, clockwise)
-                    sources.finish(it, item)
-            except KeyboardInterrupt:
-                remedy = "run the same command again to complete it"
-                tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
-                raise
+    with locked(out):
+        sources = Sources(outputs, source, found, dict.fromkeys(_objects_in(out), ""))
+        items = {it: _object_item(it, out, clockwise) for it in found}
+        sources.check(items)
+        bad = []
+        with sources.converting():
+            for done, (it, item) in enumerate(
+                progress_bar(items.items(), "convert", unit="object")
+            ):
+                if sources.is_current(it, item):
+                    continue
+                try:
+                    with noting(bad):
+                        with outputs.staging(item) as stage:
+                            convert_object(it.path, stage / item.name, resolution, clockwise)
+                        sources.finish(it, item)
+                except KeyboardInterrupt:
+                    remedy = "run the same command again to complete it"
+                    tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
+                    raise
     _report_objects(sources)
     return bad
 
@@ -288,26 +293,32 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
     outputs = Outputs(out, "prepare", Path(source.root).glob("*"), overwrite)
     item = Item("objects", files, ["*.npy"], unrecorded, source.root)
     images = zip(dataset.names, first_images(source, dataset.names), strict=True)
-    follow_move(outputs, item, images, load_ids(out))
-    outputs.check([item])
     words = ["mvdiff", "prepare", "SOURCE", "--out", "COPY", "--resolution", dataset.resolution]
     words += ["--num_views", dataset.num_views, *["--crop", "center"] * bool(dataset.crop)]
-    origin = copies.snapshot(out, source.root, pattern_of(source.root), words)
     bad = []
-    with outputs.converting(item, bad) as folder:
-        write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
-        for name in progress_bar(dataset.names, "prepare", unit="object"):
-            with noting(bad):
-                pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
-                write_arrays(folder / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
-        names = [name for name in dataset.names if (folder / f"{name}.npy").exists()]
-        save_ids(folder, zip(names, first_images(source, names), strict=True))
-    copies.save(out, origin)
+    with locked(out):
+        follow_move(outputs, item, images, load_ids(out))
+        outputs.check([item])
+        origin = copies.snapshot(out, source.root, pattern_of(source.root), words)
+        with outputs.converting(item, bad) as folder:
+            write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
+            for name in progress_bar(dataset.names, "prepare", unit="object"):
+                with noting(bad):
+                    pictures = source.read(name, dict.fromkeys(dataset.views, DOMAINS))
+                    write_arrays(folder / f"{name}.npy", np.save, stack_views(pictures, DOMAINS))
+            names = [name for name in dataset.names if (folder / f"{name}.npy").exists()]
+            save_ids(folder, zip(names, first_images(source, names), strict=True))
+        copies.save(out, origin)
     return bad
 
 
 def write_cache(root: str, options: list[str]) -> list[str]:
     """Encode the objects of a training, but for what is current. Returns a line for each fault."""
+    with ExitStack() as stack:
+        return _write_cache(root, options, stack)
+
+
+def _write_cache(root: str, options: list[str], stack: ExitStack) -> list[str]:
     cfg = parse([*options, "--data.cache", "null", "--data.pred_type", "joint"])
     if cfg.debug:
         raise ValueError("debug trains on noise, which cannot be cached: remove that option")
@@ -329,6 +340,7 @@ def write_cache(root: str, options: list[str]) -> list[str]:
     origin = {}
 
     def start() -> None:
+        stack.enter_context(locked(cache.folder))
         origin.update(
             copies.snapshot(cache.folder, cfg.data.root, pattern_of(cfg.data.root), words)
         )

@@ -32,6 +32,7 @@ from common.files.depth import fit_depth, in_metres, unit
 from common.files.disk import is_full, tell_once
 from common.files.faults import noting
 from common.files.frames import in_order
+from common.files.locks import locked
 from common.files.outputs import Item, Outputs, add_overwrite, unstaged
 from common.files.photographs import has_aspect
 from common.files.png import write_png16
@@ -276,37 +277,42 @@ def convert(
     """
     found = find_captures(source, out)
     outputs = Outputs(out, "convert", [*found.values(), images], overwrite, "folder")
-    given = [_as_source(*capture, out, images, (side, stride, form)) for capture in found.items()]
-    sources = Sources(outputs, source, given, _sides_in(out))
-    sources.check({it: _sequence_item(it.name, it.path) for it in given})
-    sources.split(val, lambda some: last_recordings(len(some), val, "captures"))
     options = form | ({"images": images} if images else {})
     problems, errors, findings = [], [], []
     proof = Proof("frames")
-    with sources.converting():
-        for capture in given:
-            item = _sequence_item(capture.name, capture.path)._replace(
-                job=capture.job(capture.side)
-            )
-            if sources.is_current(capture, item):
-                problems += capture.entry.notes["problems"]
-                findings.append(verdict.Finding(str(capture.path), *capture.entry.notes["finding"]))
-                continue
-            try:
-                finding, lines = _convert_capture(
-                    capture, item, outputs, options, side, stride, proof
+    with locked(out):
+        given = [
+            _as_source(*capture, out, images, (side, stride, form)) for capture in found.items()
+        ]
+        sources = Sources(outputs, source, given, _sides_in(out))
+        sources.check({it: _sequence_item(it.name, it.path) for it in given})
+        sources.split(val, lambda some: last_recordings(len(some), val, "captures"))
+        with sources.converting():
+            for capture in given:
+                item = _sequence_item(capture.name, capture.path)._replace(
+                    job=capture.job(capture.side)
                 )
-            except (OSError, ValueError) as error:  # the others go on
-                if is_full(error):
-                    raise
-                error.args = (outputs.with_earlier(item, str(error)),)
-                errors.append(error)
-                continue
-            problems += lines
-            findings.append(finding)
-            sources.finish(capture, item, problems=lines, finding=as_note(finding))
-        if len(errors) == len(found):
-            raise errors[0]
+                if sources.is_current(capture, item):
+                    problems += capture.entry.notes["problems"]
+                    findings.append(
+                        verdict.Finding(str(capture.path), *capture.entry.notes["finding"])
+                    )
+                    continue
+                try:
+                    finding, lines = _convert_capture(
+                        capture, item, outputs, options, side, stride, proof
+                    )
+                except (OSError, ValueError) as error:  # the others go on
+                    if is_full(error):
+                        raise
+                    error.args = (outputs.with_earlier(item, str(error)),)
+                    errors.append(error)
+                    continue
+                problems += lines
+                findings.append(finding)
+                sources.finish(capture, item, problems=lines, finding=as_note(finding))
+            if len(errors) == len(found):
+                raise errors[0]
     proof.report()
     sources.report_missing()
     report_recordings(out, _sides_in(out), val, "sequence")

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.random import Generator
 
 from common import config, dist
+from common.files.locks import locked
 from common.files.outputs import Outputs, add_overwrite
 from common.runtime.bars import progress_bar
 from common.sets.collage import detailed_place, read_photos
@@ -190,7 +191,7 @@ def main() -> None:
     outputs.check([pairs_item()])
     folders = read_photos(args.photos)
     size = args.height, args.width
-    with outputs.converting(pairs_item()) as target:
+    with locked(args.out), outputs.converting(pairs_item()) as target:
         for number in progress_bar(range(args.pairs), "collage", unit="pair"):
             rng = np.random.default_rng([args.seed, number])
             photos = folders[rng.integers(len(folders))]  # each folder in as many pairs

@@ -34,6 +34,7 @@ from common.config import commands
 from common.files import check_picture, index, storage
 from common.files.disk import write_bytes
 from common.files.faults import noting
+from common.files.locks import locked
 from common.files.outputs import Item, Outputs, add_overwrite, check_file, replacing, some_of
 from common.files.png import encode_fsd, write_png16
 from common.images import write_image
@@ -123,10 +124,11 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
     inputs = (file for pair in pairs for file in (pair.left, pair.right, pair.disparity))
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
     item = pairs_item(Path(pairs[0].left).parent)
-    sources = open_sources(pairs, outputs, item, val)
     proof = Proof("pairs")
-    with sources.converting():
-        counts, bad = _write_pairs(pairs, sources, item, val, proof)
+    with locked(out):
+        sources = open_sources(pairs, outputs, item, val)
+        with sources.converting():
+            counts, bad = _write_pairs(pairs, sources, item, val, proof)
     sources.report_missing("removed from the set")
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
@@ -319,7 +321,7 @@ def main() -> None:
         return
     if args.command == "textures":
         outputs = Outputs(args.out, "textures", (), args.overwrite, "folder")
-        with outputs.converting(pairs_item()) as target:
+        with locked(args.out), outputs.converting(pairs_item()) as target:
             for number in progress_bar(range(args.pairs), "textures", unit="pair"):
                 left, right, disparity = textured_pair(np.random.default_rng([args.seed, number]))
                 write_pair(target, f"{number:04d}", [left, right], [disparity])
