@@ -281,7 +281,9 @@ class Outputs:
         staying = {key: it for key, it in record.get("origins", {}).items() if key not in removed}
         item = item._replace(origins=staying | origins)
         names = sorted({*earlier, *new})
-        self._write(item, dict.fromkeys(names), ())  # if killed, these are its own
+        # If killed now, these are its own, and count as finished so that they are not deleted first
+        untouched = {key: origin for key, origin in staying.items() if key not in renewed}
+        self._write(item._replace(job="", origins=untouched), dict.fromkeys(names), (), True)
         self._remove_stale(stale)
         try:
             _move_files(stage, self.folder)
@@ -478,10 +480,11 @@ def add_overwrite(parser: ArgumentParser) -> None:
     parser.add_argument("--overwrite", action="store_true", help=words)
 
 
-def content_of(path: str | Path) -> str:
-    """For `Item.content`: the `image_id` of an image or a video; "" if it cannot be read."""
+def content_of(path: str | Path, *more: str | Path) -> str:
+    """For `Item.content`: the `image_id` of a file, or the sum of several; "" if unreadable."""
     with suppress(OSError):
-        return "{} {}".format(*image_id(path))
+        sizes, checksums = zip(*map(image_id, (path, *more)), strict=True)
+        return f"{sum(sizes)} {sum(checksums)}"
     return ""
 
 

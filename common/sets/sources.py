@@ -27,7 +27,7 @@ from .. import __version__
 from ..files import index, storage
 from ..files.disk import is_full
 from ..files.fingerprints import fingerprint
-from ..files.outputs import RECORDS, Item, Outputs, some_of, source_paths
+from ..files.outputs import RECORDS, Item, OtherSource, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
 from ..runtime.bars import progress_bar
 from ..runtime.words import plural
@@ -160,7 +160,6 @@ class Sources:
         self._record = outputs.folder / _RECORD
         self._saved: dict[str, int] = {}  # hashes of the lines
         self._ever_trained: set[int] = set()
-        self._moved: set[Source] = set()
         self.entries: dict[str, Entry] = {}
         for entry in read_entries(outputs.folder):
             self.entries[entry.name] = entry
@@ -172,6 +171,7 @@ class Sources:
         for name in unknown:
             paths = outputs.recorded_source(Item(name)) or []
             self.entries[name] = Entry(name, name, paths, side=stored[name])
+        self._before = dict(self.entries)
         self.absent = dict(self.entries)  # those that are not among the sources
         self._recognise()
         self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
@@ -204,8 +204,6 @@ class Sources:
             self._match(source, _most_similar(source, candidates))
         for source in [source for source in self.all if not source.earlier]:
             self._match(source, next(iter(in_its_place(source)), None))
-        self._moved = {it for it in self.all if it.earlier and it.earlier.paths != it.entry.paths}
-        self.is_recognised = any(source.earlier for source in self.all)
 
         for source in self.all:
             source.entry.name = source.name or self._name(source)
@@ -229,6 +227,7 @@ class Sources:
             source.entry.held = entry.held
             source.entry.val = entry.val
             source.entry.notes = dict(entry.notes)
+            source.entry.images = source.entry.images or entry.images  # if all are unreadable now
 
     def _name(self, source: Source) -> str:
         """Name a source that was not recognised. `Outputs` decides if it may replace a namesake."""
@@ -295,9 +294,19 @@ class Sources:
         return {entry.val for entry in entries if entry.val is not None}
 
     def check(self, items: Mapping[Source, Item]) -> None:
-        """`Outputs.check`, which accepts the sources that have moved."""
-        for source in self._moved.intersection(items):
-            self.outputs.relocate(items[source])
+        """`Outputs.check`, which accepts the sources that have moved, and refuses another recording
+        under a stored name: its samples may be all that is left of the first.
+        """
+        folder = self.outputs.folder
+        for source in [] if self.outputs.overwrite else self.all:
+            before = self._before.get(source.name)
+            is_stored = source.name in self.stored or (folder / source.name).exists()
+            if is_stored and before and before.files and _share(source, before) <= 0.5:
+                fault = f"{source.name} in {folder} was made from other images than {source.path}"
+                raise OtherSource(f"{fault}: rename the source, or replace it with --overwrite")
+        for source, item in items.items():
+            if source.earlier and source.earlier.files:
+                self.outputs.relocate(item)
         self.outputs.check(items.values())
 
     def is_current(self, source: Source, item: Item) -> bool:
@@ -410,14 +419,19 @@ def _fingerprint(path: Path | str, earlier: list | None) -> list:
     return [0, 0, 0]
 
 
-def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
-    """The entry that best matches a source, which must contain more than half of its images."""
+def _share(source: Source, entry: Entry) -> float:
+    """The share of equal images, among those that both can have: a stride may have changed.
+    Above 0.5 they are the same recording.
+    """
     images = set(source.entry.images)
+    known = {size << 32 | value for size, value in entry.contents()}.union(entry.images)
+    same_names = len(source.images.keys() & entry.files.keys())
+    possible = min(len(images), len(set(entry.images)), same_names or len(images))
+    return min(len(images & known) / possible, 1.0) if possible else float(not entry.images)
 
-    def rank(entry: Entry) -> tuple[float, bool, bool]:
-        own = set(entry.images)
-        shared = len(own & images) / max(len(own), 1)
-        return shared, entry.given == source.given, not entry.is_missing
 
+def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
+    """The entry that best matches a source, if it is the same recording."""
+    rank = lambda entry: (_share(source, entry), entry.given == source.given, not entry.is_missing)
     best = max(entries, key=rank, default=None)
-    return best if best and rank(best)[0] > 0.5 else None
+    return best if best and best.images and rank(best)[0] > 0.5 else None

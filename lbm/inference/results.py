@@ -231,7 +231,7 @@ def _title(video: Video, number: int) -> str:
 def _labels_item(video: Video) -> Item:
     name = video.path.resolve().stem
     frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
-    content = content_of(video.path / video.names[0] if video.names else video.path)
+    content = content_of(*video.files())
     return Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
 
 

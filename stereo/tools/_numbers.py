@@ -2,15 +2,21 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 from common.files import storage
-from common.files.outputs import Item, OtherSource, Outputs, source_paths
+from common.files.outputs import Item, OtherSource, Outputs
+from common.images import read_image
 from common.sets.held_out import TRAIN, VAL, first_held_out
 from common.sets.sources import Source, Sources, read_entries
 
 from ..formats.layouts import Pair
 from ..formats.names import read_names
+from ..readers import codec_of, read_views
 
 _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
 
@@ -26,7 +32,7 @@ def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) 
     for name, (side, number) in listed.items():
         sources.entries[name].notes[side] = number
     sources.stored = _stored(sources)
-    _check(sources, item, folders)
+    _check(sources, pairs, item)
     sources.missing = list(sources.absent.values())
     sources.split(val, lambda some: _sides(some, val))
     _number_new_pairs(sources)
@@ -45,7 +51,10 @@ def _source_of(pair: Pair) -> Source:
     paths |= {f"hidden {number}": path for number, path in enumerate(pair.hidden)}
     others = {role: path for role, path in paths.items() if path}
     scene = os.path.dirname(pair.disparity)  # a pair's name may be that of a folder or of a file
-    options = pair.codec, pair.sparse, pair.x_offset
+    codec = pair.codec
+    with suppress(OSError, ValueError):  # the conversion names the fault
+        codec = codec_of(pair)
+    options = codec, pair.sparse, pair.x_offset
     return Source(pair.name, Path(pair.left), {"left": pair.left}, others, options, scene)
 
 
@@ -86,18 +95,31 @@ def _left_images(folder: Path) -> list[str]:
     return storage.list_files(folder / "left" / "rgb")
 
 
-def _check(sources: Sources, item: Item, folders: set[Path]) -> None:
+def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
     """The converted set is replaced as a whole, so it must not contain pairs of another source."""
     outputs = sources.outputs
-    recorded = outputs.recorded_source(item) or [""]
-    is_same = any(source_paths(it, outputs.folder)[0] == recorded[0] for it in folders)
-    if (is_same or sources.is_recognised) and sources.foreign().isdisjoint(sources.stored):
+    if sources.stored and not outputs.overwrite:
+        is_known = any(map(partial(_is_stored, sources), sources.all, pairs))
+        if not is_known or sources.foreign().intersection(sources.stored):
+            fault = f"{outputs.folder} has pairs that were made from another source"
+            both = "To keep both sources, move them into subfolders of one folder and convert that"
+            raise OtherSource(
+                f"{fault}: choose another folder, or replace it with --overwrite. {both}"
+            )
         outputs.relocate(item)
-    try:
-        outputs.check([item])
-    except OtherSource as error:
-        remedy = "To keep both sources, move them into subfolders of one folder and convert that"
-        raise OtherSource(f"{error}. {remedy}") from None
+    sources.check({})
+    outputs.check([item])
+
+
+def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
+    """Whether a pair is in the set. Version 0.12 kept no fingerprints, so its image is compared."""
+    side = sources.stored.get(source.name)
+    if not (side and source.earlier) or source.earlier.files:
+        return bool(side)
+    files = sources.outputs.folder.glob(f"**/left/rgb/{source.entry.notes[side]:06d}.png")
+    with suppress(OSError, ValueError):
+        return any(np.array_equal(read_image(file), read_views(pair)[0]) for file in files)
+    return False
 
 
 def _number_new_pairs(sources: Sources) -> None:
