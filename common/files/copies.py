@@ -18,7 +18,7 @@ from typing import Any
 from ..runtime import ranks, watch
 from ..runtime.shell import command
 from .disk import LEFTOVERS, blame, write_whole
-from .fingerprints import MAX_FILES, fingerprints
+from .fingerprints import MAX_FILES, fingerprints, stamp
 from .lines import home
 from .outputs import RECORDS, Item, Outputs, source_paths
 from .packed import RECORD, address_of, packed_at
@@ -202,8 +202,7 @@ def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
             if name in LEFTOVERS or name.startswith("._"):
                 continue
             if entry.is_file() and is_wanted(below + name):
-                status = entry.stat()
-                stamps[below + name] = [status.st_size, status.st_mtime_ns]
+                stamps[below + name] = stamp(entry)
                 if len(stamps) > MAX_FILES:
                     return None
             elif entry.is_dir() and not name.startswith("."):

@@ -1,7 +1,7 @@
 """Recognising files by their content, while reading as little as possible. No torch.
 
-A fingerprint, [size, modification time, checksum], says whether a file has changed. A file with
-its recorded size and time is not read. An image ID says whether two files are the same image.
+A fingerprint, [size, time, checksum], says whether a file has changed. A file with its recorded
+`stamp` is not read. An image ID says whether two files are the same image.
 """
 
 import hashlib
@@ -24,13 +24,18 @@ def checksum(path: str | Path) -> int:
     return value
 
 
-def fingerprint(path: str | Path, earlier: list | None = None) -> list:
-    """[size, time, checksum]. The checksum is `earlier`'s if size and time are the same."""
+def stamp(path: str | os.PathLike) -> list[int]:
+    """[size, time]. Unpacked files can agree in size and modification time, so the time includes
+    the inode and its change time, which also tell renamed files apart.
+    """
     status = os.stat(path)
-    stamp = [status.st_size, status.st_mtime_ns]
-    if earlier and earlier[:2] == stamp and earlier[2] is not None:
-        return earlier
-    return [*stamp, checksum(path)]
+    return [status.st_size, status.st_mtime_ns + status.st_ctime_ns + status.st_ino]
+
+
+def fingerprint(path: str | Path, earlier: list | None = None) -> list:
+    """[size, time, checksum]. The checksum is `earlier`'s if the `stamp` is the same."""
+    now = stamp(path)
+    return earlier if earlier and earlier[:2] == now else [*now, checksum(path)]
 
 
 def fingerprints(
@@ -57,13 +62,14 @@ def is_unchanged(path: Path, recorded: list | None) -> bool:
     status = path.stat()
     if status.st_size != size:
         return False
-    if status.st_mtime_ns == time or value is None:
-        return True
-    return checksum(path) == value  # a copy has another time
+    is_untouched = status.st_mtime_ns == time or value is None
+    return is_untouched or checksum(path) == value  # a copy has another time
 
 
-def id_range(size: int) -> tuple[int, int]:
-    """(start, stop) of the bytes that identify an image file of this size: its middle."""
+def id_range(size: int, name: str | Path = "") -> tuple[int, int]:
+    """(start, stop) of the bytes that identify an image file: its middle, if it is compressed."""
+    if str(name).lower().endswith((".bmp", ".tif", ".tiff", ".ppm", ".pgm", ".pnm")):
+        return 0, size
     start = max(size - _ID_BYTES, 0) // 2
     return start, min(start + _ID_BYTES, size)
 
@@ -72,7 +78,7 @@ def image_id(path: str | Path) -> tuple[int, int]:
     """(size, checksum of its `id_range`): equal for every copy of an image file."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        start, stop = id_range(size)
+        start, stop = id_range(size, path)
         file.seek(start)
         return size, zlib.crc32(file.read(stop - start))
 

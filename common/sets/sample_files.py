@@ -49,7 +49,7 @@ def id_of(image: Image) -> ImageId | None:
     if found is None:
         return None
     shard, first, size = found
-    start, stop = id_range(size)
+    start, stop = id_range(size, name)
     return size, zlib.crc32(packed.load(shard, first + start, first + stop))
 
 

@@ -43,7 +43,6 @@ from common.files.outputs import Item, Outputs, add_overwrite
 from common.images import write_image
 from common.runtime.words import plural
 from common.sets import check_files, help_texts, survey, verdict
-from common.sets.sources import has_record
 
 from ..draw import CHECK_LEGEND, check_row
 from ..formats import agreement
@@ -152,8 +151,7 @@ def convert(
     refuse_class(source, "convert")
     problems = []
     given = {name: options[name] for name in options if options[name] not in (None, 0, math.inf)}
-    if has_record(out):  # the source's files may have been repaired in place
-        forget(source)
+    forget(source)  # its files may have been repaired in place
     reader, known = open_scenes(source.resolve(), given)
     for name in given:
         if name not in known:
@@ -276,6 +274,7 @@ from common.draw import contact_sheet  # noqa: F401
 from common.files.disk import write_whole  # noqa: F401
 from common.sets.held_out import split  # noqa: F401
 from common.files.disk import safe_join  # noqa: F401
+from common.sets.sources import has_record  # noqa: F401
 
 from ._lists import update_index, write_lines  # noqa: F401
 

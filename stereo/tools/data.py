@@ -333,7 +333,7 @@ def main() -> None:
         return
     if args.command == "index":
         index.keep(args.root)
-    if args.command == "check" and not is_class(args.root):  # files may have been repaired in place
+    elif not is_class(args.root):  # files may have been added or repaired in place
         index.forget(args.root)
     pairs = list_pairs(args.root, args.format, args.codec, x_offset=args.x_offset)
     if args.command == "index":
