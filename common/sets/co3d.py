@@ -64,10 +64,15 @@ class CO3D(Reader):
     def numbers(self, item: int) -> list[int]:
         return list(range(len(self.usable(item))))
 
+    def inputs(self, item: int, number: int) -> list[Path]:
+        folder = self.sequences[item]
+        file = self.usable(item)[number][0]
+        return [folder / "images" / file, folder / "depths" / f"{file}.geometric.png"]
+
     def view(self, item: int, number: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Image, intrinsics and pose of a frame."""
-        file, *camera = self.usable(item)[number]
-        image = read_image(self.sequences[item] / "images" / file, oriented=False)
+        _, *camera = self.usable(item)[number]
+        image = read_image(self.inputs(item, number)[0], oriented=False)
         if len(camera) == 2:  # world to camera and intrinsics, in OpenCV's axes and pixels
             pose, intrinsics = np.linalg.inv([*camera[0][:3], [0, 0, 0, 1]]), np.array(camera[1])
             intrinsics[:2, 2] -= 0.5  # PyTorch3D counts from the corner of the first pixel
@@ -78,8 +83,8 @@ class CO3D(Reader):
 
     def frame(self, item: int, number: int) -> Frame:
         image, intrinsics, pose = self.view(item, number)
-        file, *camera = self.usable(item)[number]
-        depth = co3d_depth(read_depth(self.sequences[item] / "depths" / f"{file}.geometric.png"))
+        _, *camera = self.usable(item)[number]
+        depth = co3d_depth(read_depth(self.inputs(item, number)[1]))
         if len(camera) > 2:  # PyTorch3D's camera, which ends with a factor for the depth
             depth *= camera[-1]
         return Frame(image, depth, intrinsics, pose)

@@ -48,17 +48,21 @@ class ScanNet(Reader):
         images = list_frames(folder / "color", (".jpg",))
         return with_pose(folder, {image.stem: int(image.stem) for image in images})
 
-    def frame(self, item: int, number: int) -> Frame:
+    def inputs(self, item: int, number: int) -> list[Path]:
         folder = self.sequences[item]
         name = str(number)
         intrinsics = folder / "intrinsic" / "intrinsic_depth.txt"
         if not storage.is_file(intrinsics):  # the frames_25k
             name = f"{number:06d}"
             intrinsics = folder / "intrinsics_depth.txt"
-        depth = read_depth(folder / "depth" / f"{name}.png")
-        image = read_resized(folder / "color" / f"{name}.jpg", depth.shape[::-1])
-        pose = read_pose(folder / "pose" / f"{name}.txt")
-        return Frame(image, depth, read_camera(intrinsics).K, pose)
+        files = f"color/{name}.jpg", f"depth/{name}.png", f"pose/{name}.txt"
+        return [*(folder / file for file in files), intrinsics]
+
+    def frame(self, item: int, number: int) -> Frame:
+        image_file, depth_file, pose, intrinsics = self.inputs(item, number)
+        depth = read_depth(depth_file)
+        image = read_resized(image_file, depth.shape[::-1])
+        return Frame(image, depth, read_camera(intrinsics).K, read_pose(pose))
 
 
 def read_resized(path: Path, size: tuple[int, int]) -> np.ndarray:

@@ -113,7 +113,8 @@ class WAI(Scenes):
         """Whether lengths are in metres, not in a unit of the scene's own."""
         return read_wai(self.sequences[item]).get("scale_type") == "metric"
 
-    def frame(self, item: int, number: int) -> Frame:
+    def _files(self, item: int, number: int) -> tuple[Path, Path, list[Path], list[Path]]:
+        """A frame's image, depth, masks and sky masks."""
         folder = self.sequences[item]
         meta = read_wai(folder)
 
@@ -124,14 +125,21 @@ class WAI(Scenes):
 
         with blame(folder / self.file):
             frame = meta["frames"][number]
-            camera = meta | frame  # the frame's own values go first, key by key
             file = inside(folder, frame.get("image") or frame["file_path"])
-            depth_file, *_ = paths(*self.depths)
             masks = MASKS.get(self.dataset(item), ()) if self.masks is None else self.masks
-            mask_files = paths(*masks)
-            sky_files = paths("skymask")
+            return file, paths(*self.depths)[0], paths(*masks), paths("skymask")
+
+    def inputs(self, item: int, number: int) -> list[Path]:
+        image, depth, masks, skies = self._files(item, number)
+        return [image, depth, *masks, *skies, self.sequences[item] / self.file]
+
+    def frame(self, item: int, number: int) -> Frame:
+        file, depth_file, mask_files, sky_files = self._files(item, number)
+        meta = read_wai(self.sequences[item])
+        with blame(self.sequences[item] / self.file):
+            camera = meta | meta["frames"][number]  # the frame's own values go first, key by key
             K = wai_intrinsics(camera, self.half_pixel)
-            pose = np.array(frame["transform_matrix"], np.float64).reshape(4, 4)
+            pose = np.array(camera["transform_matrix"], np.float64).reshape(4, 4)
         image = read_image(file)
         height, width = image.shape[:2]
         size = (camera.get("w", width), camera.get("h", height))
@@ -210,15 +218,20 @@ class VGGTOmega(Scenes):
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
         return list(range(len(read_omega(folder).names))), []
 
-    def frame(self, item: int, number: int) -> Frame:
+    def inputs(self, item: int, number: int) -> list[Path]:
         folder = self.sequences[item]
-        scene = read_omega(folder)
-        name = scene.names[number]
-        path = folder / "images" / name
+        name = read_omega(folder).names[number]
+        stem = Path(name).stem
+        files = [folder / "images" / name, folder / "depths" / f"{stem}.exr"]
+        files += [safe_join(folder, self.masks) / f"{stem}.png"] if self.masks else []
+        return [*files, folder / "intrinsics.npy", folder / "intrinsics" / f"{stem}.npy"]
+
+    def frame(self, item: int, number: int) -> Frame:
+        scene = read_omega(self.sequences[item])
+        path, depth_file, mask, *_ = self.inputs(item, number)
         image = read_image(path)
-        depth = read_exr(folder / "depths" / f"{Path(name).stem}.exr")
+        depth = read_exr(depth_file)
         if self.masks:
-            mask = safe_join(folder, self.masks) / f"{Path(name).stem}.png"
             _apply_mask(depth, mask)
         return Frame(image, depth, scene.intrinsics[number], scene.poses[number], file=path)
 

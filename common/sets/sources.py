@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -36,10 +36,6 @@ from .verdict import Finding
 
 _RECORD = f"{RECORDS}/sources.jsonl"
 _STAYING = "the converted samples stay until you delete them, or convert into a new folder"
-_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
-_LABEL = re.compile(
-    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
-)
 
 
 @dataclass
@@ -105,6 +101,17 @@ class Source:
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
+def source_of(
+    given: str, path: Path, frames: Iterable[Sequence[Path]], others: Iterable[Path], options: Any
+) -> Source:
+    """frames: the files of each frame that is converted, its image first. others: of all frames."""
+    key = lambda file: Path(os.path.relpath(file, path)).as_posix()
+    frames = list(frames)
+    images = {key(image): image for image, *_ in frames}
+    rest = {key(file): file for file in chain(others, *(files[1:] for files in frames))}
+    return Source(given, path, images, rest, options)
+
+
 def as_note(finding: Finding) -> list:
     """A finding for `Sources.finish`, so that it can be reported again: `Finding(name, *note)`."""
     return [float(finding.fit), finding.fault, finding.setting, bool(finding.proven), finding.error]
@@ -127,17 +134,6 @@ def read_entries(out: Path) -> Iterator[Entry]:
         except TypeError:
             continue
         yield entry
-
-
-def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
-    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
-    inner = source_paths(out, folder)[1]
-    images, others = {}, {}
-    for name in storage.walk(folder)[0]:
-        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
-            is_image = _IMAGE.search(name) and not _LABEL.search(name)
-            (images if is_image else others)[name] = folder / name
-    return images, others
 
 
 class Sources:
@@ -435,3 +431,22 @@ def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
     rank = lambda entry: (_share(source, entry), entry.given == source.given, not entry.is_missing)
     best = max(entries, key=rank, default=None)
     return best if best and best.images and rank(best)[0] > 0.5 else None
+
+
+# ------------------------------------------------------------------------------ released names
+
+_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
+_LABEL = re.compile(
+    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
+)
+
+
+def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
+    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
+    inner = source_paths(out, folder)[1]
+    images, others = {}, {}
+    for name in storage.walk(folder)[0]:
+        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
+            is_image = _IMAGE.search(name) and not _LABEL.search(name)
+            (images if is_image else others)[name] = folder / name
+    return images, others

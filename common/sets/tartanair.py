@@ -39,15 +39,17 @@ class TartanAir(Reader):
         images = [name for name in list_files(folder / "image_left") if name.endswith("_left.png")]
         return list(range(len(images))), []
 
+    def inputs(self, item: int, number: int) -> list[Path]:
+        maps = f"image_left/{number:06d}_left.png", f"depth_left/{number:06d}_left_depth.npy"
+        return [self.sequences[item] / file for file in (*maps, "pose_left.txt")]
+
     def frame(self, item: int, number: int) -> Frame:
-        folder = self.sequences[item]
-        poses = load_tartanair_poses(folder / "pose_left.txt")
+        image_file, depth_file, pose_file = self.inputs(item, number)
+        poses = load_tartanair_poses(pose_file)
         if number >= len(poses):
-            raise ValueError(
-                f"{folder}/pose_left.txt has {len(poses)} lines, none for frame {number}"
-            )
-        image = read_image(folder / "image_left" / f"{number:06d}_left.png", oriented=False)
-        depth = map_matrix(folder / "depth_left" / f"{number:06d}_left_depth.npy")
+            raise ValueError(f"{pose_file} has {len(poses)} lines, none for frame {number}")
+        image = read_image(image_file, oriented=False)
+        depth = map_matrix(depth_file)
         scale = image.shape[1] / 640
         intrinsics = np.diag([scale, scale, 1]) @ [[320, 0, 320.5], [0, 320, 240.5], [0, 0, 1]]
         intrinsics[:2, 2] -= 0.5

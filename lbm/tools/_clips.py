@@ -16,7 +16,7 @@ from common.files.outputs import InTheWay, Item, Outputs
 from common.files.unfinished import Journal
 from common.images import read_image
 from common.sets.held_out import BOTH, TRAIN, VAL
-from common.sets.sources import Source, Sources, files_below
+from common.sets.sources import Source, Sources
 
 from ..formats import video_file
 from ..readers import elements, read_npz
@@ -41,7 +41,7 @@ class Converted:
         self.outputs = Outputs(out, "convert", videos, overwrite, "folder")
         self.copies = Outputs(self.root, "prepare", videos, overwrite, "folder")
         self.earlier = _clips_in(out)
-        self.source_of = {video: _as_source(video, out, (frames, stride)) for video in videos}
+        self.source_of = {video: _as_source(video, (frames, stride)) for video in videos}
         root = root or Path(os.path.commonpath(videos or [out]))
         self.sources = Sources(self.outputs, root, list(self.source_of.values()), sides_in(out))
         self.sources.check({source: self._item(video) for video, source in self.source_of.items()})
@@ -95,9 +95,7 @@ class Converted:
         """All clips that a video can give. Those that are there under its name count too, as they
         might have frames that are now held out.
         """
-        length = 0
-        with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
-            length = len(read_npz(video / "tracks.npz")["frames"])
+        length = len(_frames_of(video))
         starts = sorted({*range(0, length - self.frames + 1, self.stride), *moved})
         clips = [f"{self.name_of(video)}_{start:04d}" for start in starts]
         names = [f"{number:03d}.png" for number in range(self.frames)]
@@ -114,9 +112,9 @@ class Converted:
     def _unrecorded(self, video: Path, files: list[str]) -> list[str]:
         """The clips under a video's name, if the first one begins with its frame of that number."""
         clip = self.earlier[self.name_of(video)][0]
-        name = read_npz(video / "tracks.npz")["frames"][int(clip.rpartition("_")[2])]
+        name = _frames_of(video)[int(clip.rpartition("_")[2])]
         first = read_image(self.root / clip / "frames" / "000.png")
-        return files if np.array_equal(first, read_image(video / "frames" / str(name))) else []
+        return files if np.array_equal(first, read_image(video / "frames" / name)) else []
 
     def _copies(self, video: Path) -> Iterator[Item]:
         for clip in self.earlier.get(self.name_of(video), []):
@@ -125,9 +123,15 @@ class Converted:
             yield Item(clip, files, (), partial(_prepared.unrecorded, folder, folder))
 
 
-def _as_source(video: Path, out: Path, options: tuple[int, int]) -> Source:
-    images, others = files_below(video / "frames", out)
-    return Source(video.name, video, images | others, {"/tracks": video / "tracks.npz"}, options)
+def _as_source(video: Path, options: tuple[int, int]) -> Source:
+    images = {name: video / "frames" / name for name in _frames_of(video)}
+    return Source(video.name, video, images, {"/tracks": video / "tracks.npz"}, options)
+
+
+def _frames_of(video: Path) -> list[str]:
+    with suppress(OSError, ValueError, KeyError, TypeError):  # `read_own` names the fault
+        return [str(name) for name in read_npz(video / "tracks.npz")["frames"]]
+    return []
 
 
 def _clips_in(out: Path) -> dict[str, list[str]]:

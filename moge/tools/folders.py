@@ -24,7 +24,7 @@ from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.outputs import Item, Outputs
 from common.files.png import TINIEST
-from common.files.storage import list_files, list_folders, read_json, tell_once
+from common.files.storage import list_folders, read_json, tell_once
 from common.files.unfinished import Journal
 from common.runtime.bars import progress_bar
 from common.runtime.words import plural
@@ -103,7 +103,9 @@ def convert_folders(
 def _as_source(folder: Path, frames: list[tuple[str, Path, Path]], options: dict) -> Source:
     images = {name: image for name, image, _ in frames}
     others = {f"depth/{name}": depth for name, _, depth in frames}
-    cameras = [f"intrinsics/{file}" for file in list_files(folder / "intrinsics")]
+    cameras = (
+        [f"intrinsics/{name}.txt" for name in images] if (folder / "intrinsics").is_dir() else []
+    )
     for name in ("camera.json", "intrinsics.txt", "scene.json", *cameras):
         others[f"./{name}"] = folder / name
     if options.get("intrinsics"):

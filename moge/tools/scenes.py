@@ -21,7 +21,7 @@ from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
-from common.sets.sources import Source, Sources, files_below
+from common.sets.sources import Source, Sources, source_of
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
@@ -56,7 +56,7 @@ def convert_scenes(
     options: those of the reader. Without them, nothing counts as unchanged.
     """
     outputs = Outputs(out, "convert", (), overwrite, "folder")  # no layout has its file names
-    given = [_as_source(reader, row, out, (stride, options)) for row in range(len(reader))]
+    given = [_as_source(reader, row, stride, options) for row in range(len(reader))]
     sources = Sources(outputs, reader.root, given, sides_in(out))
     sources.may_keep &= options is not None
     items = {it: _item(reader, row, out, stride, it) for row, it in enumerate(given)}
@@ -92,11 +92,16 @@ def convert_scenes(
     return names
 
 
-def _as_source(reader: Reader, row: int, out: Path, options: tuple) -> Source:
+def _as_source(reader: Reader, row: int, stride: int, options: dict | None) -> Source:
     """The index counts as well: CO3D's cameras are not in the sequence's folder."""
-    folder = reader.sequences[row]
+    frames = []
+    for number in reader.numbers(row)[::stride]:
+        with suppress(OSError, ValueError):  # the conversion names the fault
+            frames.append(reader.inputs(row, number))
     indexed = zlib.crc32(json.dumps(reader.usable(row)).encode())
-    return Source(reader.name(row), folder, *files_below(folder, out), (options, indexed))
+    return source_of(
+        reader.name(row), reader.sequences[row], frames, (), (stride, options, indexed)
+    )
 
 
 def _write_sequence(

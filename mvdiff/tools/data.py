@@ -16,7 +16,7 @@ import json
 import sys
 import tempfile
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib.util import spec_from_file_location
 from itertools import chain, islice
 from pathlib import Path
@@ -47,7 +47,7 @@ from common.sets import check_files, help_texts, survey
 from common.sets.folders import COLOUR, part_of
 from common.sets.image_ids import IDS_FILE, follow_move, load_ids, save_ids
 from common.sets.sample_files import id_of
-from common.sets.sources import Source, Sources, files_below, is_output_inside
+from common.sets.sources import Source, Sources, is_output_inside
 from common.sets.user_set import is_class
 
 from ..augment import compose
@@ -57,7 +57,7 @@ from ..formats.cache import hash_content, open_cache, possible_colors
 from ..formats.sources import first_images, pattern_of
 from ..formats.user_objects import UserObjects
 from ..inference.inputs import clear_veil, has_alpha, list_pictures
-from ..inference.masks import FOLDERS, guess_mask, read_cut_out
+from ..inference.masks import FOLDERS, find_mask, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
 from ..readers import RECORD, lacks_normals, list_objects
 from ..train import parse
@@ -125,7 +125,7 @@ def convert(
     parts = (*FOLDERS, *COLOUR)  # of one object
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
     outputs = Outputs(out, "convert", folders, overwrite, "folder")
-    found = _as_sources(folders, out, (resolution, clockwise))
+    found = [_as_source(folder, (resolution, clockwise)) for folder in folders]
     with locked(out):
         sources = Sources(outputs, source, found, dict.fromkeys(_objects_in(out), ""))
         items = {it: _object_item(it, out, clockwise) for it in found}
@@ -160,16 +160,14 @@ def _place_of(name: str) -> str:
     return Path(name[:3], name).as_posix()
 
 
-def _as_sources(folders: list[Path], out: Path, options: tuple) -> list[Source]:
-    above = folders[0].absolute().parent
-    shared = [name for name in storage.list_folders(above) if name.lower() in FOLDERS]
-    masks = [f"{name}/{file}" for name in shared for file in storage.list_files(above / name)]
-    sources = []
-    for folder in folders:
-        images, others = files_below(folder, out)
-        others |= {f"../{mask}": above / mask for mask in masks}
-        sources.append(_Turntable(_place_of(folder.name), folder, images, others, options))
-    return sources
+def _as_source(folder: Path, options: tuple) -> Source:
+    images, masks = {}, {}
+    with suppress(OSError, ValueError):  # the conversion names the fault
+        for file in list_pictures(part_of(folder, COLOUR) or folder).values():
+            images[file.relative_to(folder).as_posix()] = file
+            if mask := find_mask(file):
+                masks[f"mask of {file.name}"] = mask
+    return _Turntable(_place_of(folder.name), folder, images, masks, options)
 
 
 def _objects_in(out: Path) -> list[str]:

@@ -51,17 +51,21 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
     every = len(list((root / "cameras").glob("[!.]*.json")))
     count_missing(source, len(cameras), every, "Polycam has no corrected camera for them")
 
-    def shot(path: Path) -> Frame:
+    def files_of(camera: Path) -> tuple[Path, ...]:
+        maps = [root / part / f"{camera.stem}.png" for part in ("depth", "confidence")]
+        return root / f"{corrected}images" / f"{camera.stem}.jpg", *maps, camera
+
+    def shot(files: tuple[Path, ...]) -> Frame:
+        image_file, depth_file, sure, path = files
         camera = read_json(path)
         with blame(path):
             K = pinhole(*(camera[name] for name in ("fx", "fy", "cx", "cy")))
             rows = [[camera[f"t_{row}{column}"] for column in range(4)] for row in range(3)]
         pose = to_opencv(np.array([*rows, [0, 0, 0, 1]], np.float64), "camera_to_world", "opengl")
-        photo = read_image(root / f"{corrected}images" / f"{path.stem}.jpg", oriented=False)
+        photo = read_image(image_file, oriented=False)
         depth = np.zeros(photo.shape[:2], np.float32)
         if (root / "depth").is_dir():
-            depth = in_metres(read_depth(root / "depth" / f"{path.stem}.png"), depth_scale)
-        sure = root / "confidence" / f"{path.stem}.png"
+            depth = in_metres(read_depth(depth_file), depth_scale)
         if sure.exists():
             is_sure = read_png16(sure)[0] > 0
             note_left_out("with zero confidence", depth > 0, is_sure)
@@ -74,7 +78,7 @@ def polycam(source: Path, depth_scale: float = 1000.0) -> Capture:
         K[:2, 2] -= border
         return Frame(photo[inner], depth[inner], K, pose)
 
-    return shot, {path.stem: path for path in cameras}
+    return shot, {path.stem: files_of(path) for path in cameras}
 
 
 def record3d(source: Path) -> Capture:
@@ -94,8 +98,9 @@ def record3d(source: Path) -> Capture:
     numbers = sorted(photos.keys() & (depth_files or photos).keys() & posed)
     count_missing(source, len(numbers), len(photos), "no depth or pose")
 
-    def shot(number: int) -> Frame:
-        photo = read_image(photos[number], oriented=False)
+    def shot(frame: tuple[int, Path, Path | None]) -> Frame:
+        number, image_file, depth_file = frame
+        photo = read_image(image_file, oriented=False)
         height, width = photo.shape[:2]
         fx, fy, cx, cy = cameras[number]
         middle = (width / 2 - 0.5, height / 2 - 0.5)
@@ -103,12 +108,12 @@ def record3d(source: Path) -> Capture:
         K = pinhole(fx, fy, *((cx, cy) if stored else middle))
         pose = make_pose(poses[number, 4:], poses[number, :4])
         pose = to_opencv(pose, "camera_to_world", "opengl")
-        if not depth_files:
+        if not depth_file:
             return without_depth(photo, K, pose)
-        depth = in_metres(read_exr(depth_files[number], ("R",)))
+        depth = in_metres(read_exr(depth_file, ("R",)))
         return Frame(photo, depth, K, pose)
 
-    return shot, {f"{number:06d}": number for number in numbers}
+    return shot, {f"{it:06d}": (it, photos[it], depth_files.get(it)) for it in numbers}
 
 
 def arkitscenes(source: Path, depth_scale: float = 1000.0) -> Capture:
@@ -201,11 +206,12 @@ def plain_folder(source: Path, **form) -> Capture:
     if reader.left_out:
         print(reader.left_out)
 
-    def shot(number: int) -> Frame:
-        frame = reader.frame(0, number)
+    def shot(given: tuple) -> Frame:
+        frame = reader.frame(0, given[0])
         return frame._replace(depth=reader.depth(frame.depth))
 
-    return shot, {f"{number:06d}": number for number in reader.numbers(0)}
+    frames = enumerate(reader.frame_files(0))
+    return shot, {f"{number:06d}": (number, *map(Path, files)) for number, files in frames}
 
 
 # ------------------------------------------------------------------------------ released names

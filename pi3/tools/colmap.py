@@ -25,8 +25,9 @@ from ..formats.colmap_text import Registered, lines_of, make_pose, read_cameras,
 
 SIDE = 800  # pixels, the longer side of an image that is written, where nothing else is asked for
 
-# What reads a frame, and {name: what it is given} of all frames. Their depth is in metres, float32,
-# 0 where it is unknown, and may be smaller than the image.
+# What reads a frame, and {name: the tuple that it is given} of all frames. The paths in a tuple are
+# the frame's files, its image first. Depth is in metres, float32, 0 where it is unknown, and may be
+# smaller than the image.
 Capture = tuple[Callable[[Any], Frame], dict[str, Any]]
 
 # The camera models by their number, and how many parameters each has
@@ -147,13 +148,15 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     depths = np.concatenate([depths_of(image, model.points)[:, 2] for image in model.images])
     unit = 3 / np.median(depths[depths > 0]) if (depths > 0).any() else 1.0  # else poses alone
 
-    def shot(image: Registered) -> Frame:
-        camera = opencv_camera(*model.cameras[image.camera])
-        photo, K = read_view(safe_join(folder, image.name), camera)
+    def with_files(image: Registered) -> tuple:
         # Better the geometric map, which other images confirm
         names = [f"{image.name}.{kind}.bin" for kind in ("geometric", "photometric")]
         maps = [safe_join(project.depth_maps, name) for name in names] if project.depth_maps else []
-        found = [path for path in maps if path.is_file()]
+        return image, safe_join(folder, image.name), *[path for path in maps if path.is_file()][:1]
+
+    def shot(frame: tuple) -> Frame:
+        image, file, *found = frame
+        photo, K = read_view(file, opencv_camera(*model.cameras[image.camera]))
         points = depths_of(image, model.points)
         if not found:
             is_kept = np.array([number in model.points for number in image.points.tolist()], bool)
@@ -167,7 +170,7 @@ def colmap(source: Path, images: Path | None = None) -> Capture:
     # By their folder, then by the numbers in their names
     place_of = lambda image: (str(Path(image.name).parent), order_of(image.name, fractions))
     name_of = lambda image: Path(image.name).with_suffix("").as_posix().replace("/", "_")
-    return shot, {name_of(image): image for image in sorted(model.images, key=place_of)}
+    return shot, {name_of(it): with_files(it) for it in sorted(model.images, key=place_of)}
 
 
 def opencv_camera(model: str, width: int, height: int, parameters: Sequence[float]) -> Camera:

@@ -12,7 +12,7 @@ import shutil
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from importlib.util import spec_from_file_location
 from inspect import signature
 from pathlib import Path
@@ -46,7 +46,7 @@ from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recor
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
-from common.sets.sources import Source, Sources, as_note, files_below, is_output_inside
+from common.sets.sources import Source, Sources, as_note, is_output_inside, source_of
 from common.sets.user_set import is_class
 
 from ..augment import plan_crop
@@ -222,6 +222,10 @@ CAPTURES = {  # the file or folder that tells a capture, and what reads it
     "groundtruth.txt": captures.tum,
     "color": captures.plain_folder,
 }
+# What these read beside the files of each frame
+_CAMERAS = ("camera.json", "scene.json", "metadata.json", "intrinsics.txt", "intrinsics/*.txt")
+_CAMERAS += ("groundtruth.txt", "lowres_wide.traj", "lowres_wide_intrinsics/*.pincam")
+_MODEL = [f"{name}.{end}" for name in ("cameras", "images", "points3D") for end in ("bin", "txt")]
 
 
 def find_captures(source: Path, out: Path | None = None) -> dict[str, Path]:
@@ -281,9 +285,7 @@ def convert(
     problems, errors, findings = [], [], []
     proof = Proof("frames")
     with locked(out):
-        given = [
-            _as_source(*capture, out, images, (side, stride, form)) for capture in found.items()
-        ]
+        given = [_as_source(*capture, options, side, stride) for capture in found.items()]
         sources = Sources(outputs, source, given, _sides_in(out))
         sources.check({it: _sequence_item(it.name, it.path) for it in given})
         sources.split(val, lambda some: last_recordings(len(some), val, "captures"))
@@ -319,16 +321,17 @@ def convert(
     return [*map(str, errors), *problems, *verdict.after_converting(findings)]
 
 
-def _as_source(name: str, folder: Path, out: Path, images: Path | None, options: tuple) -> Source:
-    """Photographs outside a COLMAP project may be shared, so it is recognised by its poses."""
-    photos, others = files_below(folder, out)
-    projects = colmap.find_projects(folder)
-    if images or not all(project.images.is_dir() for project in projects):
-        for files in files_below(images or folder.parent / "images", out):
-            others |= {f"../{key}": path for key, path in files.items()}
-        poses = (key for key in others if Path(key).name in ("images.bin", "images.txt"))
-        photos = photos or {key: others[key] for key in poses}
-    return Source(name, folder, photos, others, options)
+def _as_source(name: str, folder: Path, options: dict, side: int, stride: int) -> Source:
+    index.forget(folder)  # its files may have been repaired in place
+    frames = []
+    with suppress(OSError, ValueError):  # the conversion names the fault
+        frames = list(_open_capture(folder, options)[1].values())[::stride]
+    files = [[it for it in frame if isinstance(it, Path)] for frame in frames]
+    cameras = [file for pattern in _CAMERAS for file in sorted(folder.glob(pattern))]
+    for project in colmap.find_projects(folder):
+        cameras += [project.model / file for file in _MODEL]
+    form = {key: value for key, value in options.items() if key != "images"}
+    return source_of(name, folder, files, cameras, (side, stride, form))
 
 
 def _is_converted(folder: Path, out: Path) -> bool:
@@ -358,9 +361,8 @@ def _convert_capture(
     """Write a sequence. Returns how well it fits together, and a line if frames were skipped."""
     name, folder = capture.name, capture.path
     place = Path("val", name) if capture.side == VAL else Path(name)
-    if capture.earlier:  # its files may have been repaired in place
-        index.forget(folder)
-    read_frame, frames = _open_capture(folder, options)
+    with redirect_stdout(None):  # `_as_source` has printed these lines
+        read_frame, frames = _open_capture(folder, options)
     has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
     covered, faults = [], []
     with outputs.resuming(item, faults) as journal:
