@@ -99,6 +99,7 @@ class Outputs:
         self.command = command
         self.overwrite = overwrite
         self.former_jobs: list[str] = []  # the digests that earlier versions gave the same job
+        self.has_written = False  # whether this command has begun to change any item's files
         self._say = say
         self._option = option
         self._inputs = inputs
@@ -469,6 +470,7 @@ class Outputs:
     def _write(
         self, item: Item, files: dict, patterns: Sequence[str], done: bool = False, faults: int = 0
     ) -> None:
+        self.has_written = True
         record = {"command": self.command, "item": item.name, "source": self._source_of(item)}
         record |= {"job": item.job, "done": done, "patterns": list(patterns), "files": files}
         record |= {"origins": dict(item.origins), "faults": faults, "content": item.content}

@@ -72,17 +72,17 @@ def marked_unfinished(folder: Path, names: Iterable[str], gone: Iterable[str]) -
     """
     path = folder / _PENDING
     names = set(names)
-    before = set(read_lines(path))
+    before = unfinished_in(folder)
     _write_pending(path, before | names)
     _running.add(os.path.realpath(folder))
     try:
         yield
     except Exception as error:
         if not is_full(error):
-            _write_pending(path, set(read_lines(path)) - (names - before))
+            _write_pending(path, before)
         raise
     else:
-        _write_pending(path, set(read_lines(path)).difference(names, gone))
+        _write_pending(path, before.difference(names, gone))
     finally:
         _running.discard(os.path.realpath(folder))
 
@@ -92,6 +92,10 @@ def _write_pending(path: Path, names: set[str]) -> None:
         write_whole(path, (f"{json.dumps(name)}\n".encode() for name in sorted(names)))
     else:
         path.unlink(missing_ok=True)
+
+
+def unfinished_in(folder: Path) -> set[str]:
+    return set(read_lines(folder / _PENDING))
 
 
 def is_unfinished(folder: Path) -> bool:

@@ -28,7 +28,7 @@ from ..files import index, storage
 from ..files.disk import is_full
 from ..files.fingerprints import fingerprint
 from ..files.outputs import RECORDS, Item, OtherSource, Outputs, some_of, source_paths
-from ..files.unfinished import append_lines, is_unfinished, marked_unfinished, read_lines
+from ..files.unfinished import append_lines, marked_unfinished, read_lines, unfinished_in
 from ..runtime.bars import progress_bar
 from ..runtime.words import plural
 from .held_out import BOTH, TRAIN, VAL, is_other_val, warn_of_moves, warn_of_one_recording
@@ -53,6 +53,7 @@ class Entry:
     val: int | None = None  # --val when it was last converted
     is_missing: bool = False
     notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
+    listed: list[str] | None = None  # moge: its frames that have been put into the lists
 
     def contents(self) -> set[tuple[int, int]]:
         return {(size, value) for size, _, value in self.files.values()}
@@ -150,8 +151,6 @@ class Sources:
         self.all = sources
         self.stored = stored
         self.unchanged = 0
-        # --overwrite converts everything again, but continues if that was interrupted
-        self.may_keep = not outputs.overwrite or is_unfinished(outputs.folder)
         self._root = source_paths(root, outputs.folder)[0]
         self._record = outputs.folder / _RECORD
         self._saved: dict[str, int] = {}  # hashes of the lines
@@ -171,6 +170,9 @@ class Sources:
         self.absent = dict(self.entries)  # those that are not among the sources
         self._recognise()
         self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
+        # --overwrite converts everything again, but continues if that was interrupted
+        is_continued = unfinished_in(outputs.folder).issuperset(it.name for it in sources)
+        self.may_keep = not outputs.overwrite or is_continued
 
     def _recognise(self) -> None:
         """Match sources with entries: by path and images, by images, by path, and last by name."""
@@ -222,6 +224,7 @@ class Sources:
             source.entry.side = entry.side
             source.entry.held = entry.held
             source.entry.val = entry.val
+            source.entry.listed = entry.listed
             source.entry.notes = dict(entry.notes)
             source.entry.images = source.entry.images or entry.images  # if all are unreadable now
 
@@ -256,14 +259,14 @@ class Sources:
 
     def split(self, val: int, rule: Callable[[Sequence[Source]], Sequence[str]]) -> None:
         """Give each source a side. rule: the sides of some sources in a first conversion."""
-        known = [source for source in self.all if source.side]
+        known = [source for source in self.all if source.side and self.stored]  # else emptied
 
         def by_rule() -> set[str]:
             return {it.name for it, side in zip(known, rule(known), strict=True) if side != TRAIN}
 
         held = {source.name for source in known if source.side != TRAIN}
         stored = [self.stored[name] for name in self.stored.keys() - self.foreign()]
-        size = val if BOTH in stored else stored.count(VAL)
+        size = len(stored) - stored.count(TRAIN)
         if not known or is_other_val(val, self.earlier_vals(), held, size, by_rule):
             sides = rule(self.all) if val else [TRAIN] * len(self.all)
             for source, side in zip(self.all, sides, strict=True):
@@ -334,8 +337,10 @@ class Sources:
                 size_planned = self._record.stat().st_size
                 yield
                 self.save()
-        except Exception as error:
-            if size_planned and not is_full(error) and size_planned == self._record.stat().st_size:
+        except BaseException as error:
+            is_stopped = not isinstance(error, Exception) or is_full(error)
+            has_begun = is_stopped and self.outputs.has_written
+            if size_planned and not has_begun and size_planned == self._record.stat().st_size:
                 self._undo(size_before)
             raise
         if self.unchanged < len(self.all):  # an index does not watch every scene

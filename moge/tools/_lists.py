@@ -9,7 +9,7 @@ from common.files.disk import write_whole
 from common.files.outputs import Item, Outputs, some_of
 from common.runtime.words import plural
 from common.sets.held_out import BOTH, TRAIN, VAL, first_held_out, is_other_val, report_split, split
-from common.sets.sources import Sources
+from common.sets.sources import Source, Sources, read_entries
 
 from ..readers import names_in
 
@@ -35,6 +35,17 @@ def sides_in(out: Path, lists: Lists | None = None) -> dict[str, str]:
     return {name: side for name, side in sides.items() if (out / name).is_dir()}
 
 
+def open_sources(outputs: Outputs, root: Path, given: list[Source]) -> Sources:
+    """`Sources`, each with the frames in the set that an earlier command has `listed`."""
+    sources = Sources(outputs, root, given, sides_in(outputs.folder))
+    for entry in (source.entry for source in given):
+        there = set(storage.list_folders(outputs.folder / entry.name))
+        if entry.listed is None:  # new, or of version 0.13 or earlier
+            entry.listed = [*there] if entry.name in sources.stored or entry.val is not None else []
+        entry.listed = sorted(there.intersection(entry.listed))
+    return sources
+
+
 def split_sources(sources: Sources, names: list[str], sequences: list[str], val: int) -> None:
     """List the instances of a conversion. Known ones keep their side, unless `val` has changed.
     sequences: all of the source, in order, including those that could not be converted.
@@ -42,8 +53,14 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
     out = sources.outputs.folder
     before = read_lists(out)
     names = _with_kept(out, names, sequences, before[_INDEX])
-    held = _held_out(sources, names, val, before) if val else _held_by_user(out, names, before)
-    after = _write_lists(out, names, held, before, by_option=bool(val))
+    listed = {f"{it.name}/{frame}" for it in sources.all for frame in it.entry.listed or ()}
+    if not all((out / file).exists() for file in before):
+        listed = set()
+    removed = listed.difference(before[_TRAIN], before[_VAL])  # by the user
+    used = [name for name in names if name not in removed]
+    held = _held_out(sources, used, val, before) if val else _held_by_user(out, used, before)
+    unlisted = {_INDEX: listed.difference(before[_INDEX]), _TRAIN: removed}
+    after = _write_lists(out, names, held, before, bool(val), unlisted)
 
     moves = {(TRAIN, VAL): [name for name in before[_TRAIN] if name in held]}
     freed = set(names) - held
@@ -57,6 +74,7 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
         images = map(source.image_id, frames[source.name] if source.side == BOTH else [])
         source.entry.held = [image for image in images if image]
         source.entry.val = val
+        source.entry.listed = storage.list_folders(out / source.name)
     sources.report_sides({move: moved for move, moved in moves.items() if moved})
     sources.report_missing()
     report_split(out, len(after[_TRAIN]), len(after[_VAL]), val, "instance")
@@ -81,7 +99,7 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
     def by_rule(some: list[str] = known) -> set[str]:
         return set(some[first_held_out(some, val) :])
 
-    is_first = not any(source.side for source in sources.all)
+    is_first = not any(source.side and source.entry.listed for source in sources.all)
     chosen = held.intersection(names)
     foreign = sources.foreign()
     size = sum(_sequence_of(name) not in foreign for name in held)
@@ -108,9 +126,11 @@ def _held_by_user(out: Path, names: list[str], before: Lists) -> set[str]:
 
 
 def _write_lists(
-    out: Path, names: list[str], held: set[str], before: Lists, by_option: bool
+    out: Path, names: list[str], held: set[str], before: Lists, by_option: bool, unlisted: dict
 ) -> Lists:
-    """List instances after those of other sequences, in place of their own earlier lines."""
+    """List instances after those of other sequences, in place of their own earlier lines.
+    unlisted: {file: the instances to leave out of it}.
+    """
     sequences = set(map(_sequence_of, names))
     written = set(names)
 
@@ -121,15 +141,18 @@ def _write_lists(
 
     new = {_INDEX: names, _TRAIN: [it for it in names if it not in held]}
     new[_VAL] = [it for it in names if it in held]
-    after = {file: [*filter(stays, before[file]), *new[file]] for file in new}
-    for file, lines in after.items():
-        write_lines(out / file, lines)
+    after = {}
+    for file, lines in new.items():
+        lines = [it for it in lines if it not in unlisted.get(file, ())]
+        lines = [*filter(stays, before[file]), *lines]
+        after[file] = before[file] if set(lines) == set(before[file]) else lines  # in its order
+        write_lines(out / file, after[file])
     for sequence in sequences:
         _splits(out).remove(Item(sequence))
     for sequence in set(map(_sequence_of, held if by_option else [])):
         with _splits(out).writing(Item(sequence, job="--val")):
             pass
-    if others := len(after[_INDEX]) - len(names):
+    if others := len(set(after[_INDEX]) - written):
         print(f"added to {plural(others, 'other instance')} already listed in {out}")
     return after
 
@@ -149,14 +172,19 @@ def renew_split(root: Path, names: list[str], before: Lists) -> None:
         return
     known = {name for lines in before.values() for name in lines}
     new = [name for name in names if name not in known] if before[_INDEX] else []
-    sides = sides_in(root, before)
+    sides = {entry.name: entry.side for entry in read_entries(root)} | sides_in(root, before)
     found = set(names)
     for file in (_TRAIN, _VAL):
         added = [it for it in new if (sides.get(_sequence_of(it)) == VAL) == (file == _VAL)]
-        kept = [it for it in before[file] if it in found or (root / it).exists()]
+        # A held-out instance that is away must not come back as a new one
+        kept = [it for it in before[file] if file == _VAL or it in found or (root / it).exists()]
         if added or kept != before[file]:
             write_lines(root / file, kept + added)
             print(f"{root / file}: {len(added)} added, {len(before[file]) - len(kept)} removed")
+    if away := [it for it in before[_VAL] if not (root / it).exists()]:
+        print(
+            f"WARNING: {root / _VAL}: {some_of(away)} not found: restore them, or remove the lines"
+        )
     unused = sorted(found.difference(new, before[_TRAIN], before[_VAL]))
     if unused:
         print(f"WARNING: {root}: in neither {_TRAIN} nor {_VAL}, so not used: {some_of(unused)}")
@@ -171,4 +199,4 @@ def update_index(out: Path, names: list[str], val: int) -> None:
     held = set(split(names, val)[1]) if val else _held_by_user(out, names, before)
     if not val and (freed := sorted(set(before[_VAL]).intersection(names) - held)):
         print(f"WARNING: without --val, {some_of(freed)} is no longer held out for validation")
-    _write_lists(out, names, held, before, by_option=bool(val))
+    _write_lists(out, names, held, before, bool(val), {})

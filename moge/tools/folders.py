@@ -37,7 +37,7 @@ from common.sets.sources import Source, Sources
 from ..draw import unproject
 from ..formats import agreement
 from ..readers import write_instance
-from ._lists import sides_in
+from ._lists import open_sources
 from ._proof import confirmed, prove
 from ._sequences import FILES, Listing, sequence_item
 
@@ -76,7 +76,7 @@ def convert_folders(
     if not found:
         raise ValueError(faults[0] if faults else f"{source}: {_NO_FRAMES}")
     given = {folder: _as_source(folder, frames, options) for folder, frames in found.items()}
-    sources = Sources(outputs, source, list(given.values()), sides_in(out))
+    sources = open_sources(outputs, source, list(given.values()))
     items = {it: _item(it.path, found[it.path], out, it.name) for it in sources.all}
     sources.check(items)
     with sources.converting():

@@ -21,11 +21,11 @@ from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
-from common.sets.sources import Source, Sources, source_of
+from common.sets.sources import Source, source_of
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
-from ._lists import sides_in
+from ._lists import open_sources
 from ._proof import confirmed, prove
 from ._sequences import FILES, Listing, sequence_item
 from .folders import convert_folder, jpeg_of
@@ -57,7 +57,7 @@ def convert_scenes(
     """
     outputs = Outputs(out, "convert", (), overwrite, "folder")  # no layout has its file names
     given = [_as_source(reader, row, stride, options) for row in range(len(reader))]
-    sources = Sources(outputs, reader.root, given, sides_in(out))
+    sources = open_sources(outputs, reader.root, given)
     sources.may_keep &= options is not None
     items = {it: _item(reader, row, out, stride, it) for row, it in enumerate(given)}
     sources.check(items)
