@@ -11,7 +11,7 @@ OptionOf = Callable[[str], str]  # the option that a dotted key of a YAML text s
 
 _STRING = "tag:yaml.org,2002:str"
 _NULL = ("", "~", "null", "Null", "NULL")
-_OFF = ("off", "false", "no")
+_OFF = ("off", "false", "no", "[]")
 # pi3's data sets. A wildcard would also match the options that users add, such as data.noise.depth
 _SETS = ("tartanair", "scannet", "co3d", "wai", "vggt_omega", "sintel", "seven_scenes", "nrgbd")
 _SETS += ("dtu", "eth3d", "re10k", "folder")
@@ -44,7 +44,8 @@ def value_of(key: str, text: str) -> str | bool | None:
     """The text itself, unless it says null, or turns off an option that can be off."""
     if text in _NULL:
         return None
-    if text.lower() in _OFF and _is_among(key, _OPTIONAL):
+    is_off = text.lower() in _OFF or (text == "0" and key.endswith("cache"))
+    if is_off and _is_among(key, _OPTIONAL):
         return False
     return text
 
