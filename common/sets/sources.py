@@ -7,7 +7,7 @@
         ...  # convert and `finish` each source, unless it `is_current`
 
 The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
-name is its state; the earlier ones tell which images have ever been on the training side.
+name is its state.
 """
 
 import hashlib
@@ -154,12 +154,10 @@ class Sources:
         self._root = source_paths(root, outputs.folder)[0]
         self._record = outputs.folder / _RECORD
         self._saved: dict[str, int] = {}  # hashes of the lines
-        self._ever_trained: set[int] = set()
         self.entries: dict[str, Entry] = {}
         for entry in read_entries(outputs.folder):
             self.entries[entry.name] = entry
             self._saved[entry.name] = hash(repr(vars(entry)))
-            self._ever_trained |= entry.trained_images()
         unknown = [name for name in stored if name not in self.entries]
         if unknown and has_record(outputs.folder):
             print(f"{self._record} has no entry for {some_of(unknown)}: matching by name instead")
@@ -383,23 +381,12 @@ class Sources:
 
     def report_sides(self, moves: Mapping[tuple[str, str], list[str]]) -> None:
         """Warn of everything that weakens the validation. moves: see `warn_of_moves`."""
-        folder = self.outputs.folder
         sides = defaultdict(set)
         for source in self.all:
             sides[source.recording or source.name].add(source.side)
-        warn_of_moves(folder, moves)
+        warn_of_moves(self.outputs.folder, moves)
         divided = [name for name, found in sides.items() if BOTH in found or len(found) > 1]
         warn_of_one_recording(divided)
-
-        self._ever_trained.update(*(entry.trained_images() for entry in self.entries.values()))
-        moved = {name for names in moves.values() for name in names}
-        entries = (it for name, it in self.entries.items() if name not in moved)
-        entries = (it for it in entries if it.name in self.stored or it.name not in self.absent)
-        seen = [it.name for it in entries if not self._ever_trained.isdisjoint(it.held_images())]
-        if seen:
-            fault = f"held-out images of {some_of(seen)} are, or once were, also training images"
-            risk = "validation is too optimistic for any run that has trained on them"
-            print(f"WARNING: {folder}: {fault}: {risk}")
 
 
 def _read_files(source: Source, earlier: Mapping[str, list]) -> None:

@@ -15,7 +15,6 @@ import argparse
 import json
 import sys
 import tempfile
-from collections import Counter
 from contextlib import ExitStack, suppress
 from importlib.util import spec_from_file_location
 from itertools import chain, islice
@@ -187,12 +186,6 @@ def _report_objects(sources: Sources) -> None:
     if later:
         risk = "which may replace held-out ones: to keep the validation set fixed, use val.root"
         print(f"WARNING: {out}: added {some_of(later)} after the existing objects, {risk}")
-    images = {name: set(sources.entries[name].images) for name in names if name in sources.entries}
-    counts = Counter(chain.from_iterable(images.values()))
-    twins = [name for name in images if any(counts[image] > 1 for image in images[name])]
-    if twins:
-        risk = "training may hold out one of them and train on another"
-        print(f"WARNING: {out}: {some_of(twins)} were made from the same images: {risk}")
 
 
 def _object_item(source: Source, out: Path, clockwise: bool) -> Item:
