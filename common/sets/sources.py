@@ -4,7 +4,7 @@
     sources.check(items)
     sources.split(val, rule)
     with sources.converting():
-        ...  # convert and `finish` each source, unless it `is_current`
+        sources.convert(items, write, unit)
 
 The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
 name is its state.
@@ -26,6 +26,7 @@ from typing import Any
 from .. import __version__
 from ..files import index, storage
 from ..files.disk import is_full
+from ..files.faults import noting
 from ..files.fingerprints import fingerprint
 from ..files.outputs import RECORDS, Item, OtherSource, Outputs, some_of, source_paths
 from ..files.unfinished import append_lines, marked_unfinished, read_lines, unfinished_in
@@ -312,6 +313,22 @@ class Sources:
         is_current = is_current and self.outputs.progress(item) == "done"
         self.unchanged += is_current
         return is_current
+
+    def convert(
+        self, items: Mapping[Source, Item], write: Callable[[Source, Item], dict | None], unit: str
+    ) -> dict[Source, str]:
+        """`write` and `finish` each source that is not current. `write` returns its notes.
+        Returns the faults of those that failed, whose earlier samples stay.
+        """
+        failed = {}
+        for source, item in progress_bar(items.items(), "convert", unit=unit):
+            faults = []
+            with noting(faults):
+                if not self.is_current(source, item):
+                    self.finish(source, item, **write(source, item) or {})
+            if faults:
+                failed[source] = self.outputs.with_earlier(item, faults[0])
+        return failed
 
     def finish(self, source: Source, item: Item, **notes: Any) -> None:
         """Record that a source is converted, and need not be converted again."""

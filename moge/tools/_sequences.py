@@ -5,7 +5,7 @@ from pathlib import Path
 
 from common.files import storage
 from common.files.outputs import Item
-from common.sets.sources import Sources
+from common.sets.sources import Source, Sources
 
 FILES = ("image.jpg", "depth.png", "meta.json")
 # Gets the sources, their instances and all their sequences, before a conversion counts as finished
@@ -25,6 +25,13 @@ def sequence_item(
         return _files_of(sequence, [folder.name for folder in instances if is_own(folder)])
 
     return Item(sequence, _files_of(sequence, frames), (), unrecorded, source)
+
+
+def results_of(sources: Sources, failed: dict[Source, str]) -> tuple[list[str], list[str]]:
+    """The instances and the faults of all sources. failed: see `Sources.convert`."""
+    notes = [source.entry.notes for source in sources.all if source not in failed]
+    faults = [fault for it in notes for fault in it["faults"]]
+    return [name for it in notes for name in it["names"]], [*failed.values(), *faults]
 
 
 def _files_of(sequence: str, frames: list[str]) -> list[str]:

@@ -32,14 +32,14 @@ from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
 from common.sets.proof import Proof, note_left_out
 from common.sets.rgbd import is_metric
-from common.sets.sources import Source, Sources
+from common.sets.sources import Source
 
 from ..draw import unproject
 from ..formats import agreement
 from ..readers import write_instance
 from ._lists import open_sources
 from ._proof import confirmed, prove
-from ._sequences import FILES, Listing, sequence_item
+from ._sequences import FILES, Listing, results_of, sequence_item
 
 _NO_FRAMES = (
     "neither color/NAME.jpg (or rgb/, images/) nor NAME.rgb.jpg found here or in any subfolder; "
@@ -61,9 +61,7 @@ def convert_folders(
     names. problems: gets a line for each frame or folder left out. sequences: gets each FOLDER that
     is this source's, also if it fails now. options: see `convert_folder`.
     """
-    names: list[str] = []
     faults: list[str] = []
-    unit = "is in metres: use depth_unit 1"
     found = {}
     proof = Proof("frames")
     folders = [source, *in_order(source / name for name in list_folders(source))]
@@ -78,18 +76,28 @@ def convert_folders(
     given = {folder: _as_source(folder, frames, options) for folder, frames in found.items()}
     sources = open_sources(outputs, source, list(given.values()))
     items = {it: _item(it.path, found[it.path], out, it.name) for it in sources.all}
+    items = {source: item._replace(job=source.job()) for source, item in items.items()}
     sources.check(items)
+
+    def write(it: Source, item: Item) -> dict:
+        left_out = []
+        how = {"writing": outputs.resuming(item, left_out), "proof": proof, "sequence": item.name}
+        names = convert_folder(it.path, found[it.path], out, left_out, **how, **options)
+        if not names:
+            raise ValueError(left_out[0])
+        return {"names": names, "faults": left_out}
+
     with sources.converting():
-        for it, item in items.items():
-            new, failed = _convert_source(sources, it, item, found[it.path], proof, options)
-            names += new
-            faults += failed
-            if new and not is_metric(it.path):
-                unit = "is relative (unknown scale): leave depth_unit unset"
+        failed = sources.convert(items, write, "folder")
+        names, left_out = results_of(sources, failed)
+        faults += left_out
         if not names:
             raise ValueError(faults[0])
         problems += faults
-        print(f"depth {unit}")
+        if all(is_metric(it.path) for it in sources.all if it not in failed):
+            print("depth is in metres: use depth_unit 1")
+        else:
+            print("depth is relative (unknown scale): leave depth_unit unset")
         proof.report()
         ours = [folder for folder in folders if folder in given or _was_converted(folder, out)]
         order = [given[it].name if it in given else it.resolve().name for it in ours]
@@ -112,28 +120,6 @@ def _as_source(folder: Path, frames: list[tuple[str, Path, Path]], options: dict
         others["./--intrinsics"] = options["intrinsics"]
     rest = {key: value for key, value in options.items() if key != "intrinsics"}
     return Source(folder.resolve().name, folder, images, others, rest)
-
-
-def _convert_source(
-    sources: Sources, source: Source, item: Item, frames: list, proof: Proof, options: dict
-) -> tuple[list[str], list[str]]:
-    """Convert a folder, unless it is unchanged. Returns its instances and its faults."""
-    outputs = sources.outputs
-    item = item._replace(job=source.job())
-    if sources.is_current(source, item):
-        return source.entry.notes["names"], source.entry.notes["faults"]
-    new, failed, left_out = [], [], []
-    with noting(failed):
-        given = {"writing": outputs.resuming(item, left_out), "proof": proof, **options}
-        new = convert_folder(
-            source.path, frames, outputs.folder, left_out, sequence=item.name, **given
-        )
-    failed = failed or left_out
-    if new:
-        sources.finish(source, item, names=new, faults=failed)
-    else:
-        failed[0] = outputs.with_earlier(item, failed[0])
-    return new, failed
 
 
 def _item(folder: Path, frames: list[tuple[str, Path, Path]], out: Path, sequence: str) -> Item:

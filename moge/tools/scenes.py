@@ -27,7 +27,7 @@ from common.sets.tartanair import TartanAir
 from ..readers import write_instance
 from ._lists import open_sources
 from ._proof import confirmed, prove
-from ._sequences import FILES, Listing, sequence_item
+from ._sequences import FILES, Listing, results_of, sequence_item
 from .folders import convert_folder, jpeg_of
 
 
@@ -59,34 +59,26 @@ def convert_scenes(
     given = [_as_source(reader, row, stride, options) for row in range(len(reader))]
     sources = open_sources(outputs, reader.root, given)
     sources.may_keep &= options is not None
-    items = {it: _item(reader, row, out, stride, it) for row, it in enumerate(given)}
+    rows = {source: row for row, source in enumerate(given)}
+    items = {it: _item(reader, row, out, stride, it) for it, row in rows.items()}
     sources.check(items)
-    names = []
-    unknown = False
-    failed: list[str] = []
     proof = Proof("frames")
+    write = lambda it, item: _write_sequence(reader, rows[it], outputs, item, stride, proof)
     with sources.converting():
-        bar = progress_bar(items.items(), "convert", unit="sequence")
-        for row, (source, item) in enumerate(bar):
-            with noting(failed):
-                if not sources.is_current(source, item):
-                    notes = _write_sequence(reader, row, outputs, item, stride, proof)
-                    sources.finish(source, item, **notes)
-                names += source.entry.notes["names"]
-                problems += source.entry.notes["faults"]
-                unknown |= source.entry.notes["unknown"]
-        problems += failed
+        failed = sources.convert(items, write, "sequence")
+        names, faults = results_of(sources, failed)
+        problems += faults
         if reader.left_out:
             print(reader.left_out)
         if not names:
-            raise ValueError(failed[0] if failed else f"{reader.root}: no frame could be read")
+            raise ValueError(faults[0] if faults else f"{reader.root}: no frame could be read")
         proof.report()
         if then:
             then(sources, names, [source.name for source in given])
     keys = f"path: {out}"
     if all(in_metres(reader, item) for item in range(len(reader))):
         keys += ", depth_unit: 1"
-    if unknown:
+    if any(it.entry.notes["unknown"] for it in given if it not in failed):
         keys += ", finite_depth_mask: only_known"  # it must not teach the mask
     print(f"add to data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
     return names

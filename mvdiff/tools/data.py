@@ -125,28 +125,24 @@ def convert(
     folders = [path for path in inner if path.name.lower() not in parts] or [source]
     outputs = Outputs(out, "convert", folders, overwrite, "folder")
     found = [_as_source(folder, (resolution, clockwise)) for folder in folders]
+
+    def write(turntable: Source, item: Item) -> None:
+        try:
+            with outputs.staging(item) as stage:
+                convert_object(turntable.path, stage / item.name, resolution, clockwise)
+        except KeyboardInterrupt:
+            done = f"stopped after {found.index(turntable)} of {len(found)} objects"
+            tqdm.write(f"{out}: {done}: run the same command again to complete it")
+            raise
+
     with locked(out):
         sources = Sources(outputs, source, found, dict.fromkeys(_objects_in(out), ""))
         items = {it: _object_item(it, out, clockwise) for it in found}
         sources.check(items)
-        bad = []
         with sources.converting():
-            for done, (it, item) in enumerate(
-                progress_bar(items.items(), "convert", unit="object")
-            ):
-                if sources.is_current(it, item):
-                    continue
-                try:
-                    with noting(bad):
-                        with outputs.staging(item) as stage:
-                            convert_object(it.path, stage / item.name, resolution, clockwise)
-                        sources.finish(it, item)
-                except KeyboardInterrupt:
-                    remedy = "run the same command again to complete it"
-                    tqdm.write(f"{out}: stopped after {done} of {len(items)} objects: {remedy}")
-                    raise
+            failed = sources.convert(items, write, "object")
     _report_objects(sources)
-    return bad
+    return list(failed.values())
 
 
 class _Turntable(Source):

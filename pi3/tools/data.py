@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import redirect_stdout, suppress
+from functools import partial
 from importlib.util import spec_from_file_location
 from inspect import signature
 from pathlib import Path
@@ -29,7 +30,7 @@ from common import config, data, dist
 from common.command_line import inside
 from common.files import check_picture, index, storage
 from common.files.depth import fit_depth, in_metres, unit
-from common.files.disk import is_full, tell_once
+from common.files.disk import tell_once
 from common.files.faults import noting
 from common.files.frames import in_order
 from common.files.locks import locked
@@ -282,43 +283,24 @@ def convert(
     found = find_captures(source, out)
     outputs = Outputs(out, "convert", [*found.values(), images], overwrite, "folder")
     options = form | ({"images": images} if images else {})
-    problems, errors, findings = [], [], []
     proof = Proof("frames")
+    write = partial(_convert_capture, outputs, options, side, stride, proof)
     with locked(out):
         given = [_as_source(*capture, options, side, stride) for capture in found.items()]
         sources = Sources(outputs, source, given, _sides_in(out))
-        sources.check({it: _sequence_item(it.name, it.path) for it in given})
+        sources.check({it: _sequence_item(it) for it in given})
         sources.split(val, lambda some: last_recordings(len(some), val, "captures"))
         with sources.converting():
-            for capture in given:
-                item = _sequence_item(capture.name, capture.path)._replace(
-                    job=capture.job(capture.side)
-                )
-                if sources.is_current(capture, item):
-                    problems += capture.entry.notes["problems"]
-                    findings.append(
-                        verdict.Finding(str(capture.path), *capture.entry.notes["finding"])
-                    )
-                    continue
-                try:
-                    finding, lines = _convert_capture(
-                        capture, item, outputs, options, side, stride, proof
-                    )
-                except (OSError, ValueError) as error:  # the others go on
-                    if is_full(error):
-                        raise
-                    error.args = (outputs.with_earlier(item, str(error)),)
-                    errors.append(error)
-                    continue
-                problems += lines
-                findings.append(finding)
-                sources.finish(capture, item, problems=lines, finding=as_note(finding))
-            if len(errors) == len(found):
-                raise errors[0]
+            failed = sources.convert({it: _sequence_item(it) for it in given}, write, "capture")
+            if len(failed) == len(given):
+                raise ValueError(failed[given[0]])
     proof.report()
     sources.report_missing()
     report_recordings(out, _sides_in(out), val, "sequence")
-    return [*map(str, errors), *problems, *verdict.after_converting(findings)]
+    done = [it for it in given if it not in failed]
+    problems = [line for it in done for line in it.entry.notes["problems"]]
+    findings = [verdict.Finding(str(it.path), *it.entry.notes["finding"]) for it in done]
+    return [*failed.values(), *problems, *verdict.after_converting(findings)]
 
 
 def _as_source(name: str, folder: Path, options: dict, side: int, stride: int) -> Source:
@@ -350,19 +332,13 @@ def _sides_in(out: Path) -> dict[str, str]:
 
 
 def _convert_capture(
-    capture: Source,
-    item: Item,
-    outputs: Outputs,
-    options: dict,
-    side: int,
-    stride: int,
-    proof: Proof,
-) -> tuple[verdict.Finding, list[str]]:
+    outputs: Outputs, form: dict, side: int, stride: int, proof: Proof, capture: Source, item: Item
+) -> dict:
     """Write a sequence. Returns how well it fits together, and a line if frames were skipped."""
     name, folder = capture.name, capture.path
     place = Path("val", name) if capture.side == VAL else Path(name)
     with redirect_stdout(None):  # `_as_source` has printed these lines
-        read_frame, frames = _open_capture(folder, options)
+        read_frame, frames = _open_capture(folder, form)
     has_unit = reader_of(folder) != colmap.colmap and is_metric(folder)
     covered, faults = [], []
     with outputs.resuming(item, faults) as journal:
@@ -391,14 +367,15 @@ def _convert_capture(
     (finding,) = examine_each(RGBDFolder(target), [0])
     print(f"{target}: {_describe(covered, has_unit, finding.fit)}")
     lines = [f"{folder}: skipped {plural(len(faults), 'frame')} (first: {it})" for it in faults[:1]]
-    return finding._replace(name=str(target), picture=None), lines
+    return {"problems": lines, "finding": as_note(finding)}
 
 
-def _sequence_item(name: str, capture: Path) -> Item:
+def _sequence_item(capture: Source) -> Item:
     """A converted sequence, trained on or held out. Other frames there would be mixed in."""
     files = ("color/*", "depth/*", "pose/*", "intrinsics/*", "intrinsics.txt", "scene.json")
-    patterns = [f"{part}{glob.escape(name)}/{file}" for part in ("", "val/") for file in files]
-    return Item(name, patterns=patterns, source=capture)
+    name = glob.escape(capture.name)
+    patterns = [f"{part}{name}/{file}" for part in ("", "val/") for file in files]
+    return Item(capture.name, patterns=patterns, source=capture.path, job=capture.job(capture.side))
 
 
 def _open_capture(folder: Path, options: dict) -> Capture:
