@@ -51,8 +51,6 @@ def check_cache(cache: Cache, root: str | None, names: Sequence[str]) -> None:
 
 
 def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
-    if not storage.is_dir(root):
-        return
     stored_id = load_ids(cache.folder)
     probes = list(islice(names, _PROBES))
     for name, image_id in zip(probes, _ids_in(root, probes), strict=False):
@@ -62,15 +60,12 @@ def _check_objects(cache: Cache, root: Path, names: Sequence[str]) -> None:
     present = []
     with suppress(OSError):
         present, _ = find_objects(root)
-    found = set()
-    for image_id in _ids_in(root, present):
-        if image_id and image_id in cached:
-            return
-        found.add(image_id)
+    if any(image_id and image_id in cached for image_id in _ids_in(root, present)):
+        return
     fault = f"the cache {cache.root} was made from different objects than {root} contains"
-    if any(found) and None not in cached:
+    if None not in cached and any(_ids_in(root, present)):
         raise ValueError(f"{fault}: pass the folder it was made from as --data, or {REMEDY}")
-    if found and set(present).isdisjoint(names):
+    if present and set(present).isdisjoint(names):
         copies.tell(f"WARNING: {fault}, judging by their names: {REMEDY}")
 
 
