@@ -63,36 +63,31 @@ def _sides(sources: Sequence[Source], val: int) -> list[str]:
     return [TRAIN] * cut + [VAL] * (len(sources) - cut)
 
 
-def _read_names(out: Path) -> dict[str, tuple[str, int]]:
-    """{pair: (side, number)} from the names.txt files of a converted set."""
-    listed = {}
-    for part, side in _PARTS.items():
-        listed |= {name: (side, number) for number, name in read_names(out / part).items()}
-    return listed
-
-
 def _unrecorded(out: Path) -> dict[str, tuple[str, int]]:
-    """Those of `_read_names` that the record lacks, because it is missing or damaged."""
+    """{pair: (side, number)} from the names.txt files, for those that the record lacks."""
     notes = {entry.name: entry.notes for entry in read_entries(out)}
     taken = {place for numbers in notes.values() for place in numbers.items()}
-    listed = _read_names(out).items()
-    return {name: place for name, place in listed if name not in notes and place not in taken}
+    listed = {}
+    for part, side in _PARTS.items():
+        for number, name in read_names(out / part).items():
+            if name not in notes and (side, number) not in taken:
+                listed[name] = side, number
+    return listed
 
 
 def _stored(sources: Sources) -> dict[str, str]:
     """{name: side} of the known pairs that the converted set contains."""
-    out = sources.outputs.folder
-    files = {(side, it) for part, side in _PARTS.items() for it in _left_images(out / part)}
+    files = set()
+    for part, side in _PARTS.items():
+        files |= {
+            (side, it) for it in storage.list_files(sources.outputs.folder / part / "left/rgb")
+        }
     stored = {}
     for name, entry in sources.entries.items():
-        for side, number in entry.notes.items():
-            if (side, f"{number:06d}.png") in files:
-                stored[name] = side
+        stored |= {
+            name: side for side, it in entry.notes.items() if (side, f"{it:06d}.png") in files
+        }
     return stored
-
-
-def _left_images(folder: Path) -> list[str]:
-    return storage.list_files(folder / "left" / "rgb")
 
 
 def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
