@@ -168,8 +168,6 @@ def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -
     """
     differing = [name for name in stamps if recorded.get(name, stamps[name])[:2] != stamps[name]]
     touched = [name for name in differing if recorded[name][0] == stamps[name][0]]
-    if not touched:
-        return differing
     key = hashlib.sha256(os.fsencode(source.resolve())).hexdigest()[:16]
     path = home() / "checksums" / f"{key}.json"
     known = {}

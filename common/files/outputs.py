@@ -323,8 +323,22 @@ class Outputs:
         record those that the block writes. keep: remove nothing, as the block continues the files
         or replaces them itself.
         """
+        earlier = self._replaced(item)
+        names = [*item.files, *earlier]
+        if keep:
+            self._noted |= self._read(item).get("files", {})
+        done = False
         with self._naming_a_full_disk():
-            yield from self._recording(item, keep)
+            self._write(item, dict.fromkeys(names), item.patterns)  # if killed, these are its own
+            if not keep:
+                self._delete(earlier)
+            try:
+                yield
+                done = True
+            finally:
+                files = self._fingerprints(_find(self.folder, names, item.patterns), done)
+                self._write(item, files, (), done)
+                self._remove_empty_folders(name for name in earlier if name not in files)
 
     @contextmanager
     def _naming_a_full_disk(self) -> Iterator[None]:
@@ -335,23 +349,6 @@ class Outputs:
                 raise
             remedy = f"free some space, or choose another {self._option}"
             raise DiskFull(f"{self.folder} cannot be written ({error}): {remedy}") from None
-
-    def _recording(self, item: Item, keep: bool) -> Iterator[None]:
-        earlier = self._replaced(item)
-        names = [*item.files, *earlier]
-        if keep:
-            self._noted |= self._read(item).get("files", {})
-        self._write(item, dict.fromkeys(names), item.patterns)  # if killed, these are its own
-        if not keep:
-            self._delete(earlier)
-        done = False
-        try:
-            yield
-            done = True
-        finally:
-            files = self._fingerprints(_find(self.folder, names, item.patterns), done)
-            self._write(item, files, (), done)
-            self._remove_empty_folders(name for name in earlier if name not in files)
 
     def remove(self, item: Item) -> None:
         """Remove the stale files of an item that will get no new ones."""
