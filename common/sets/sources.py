@@ -103,7 +103,7 @@ class Source:
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def source_of(
+def of_frames(
     given: str, path: Path, frames: Iterable[Sequence[Path]], others: Iterable[Path], options: Any
 ) -> Source:
     """frames: the files of each frame that is converted, its image first. others: of all frames."""

@@ -57,13 +57,13 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
     if not all((out / file).exists() for file in before):
         listed = set()
     removed = listed.difference(before[_TRAIN], before[_VAL])  # by the user
-    used = [name for name in names if name not in removed]
-    held = _held_out(sources, used, val, before) if val else _held_by_user(out, used, before)
+    held = _held_out(sources, names, val, before) if val else _held_by_user(out, names, before)
+    held -= removed
     unlisted = {_INDEX: listed.difference(before[_INDEX]), _TRAIN: removed}
     after = _write_lists(out, names, held, before, bool(val), unlisted)
 
     moves = {(TRAIN, VAL): [name for name in before[_TRAIN] if name in held]}
-    freed = set(names) - held
+    freed = set(names) - held - removed
     moves[VAL, TRAIN] = [name for name in before[_VAL] if name in freed]
     frames = defaultdict(list)
     for name in sorted(held):
@@ -102,7 +102,8 @@ def _held_out(sources: Sources, names: list[str], val: int, before: Lists) -> se
     is_first = not any(source.side and source.entry.listed for source in sources.all)
     chosen = held.intersection(names)
     foreign = sources.foreign()
-    size = sum(_sequence_of(name) not in foreign for name in held)
+    whole = {it for it in names if sources.stored.get(_sequence_of(it)) == VAL}  # before any edit
+    size = sum(_sequence_of(name) not in foreign for name in held | whole)
     if is_first or is_other_val(val, sources.earlier_vals(), chosen, size, by_rule):
         return by_rule(names)
     for source in sources.all:  # frames that were renamed within it
@@ -182,9 +183,7 @@ def renew_split(root: Path, names: list[str], before: Lists) -> None:
             write_lines(root / file, kept + added)
             print(f"{root / file}: {len(added)} added, {len(before[file]) - len(kept)} removed")
     if away := [it for it in before[_VAL] if not (root / it).exists()]:
-        print(
-            f"WARNING: {root / _VAL}: {some_of(away)} not found: restore them, or remove the lines"
-        )
+        print(f"WARNING: {root / _VAL}: {some_of(away)} not found: restore or unlist them")
     unused = sorted(found.difference(new, before[_TRAIN], before[_VAL]))
     if unused:
         print(f"WARNING: {root}: in neither {_TRAIN} nor {_VAL}, so not used: {some_of(unused)}")

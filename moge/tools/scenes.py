@@ -21,7 +21,7 @@ from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
-from common.sets.sources import Source, source_of
+from common.sets.sources import Source, of_frames
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
@@ -91,7 +91,7 @@ def _as_source(reader: Reader, row: int, stride: int, options: dict | None) -> S
         with suppress(OSError, ValueError):  # the conversion names the fault
             frames.append(reader.inputs(row, number))
     indexed = zlib.crc32(json.dumps(reader.usable(row)).encode())
-    return source_of(
+    return of_frames(
         reader.name(row), reader.sequences[row], frames, (), (stride, options, indexed)
     )
 

@@ -47,7 +47,7 @@ from common.sets.held_out import BOTH, TRAIN, VAL, last_recordings, report_recor
 from common.sets.proof import PRECISION, Proof, compare
 from common.sets.rgbd import Frame, is_metric
 from common.sets.scenes import resize
-from common.sets.sources import Source, Sources, as_note, is_output_inside, source_of
+from common.sets.sources import Source, Sources, as_note, is_output_inside, of_frames
 from common.sets.user_set import is_class
 
 from ..augment import plan_crop
@@ -313,7 +313,7 @@ def _as_source(name: str, folder: Path, options: dict, side: int, stride: int) -
     for project in colmap.find_projects(folder):
         cameras += [project.model / file for file in _MODEL]
     form = {key: value for key, value in options.items() if key != "images"}
-    return source_of(name, folder, files, cameras, (side, stride, form))
+    return of_frames(name, folder, files, cameras, (side, stride, form))
 
 
 def _is_converted(folder: Path, out: Path) -> bool:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 
-from common.files import storage
 from common.files.outputs import Item, OtherSource, Outputs
 from common.images import read_image
 from common.sets.held_out import TRAIN, VAL, first_held_out
@@ -19,19 +18,19 @@ from ..formats.names import read_names
 from ..readers import codec_of, read_views
 
 _PARTS = {"": TRAIN, "train/": TRAIN, "val/": VAL}
+_REMEDY = "choose another folder, or replace it with --overwrite. To keep both sources, move them"
+_REMEDY += " into subfolders of one folder and convert that"
 
 
 def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) -> Sources:
     """The pairs as sources, each with a side and a number. InTheWay if they cannot be written."""
-    out = outputs.folder
-    listed = _unrecorded(out)
+    places = _places_in(outputs.folder)
     folders = {Path(pair.left).parent for pair in pairs}
     root = getattr(pairs, "root", None) or Path(os.path.commonpath(folders))
-    stored = {name: side for name, (side, _) in listed.items()}
+    stored = {name: side for name, (side, _) in places.items()}
     sources = Sources(outputs, root, [_source_of(pair) for pair in pairs], stored)
-    for name, (side, number) in listed.items():
+    for name, (side, number) in places.items():
         sources.entries[name].notes[side] = number
-    sources.stored = _stored(sources)
     _check(sources, pairs, item)
     sources.missing = list(sources.absent.values())
     sources.split(val, lambda some: _sides(some, val))
@@ -63,31 +62,18 @@ def _sides(sources: Sequence[Source], val: int) -> list[str]:
     return [TRAIN] * cut + [VAL] * (len(sources) - cut)
 
 
-def _unrecorded(out: Path) -> dict[str, tuple[str, int]]:
-    """{pair: (side, number)} from the names.txt files, for those that the record lacks."""
+def _places_in(out: Path) -> dict[str, tuple[str, int]]:
+    """{pair: (side, number)} of a converted set, by its record or else by its names.txt files."""
     notes = {entry.name: entry.notes for entry in read_entries(out)}
-    taken = {place for numbers in notes.values() for place in numbers.items()}
-    listed = {}
+    recorded = {place: name for name, numbers in notes.items() for place in numbers.items()}
+    places = {}
     for part, side in _PARTS.items():
-        for number, name in read_names(out / part).items():
-            if name not in notes and (side, number) not in taken:
-                listed[name] = side, number
-    return listed
-
-
-def _stored(sources: Sources) -> dict[str, str]:
-    """{name: side} of the known pairs that the converted set contains."""
-    files = set()
-    for part, side in _PARTS.items():
-        files |= {
-            (side, it) for it in storage.list_files(sources.outputs.folder / part / "left/rgb")
-        }
-    stored = {}
-    for name, entry in sources.entries.items():
-        stored |= {
-            name: side for side, it in entry.notes.items() if (side, f"{it:06d}.png") in files
-        }
-    return stored
+        names = {number: it for number, it in read_names(out / part).items() if it not in notes}
+        for file in (out / part / "left" / "rgb").glob("*.png"):
+            number = int(file.stem) if file.stem.isdecimal() else -1
+            if name := recorded.get((side, number), names.get(number)):
+                places[name] = side, number
+    return places
 
 
 def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
@@ -96,11 +82,7 @@ def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
     if sources.stored and not outputs.overwrite:
         is_known = any(map(partial(_is_stored, sources), sources.all, pairs))
         if not is_known or sources.foreign().intersection(sources.stored):
-            fault = f"{outputs.folder} has pairs that were made from another source"
-            both = "To keep both sources, move them into subfolders of one folder and convert that"
-            raise OtherSource(
-                f"{fault}: choose another folder, or replace it with --overwrite. {both}"
-            )
+            raise OtherSource(f"{outputs.folder} was made from another source: {_REMEDY}")
         outputs.relocate(item)
     sources.check({})
     outputs.check([item])
@@ -110,7 +92,7 @@ def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
     """Whether a pair is in the set. Version 0.12 kept no fingerprints, so its image is compared."""
     side = sources.stored.get(source.name)
     if not (side and source.earlier) or source.earlier.files:
-        return bool(side)
+        return bool(side and source.earlier)
     files = sources.outputs.folder.glob(f"**/left/rgb/{source.entry.notes[side]:06d}.png")
     with suppress(OSError, ValueError):
         return any(np.array_equal(read_image(file), read_views(pair)[0]) for file in files)
