@@ -1,8 +1,9 @@
 """Random sequences of changes to the sources, with interrupted and complete conversions.
 
 After each conversion, training reads the samples of the sources or a warning says why not, and no
-sample that was ever trained on is held out without a warning. Every source has two frames. An
-image's colour tells its source and frame, and the labels tell how often they have been changed.
+sample that was ever trained on is held out without a warning, and no finished sample is lost.
+Every source has two frames. An image's colour tells its source and frame, and the labels tell how
+often they have been changed.
 SEQUENCES=100 tries more seeds.
 """
 
@@ -10,11 +11,12 @@ import builtins
 import io
 import os
 import random
+import re
 import shutil
 from collections import Counter
 from contextlib import redirect_stdout
 from importlib import import_module
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -28,8 +30,10 @@ from runs import ROOT, call
 from systems import NAMES
 
 from common.files import disk
+from common.files.outputs import OtherSource, Outputs
 from common.files.unfinished import is_unfinished
 from common.sets import verdict
+from common.sets.sources import Sources
 from lbm.dataset import clips_of
 from lbm.readers import elements
 from moge.readers import read_instance
@@ -152,7 +156,7 @@ SYSTEMS = {
 class Project:
     """A user's sources, the converted set, and one run that is resumed after each conversion."""
 
-    def __init__(self, system, home, seed):
+    def __init__(self, system, home, seed, sources=3):
         self.system = system
         self.write, self.read, self.convert_options, options, self.vals = SYSTEMS[system]
         self.home = home
@@ -161,12 +165,13 @@ class Project:
         self.sources = {}  # {name: (source, version of its labels)}
         self.removed = []
         self.ever_trained = set()
+        self.finished = set()  # the sources that the set must have samples of
         self.val = self.vals[:1]
         self.history = []
         self.train = import_module(f"{system}.train")
         words = ["--config", ROOT / system / "configs/own.yaml", "--data", home / "set"]
         self.words = [*words, "data.replay=0", "val.keep=off", "data.check=false", *options.split()]
-        for _ in range(3):
+        for _ in range(sources):
             self.add()
 
     # Changes of the sources
@@ -209,10 +214,70 @@ class Project:
     def change_val(self):
         self.val = [it for it in self.vals if it not in self.val]
 
+    def reuse_name(self):
+        name = self.pick()
+        shutil.rmtree(self.home / "sources" / name)
+        self.removed.append(self.sources[name])
+        self.put(next(self.numbers), 0, name)
+
+    def away_and_back(self):
+        name = self.pick()
+        away = (self.home / "sources" / name).rename(self.home / "away")
+        self.removed.append(self.sources.pop(name))
+        if "change_val" not in self.history:  # --val 2 may leave nothing to train on
+            self.check(self.convert())
+        away.rename(self.home / "sources" / name)
+        self.sources[name] = self.removed.pop()
+
+    def empty_output(self):
+        for path in (self.home / "set").glob("[!.]*"):
+            (shutil.rmtree if path.is_dir() else os.unlink)(path)
+        self.finished.clear()
+
+    def forget_val(self):
+        """And press Ctrl-C before the first sample."""
+        with (
+            mock.patch.object(self, "val", []),
+            mock.patch.object(Sources, "is_current", side_effect=KeyboardInterrupt),
+            mock.patch.object(Outputs, "current_files", side_effect=KeyboardInterrupt),
+        ):
+            assert self.convert() is None
+
+    def convert_twice(self):
+        """A second command starts while the first is at work."""
+        converting = Sources.converting
+
+        def with_second_command(sources):
+            if child := os.fork():
+                assert os.waitpid(child, 0)[1] == 0, self.history
+                return converting(sources)
+            code = 1
+            try:
+                Sources.converting = lambda _: os._exit(1)
+                self.convert()
+            except ValueError as error:
+                code = "being written by another command" not in str(error)
+            finally:
+                os._exit(code)
+
+        with mock.patch.object(Sources, "converting", with_second_command):
+            self.check(self.convert())
+
     # Commands
 
     def convert(self, writes=None):
-        """Returns the output. writes: interrupt it as it opens its n-th file to write."""
+        """Returns the output. A source whose name is refused gets one that was never used."""
+        try:
+            return self.convert_once(writes)
+        except OtherSource as error:
+            old = re.search(r"other images than .*sources/(\w+)", str(error))[1]
+        new = f"{old}_{len(self.history)}"
+        (self.home / "sources" / old).rename(self.home / "sources" / new)
+        self.sources[new] = self.sources.pop(old)
+        return self.convert(writes)
+
+    def convert_once(self, writes):
+        """writes: interrupt it as it opens its n-th file to write."""
         real_open, opened = io.open, count(1)
 
         def interrupting(file, mode="r", *arguments, **options):
@@ -274,11 +339,14 @@ class Project:
             gone = {source for source, _, _ in read - expected}
             assert gone <= {source for source, _ in self.removed}, about
             assert not gone or "source missing" in converted, about
+            there = {source for source, _, _ in read}
+            assert self.finished <= there or self.system == "stereo", about  # it mirrors its source
+            self.finished = there
 
         self.ever_trained |= {sample[:2] for sample in trained}
         leaked = self.ever_trained & {sample[:2] for sample in held_out}
         assert bool(leaked) == ("trained on" in output), about
-        if self.vals and "change_val" not in self.history and converted:
+        if self.vals and {"change_val", "empty_output"}.isdisjoint(self.history) and converted:
             assert not leaked, about
 
 
@@ -293,7 +361,8 @@ def quick(monkeypatch):
 @pytest.mark.parametrize("system", one_of(NAMES, "lbm", "moge"))
 def test_training_follows_the_sources(system, seed, tmp_path: Path):
     project = Project(system, tmp_path, seed)
-    changes = ["add", "remove", "restore", "rename", "relabel"] * 2 + ["change_val"] * (seed % 2)
+    changes = ["add", "remove", "restore", "rename", "relabel", "reuse_name", "away_and_back"]
+    changes += ["forget_val", "convert_twice", *["change_val", "empty_output"] * (seed % 2)]
     project.check(project.convert())
     for _ in range(ROUNDS):
         for change in project.random.sample(changes, 2):
@@ -307,3 +376,21 @@ def test_training_follows_the_sources(system, seed, tmp_path: Path):
             project.history.append("convert")
             project.check(project.convert())
     project.check(project.convert())
+
+
+RELEASED = product(NAMES, ["6f70d6e", "d2b4151"])
+
+
+@pytest.mark.parametrize("system, version", one_of(RELEASED, ("pi3", "d2b4151")))
+def test_a_set_of_a_released_version_grows_and_keeps_its_split(system, version, tmp_path):
+    """tests/released/converted.py wrote it."""
+    stored = ROOT / "tests/released" / version / system / "converted.tar.xz"
+    shutil.unpack_archive(stored, tmp_path, filter="data")
+    project = Project(system, tmp_path, 0, sources=0)
+    project.sources = {name: (number, 0) for number, name in enumerate("bcd")}
+    _, before, _ = project.start_training()
+    project.put(3, 0, "a")
+    if project.vals:  # mvdiff holds out the last object
+        project.put(4, 0, "z")
+    project.check(project.convert())
+    assert project.start_training()[1] == before and {source for source, _, _ in before} == {2}
