@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from repetitions import repetition
 from runs import ROOT, script
 
 # {system: (options of synth, options of eval.py)}
@@ -43,6 +44,7 @@ def evaluate(tmp_path):
     return evaluate
 
 
+@repetition  # of test_mechanisms.py, through eval.py
 def test_lbm(evaluate):
     scores = evaluate("lbm")
     assert scores["small"]["delta_avg"] > 1.5 * scores["points never move"]["delta_avg"]
