@@ -60,8 +60,8 @@ TINY = HERE / "tiny"
 # The included UNets, and the folders with the other parts for them
 OTHER_PARTS = {SMALL: TINY, HERE / "base.safetensors": HERE / "base"}
 QUALITY = {  # of the included models, docs/results.md
-    "small": "has a normal error of 37° on synthetic objects",
-    "base": "has a normal error of 23° on synthetic objects",
+    "small": "has a normal error of 33° on synthetic objects",
+    "base": "has a normal error of 21° on synthetic objects",
 }
 START = "lambdalabs/sd-image-variations-diffusers"
 TERMS = "licence unknown: AGPL-3.0 until February 2025, and in a copy of its card"
