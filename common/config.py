@@ -446,6 +446,8 @@ def _own_recipe(
         value = find(run.options, key)
         if value is not MISSING:
             recipe[key] = value
+        elif key.startswith("val.") and "val" not in run.options:  # only config.yaml has these
+            continue
         elif find(earlier.get(section), key) is MISSING:  # a new option, whose default is as before
             recipe.pop(key, None)
     kept = [key for key in today if today[key] != recipe.get(key, MISSING)]

@@ -208,11 +208,12 @@ class Sources:
 
     def _may_replace(self, source: Source, entry: Entry) -> bool:
         """Under another name and in another folder, the same images may have labels of another
-        kind. The entry's samples may be all that is left of its own.
+        kind, as may images outside the source. The entry's samples may be all that is left.
         """
         if entry.name not in self.absent:
             return False
-        if self.is_in_root(entry) or entry.given == source.given:
+        are_own = not any(key.startswith("../") for key in source.images)
+        if are_own and (self.is_in_root(entry) or entry.given == source.given):
             return True
         return entry.contents() <= source.entry.contents()
 

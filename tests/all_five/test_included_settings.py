@@ -44,6 +44,7 @@ def test_a_run_of_0_13_keeps_its_iterations(name, init, key, now, then, tmp_path
     assert config.find(parse(name, tmp_path, f"init={init}"), key) == now
     began = parse(name, tmp_path, f"init={init}", f"{key}={then}")
     stored_run(began, class_mode="varied", first_format=7, init_section=init)
+    config.save(began, tmp_path / "config.yaml")
     assert config.find(parse(name, tmp_path, f"init={init}"), key) == then
 
 

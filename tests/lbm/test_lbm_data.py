@@ -656,12 +656,12 @@ def test_convert_again_keeps_what_is_of_other_videos(tmp_path):
     rng = np.random.default_rng(0)
     out, frames = tmp_path / "out", [f"{t}.png" for t in range(8)]
 
-    def convert(name, length):
+    def convert(name, length, **options):
         for frame in frames:
             write_image(tmp_path / name / "frames" / frame, smooth(rng, 16, 24))
         tracks, visible = rng.uniform(2, 14, (8, 5, 2)), np.ones((8, 5), bool)
         np.savez(tmp_path / name / "tracks.npz", frames=frames, tracks=tracks, visible=visible)
-        assert tools.convert(tmp_path / name, out, length, 8) == ([f"{name}_0000"], [])
+        assert tools.convert(tmp_path / name, out, length, 8, **options) == ([f"{name}_0000"], [])
         return np.float32(tracks + 0.5)
 
     convert("one", 8)
@@ -669,7 +669,7 @@ def test_convert_again_keeps_what_is_of_other_videos(tmp_path):
     path = out / "tapvid_davis.pkl"  # as earlier versions and others wrote it
     plain = {key: np.array(value) for key, value in load_pickle(path)["one"].items()}
     path.write_bytes(pickle.dumps({"one": plain}))
-    other, again = convert("other", 8), convert("one", 4)
+    other, again = convert("other", 8), convert("one", 4, overwrite=True)
     videos = load_pickle(out / "tapvid_davis.pkl")
     assert list(videos) == ["other", "one"]
     for name, tracks, length in (("other", other, 8), ("one", again, 4)):

@@ -384,7 +384,7 @@ def test_a_wrong_unit_of_depth_is_found_out(tmp_path, truth):
     with pytest.raises(
         ValueError, match="json says 500 units per metre, but --depth_scale is 1000"
     ):
-        convert("--depth_scale", "1000")
+        convert("--depth_scale", "1000", "--overwrite")
 
 
 def test_a_training_warns_of_depth_in_an_unlikely_unit(root, tmp_path):

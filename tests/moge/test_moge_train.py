@@ -333,7 +333,7 @@ def test_evaluation_shares_the_images_out(images, straight, tmp_path):
     output = run("moge/eval.py", "--checkpoint", straight, *words.split(), ranks=2)
     assert "constant plane" in output and output.count("point Rel (%)") == 1
     content = json.loads((tmp_path / "scores.json").read_text())
-    assert len(content["per_image"]) == 2 * 2 and "64 x 64" in content["protocol"]
+    assert len(content["per_image"]) == 2 * 3 and "64 x 64" in content["protocol"]
     mine = content["results"][images.name][straight.name]
     assert mine["fov_x.mae"] > 0
     assert mine["points_affine_invariant.rel"] <= mine["points_scale_invariant.rel"] + 0.05

@@ -170,7 +170,7 @@ def test_a_run_of_an_earlier_version_keeps_its_defaults(renders, tmp_path, monke
     assert "--num_validation_samples 1 --steps 2 --guidance 1.0" in log_of(tmp_path / "run")
 
 
-@pytest.mark.parametrize("name, steps", [("base", 1), ("small", 50)])
+@pytest.mark.parametrize("name, steps", [("base", 1), ("small", 5)])
 def test_no_setting_depends_on_the_name_of_the_included_weights(tmp_path, name, steps):
     shutil.copy(ROOT / "mvdiff" / f"{name}.safetensors", tmp_path / "mine.safetensors")
     for file in (None, tmp_path / "mine.safetensors"):
