@@ -82,7 +82,8 @@ def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
     if sources.stored and not outputs.overwrite:
         is_known = any(map(partial(_is_stored, sources), sources.all, pairs))
         if not is_known or sources.foreign().intersection(sources.stored):
-            raise OtherSource(f"{outputs.folder} was made from another source: {_REMEDY}")
+            path = (outputs.recorded_source(item) or ["another source"])[0]
+            raise OtherSource(f"{outputs.folder} was made from {path}, with other pairs: {_REMEDY}")
         outputs.relocate(item)
     sources.check({})
     outputs.check([item])

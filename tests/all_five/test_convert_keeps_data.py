@@ -147,7 +147,7 @@ def test_a_part_of_the_source_does_not_replace_the_set(project, has_record):
     if not has_record:
         (project.out / ".written/sources.jsonl").unlink()
     project.source /= "day1"
-    with pytest.raises(ValueError, match="made from another source"):
+    with pytest.raises(ValueError, match="with other pairs"):
         project.convert(val=0)
     assert project.samples() == before
 

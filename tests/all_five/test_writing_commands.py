@@ -428,11 +428,11 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
     images = [path for path in tmp_path.glob("[id]*/**/*") if path.suffix in (".png", ".jpg")]
     for image in images:
         image.touch()  # so that `prepare` has work to do
-        if re.search("data.py convert|rgbd", command):  # these compare the content
-            image.write_bytes(image.read_bytes() + b"\0")
+    # Otherwise these skip a source with the same images, and refuse one with other images
+    forced = f"{command} --overwrite" if re.search("data.py convert|rgbd", command) else command
     WATCHERS.append(interrupt)
     try:
-        code, output = start(command, **paths)
+        code, output = start(forced, **paths)
         assert code == 130 and "an earlier run" in output, output
     except KeyboardInterrupt:
         assert not is_infer
@@ -448,7 +448,7 @@ def test_a_rerun_that_fails_leaves_the_earlier_files(command, start, home, tmp_p
             continue
         for path in damaged:
             path.write_bytes(b"damaged")
-        code, output = start(command, **paths)
+        code, output = start(command if damaged is last else forced, **paths)
         assert_nothing_lost(before, out, output)
     if is_infer or re.search("data.py (convert|prepare)|rgbd", command):
         assert code in (1, 2) and "from an earlier run" in output, output
@@ -812,12 +812,13 @@ def test_an_index_that_cannot_be_written_is_used_while_it_is_current(home, tmp_p
     runs.script("stereo/tools/data.py", "index", root)
     write_protect(root)
 
+    reader = "stereo/eval.py", "--checkpoint", "small", "--data", root, "--no_check"
+
     def lists_again(cache: str, *words) -> bool:
-        command = "-c", AS_USER, "stereo/tools/data.py", *words
-        runs.run(*command, XDG_CACHE_HOME=str(tmp_path / cache))
+        runs.run("-c", AS_USER, *words, XDG_CACHE_HOME=str(tmp_path / cache))
         return any(tmp_path.glob(f"{cache}/**/*.txt"))
 
-    assert not lists_again("current", "convert", root, tmp_path / "out")
-    assert lists_again("asked", "index", root)
+    assert not lists_again("current", *reader)
+    assert lists_again("asked", "stereo/tools/data.py", "index", root)
     os.utime(root / "left/rgb", (1, 1))
-    assert lists_again("changed", "convert", root, tmp_path / "out")
+    assert lists_again("changed", *reader)

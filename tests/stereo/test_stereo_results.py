@@ -76,7 +76,7 @@ def test_converted_weights_follow_the_suffix_and_keep_their_settings(name, tmp_p
     base = load_model("base").state_dict()
     for path in (tmp_path / name, tmp_path / "again.safetensors"):
         model = load_model(path)
-        assert model.inference_settings == {"refine": True}
+        assert model.inference_settings == {"iters": 1, "refine": True}
         assert all(torch.equal(value, base[key]) for key, value in model.state_dict().items())
 
 

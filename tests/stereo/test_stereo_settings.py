@@ -76,15 +76,15 @@ def test_export_follows_the_weights(place, monkeypatch):
     monkeypatch.setattr(export, "export_model", lambda model, out, size, n, _: seen.append(n))
     for words in ([place / "run"], [place / "run", "--iters", 5], ["base"]):
         call(export.main, "--out", place / "a.onnx", "--checkpoint", *words)
-    assert seen == [2, 5, 16]
+    assert seen == [2, 5, 1]
 
 
 def test_included_weights_keep_their_defaults_under_any_name(place):
-    assert load_model("small").inference_settings == {}
+    assert load_model("small").inference_settings == {"iters": 1}
     _, output = evaluate(place, place / "copy.safetensors", "--iters", 1)
     assert "iters 1 (option), refine on (from the weights)" in output
     base = load_model("base")
-    assert np.array_equal(base.infer(LEFT, RIGHT), base.infer(LEFT, RIGHT, iters=32))
+    assert np.array_equal(base.infer(LEFT, RIGHT), base.infer(LEFT, RIGHT, iters=1))
 
 
 def test_a_run_inherits_the_settings_and_resumes_without_its_init(place):
