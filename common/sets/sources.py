@@ -110,7 +110,8 @@ def of_frames(
     key = lambda file: Path(os.path.relpath(file, path)).as_posix()
     frames = list(frames)
     images = {key(image): image for image, *_ in frames}
-    rest = {key(file): file for file in chain(others, *(files[1:] for files in frames))}
+    labels = [file for files in frames for file in files[1:]]
+    rest = {key(file): file for file in chain(others, labels)}
     return Source(given, path, images, rest, options)
 
 
@@ -201,6 +202,7 @@ class Sources:
             self._match(source, _most_similar(source, candidates))
         for source in [source for source in self.all if not source.earlier]:
             self._match(source, next(iter(in_its_place(source)), None))
+        self.is_recognised = any(source.earlier for source in self.all)  # a released name
 
         for source in self.all:
             source.entry.name = source.name or self._name(source)
