@@ -7,6 +7,7 @@ python bench/peers.py unet dinov2 --rounds 7
     dinov2   the encoder that moge, pi3 and stereo share    pip install "transformers>=5"
     deform   the deformable attention of lbm                pip install "transformers>=5"
     unet     the UNet of mvdiff, each view on its own       pip install diffusers
+    vae      the encoder of mvdiff's autoencoder            pip install diffusers
     stereo   FoundationStereo with 8 iterations             pip install timm einops huggingface_hub
                                                             pip install --no-deps foundation-stereo
     moge     MoGe-2 with its losses                         pip install --no-deps dlr-moge
@@ -52,6 +53,7 @@ from moge.model import MoGeV2
 from moge.nets.dinov2 import dinov2 as build_dinov2
 from moge.nets.geometry import depth_to_points, points_to_normal
 from mvdiff.model import UNet
+from mvdiff.nets.vae import AutoencoderKL
 from stereo.model import IMAGENET_MEAN, IMAGENET_STD, FoundationStereo
 
 ENCODER = "feature.dino.depth_anything.pretrained"  # of stereo
@@ -133,6 +135,20 @@ def unet(device: torch.device) -> tuple[Side, Side]:
     own = Side(ours, lambda: ours(noisy, t, latent, tokens, camera)["prediction"][0, 0])
     run_theirs = lambda: theirs(both, t[0, 0], tokens[0, 0], class_labels=camera[0, 0]).sample
     return own, Side(theirs, run_theirs)
+
+
+def vae(device: torch.device) -> tuple[Side, Side]:
+    """Stable Diffusion's, encoding two images of 256x256."""
+    from diffusers.models.autoencoders.autoencoder_kl import AutoencoderKL as Peer
+
+    ours = AutoencoderKL(scaling_factor=1.0).to(device)
+    blocks = {"down_block_types": ("DownEncoderBlock2D",) * 4}
+    blocks |= {"up_block_types": ("UpDecoderBlock2D",) * 4}
+    theirs = Peer(block_out_channels=(128, 256, 512, 512), layers_per_block=2, **blocks).to(device)
+    theirs.load_state_dict(ours.state_dict())
+    images = torch.randn(2, 3, 256, 256, device=device)
+    own = Side(ours, lambda: ours.encode(images)[0])
+    return own, Side(theirs, lambda: theirs.encode(images).latent_dist.mean)
 
 
 def stereo(device: torch.device) -> tuple[Side, Side]:
@@ -256,6 +272,7 @@ PAIRS = {  # and the package that the peer is in
     "dinov2": (dinov2, "transformers"),
     "deform": (deform, "transformers"),
     "unet": (unet, "diffusers"),
+    "vae": (vae, "diffusers"),
     "stereo": (stereo, "foundation_stereo"),
     "moge": (moge, "utils3d"),
     "moge-net": (partial(moge, with_losses=False), "utils3d"),

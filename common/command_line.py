@@ -180,6 +180,14 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
             warn(f"WARNING: {', '.join(keys)} {verb} no effect because {reason}")
 
 
+def idle_entries(cfg: Config) -> Iterator[Idle]:
+    """The paths of the unused entries of `data.datasets`, whose weights have been checked."""
+    for number, entry in enumerate(cfg.data.datasets or []):
+        weight = entry.get("weight")
+        if weight not in (None, "pairs") and not float(weight):
+            yield f"data.datasets.{number}.path", f"data.datasets.{number}.weight is 0"
+
+
 def _idle_in_all(cfg: Config) -> Iterator[Idle]:
     if not cfg.get("ema"):
         yield "ema_*", "ema is off"

@@ -18,6 +18,7 @@ import time
 import traceback
 import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from . import config, data, dist, source
 from .checkpoint import Checkpoints
 from .command_line import kept_lines, preset_lines, warnings_of
 from .files import pickled
+from .files.mapped import load_torch
 from .log import Logger
 from .resume import backups
 from .resume.decision import Change, Decision, Source, Start, decide, reasons_to_start_over
@@ -36,7 +38,7 @@ from .resume.saved import Saved
 from .resume.weights_digest import with_digests
 from .runtime import watch
 from .runtime.words import plural
-from .scoring.history import is_out_of_patience
+from .scoring.history import is_out_of_patience, read_progress
 from .sets.user_code import source_files
 from .sets.user_set import set_run_mode
 from .state import TrainState
@@ -195,9 +197,11 @@ class Run:
         if with_checkpoint and self.command.checkpoint != "latest":
             asked["checkpoint"] = self.command.checkpoint
         now.weights = with_digests(asked, self.kinds.locate, self.checkpoints.folder)
-        if not then.weights:  # versions up to 6f41629 recorded none
-            stored = {key: then.options[key] for key in keys if key in then.options}
-            then.weights = with_digests(stored, self.kinds.locate, self.checkpoints.folder)
+        # Versions up to 6f41629 recorded none, and those up to 0.13 not mvdiff's frozen parts
+        unknown = [key for key in keys if key in then.options and key not in then.weights]
+        stored = {key: then.options[key] for key in unknown}
+        stored = with_digests(stored, self.kinds.locate, self.checkpoints.folder)
+        then.weights = then.weights | stored
 
     # ------------------------------------------------------------------------------ what it does
 
@@ -355,9 +359,12 @@ class Run:
         if "SLURM_JOB_ID" in os.environ:  # job.sh looks there for progress
             self.log.text(f"workspace: {self.log.folder.resolve()}")
         if self.is_new and dist.is_main():  # before its initial weights may be set aside
-            others = parts.others.values() if parts else ()
+            # A run that is continued here knows where its other networks came from
+            others = parts.others.values() if parts and not self.resumed_folder else ()
             start = self._restored, self.kinds.locate
             state.provenance = provenance.of_new_run(state.model, others, *start)
+            for key in () if self._restored else ("init", *self.kinds.weights):
+                self._warn_if_unfinished(config.find(self.cfg, key))
         dist.first(self._take_workspace)
         length = self._requested.length or last_step
         parts = parts or Parts()
@@ -377,6 +384,22 @@ class Run:
         # What it started from may have been moved, so the same command must find a checkpoint
         if dist.gather(self.earlier)[0] and self.is_new:
             self.checkpoints.save(self._step, state, interim=True)
+
+    def _warn_if_unfinished(self, weights: Any) -> None:
+        """If initial weights are from a run that has steps left, as after a stop signal."""
+        if not isinstance(weights, str):
+            return
+        path = Path(weights)
+        found = find_checkpoint(path.parent if path.is_file() else weights)
+        if not found or (path.is_file() and path.parent != found[0]):
+            return
+        with suppress(Exception):  # it has no record, or a damaged one, which raises anything
+            newest = max(found[0].glob("*_optimizer.pt"))
+            step = int(newest.stem.partition("_")[0])
+            length = load_torch(newest)["record"]["length"]
+            if step < length and not read_progress(found[0].parent / "progress.json").get("ended"):
+                fault = f"the run in {found[0].parent} is unfinished, at step {step} of {length}"
+                self.log.text(f"WARNING: {fault}: unless that is intended, resume it first")
 
     def _tell_changed_code(self, code: source.Code) -> None:
         folder = self.resumed_folder

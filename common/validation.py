@@ -92,6 +92,7 @@ class Validation:
         self.progress.run = self.checkpoints.run.name
         self.last_step = 0  # set by `start`
         self._can_draw = True
+        self._unscored: set[str] = set()  # names of sets without usable labels
         self._is_confirmed = True  # the stored scores are known to be of today's samples
         self._is_relabelled = False  # they are known to be of other files
 
@@ -304,6 +305,7 @@ class Validation:
             own = results["own"]
             if step == 0 and not own.samples and not any(map(math.isfinite, own.means.values())):
                 raise dist.Failure(_NO_SCORE)
+            self._warn_of_unscored(own)
             self._show(step, own)
             self._log_scores(step, results)
             names = ["best.pt"] if is_best else []
@@ -311,6 +313,14 @@ class Validation:
             if names:
                 self._keep({"step": step}, *names)
             self.save()
+
+    def _warn_of_unscored(self, own: Result) -> None:
+        first = self.measures[0]
+        for name, scores in own.sets.items() if len(own.sets) > 1 else ():
+            if first.name not in scores and name not in self._unscored:
+                self._unscored.add(name)
+                fault = f"validation set {name} has no usable labels for {first.title}"
+                self.log.text(f"WARNING: {fault}, and is left out: run tools/data.py check on it")
 
     def run_blend(self, share: float) -> None:
         """Score weights that lie a share of the way from the first to the last ones, see `blend`,

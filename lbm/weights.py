@@ -15,6 +15,7 @@ from common.weights import NoRandomInit, fit_weights, read_named, read_weights, 
 from common.weights import unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
+from common.zoo.messages import describe
 from common.zoo.origins import WIDENED, origins_of
 from common.zoo.pretrained import fitting
 
@@ -22,6 +23,7 @@ from .inference.settings import MEMORY_SIZE
 from .model import LBM, MEMORY, resize_time_embedding
 from .nets.backbone import from_torchvision
 from .nets.cells import STRIDE
+from .nets.deform_attn import check_kernel
 
 if TYPE_CHECKING:  # `load_model` imports no training code
     from .dataset import KubricDataset
@@ -51,7 +53,10 @@ read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 def load_model(name: str | Path, device: torch.device | str = "cpu", **changes) -> LBM:
     """The network of a checkpoint, in eval mode. changes: arguments in place of its own."""
     with NoRandomInit():
-        return _load_model(name, **changes).to(device)
+        model = _load_model(name, **changes).to(device)
+    if model.device.type == "cuda":  # from a CPU it may yet be moved; `forward` checks too
+        check_kernel(changes.get("msda", "auto"), model.device)
+    return model
 
 
 def _load_model(name: str | Path, **changes) -> LBM:
@@ -117,7 +122,8 @@ def initial_weights(model: LBM, cfg, dataset: "KubricDataset", say: Callable[[st
             origins = dict.fromkeys(_STAGES, resnet)
             origins |= {INPUT_LAYER: WIDENED} if model.in_channels > 3 else {}
         if teacher is not None:
-            say(f"weights from {cfg.init}, {imitate(model, teacher, dataset, cfg.init_allow)}")
+            fit = imitate(model, teacher, dataset, cfg.init_allow)
+            say(f"weights from {describe(cfg.init)}, {fit}")
             taken = fitting(model, adapt(model, teacher.state_dict()), cfg.init)
             origins |= {name: cfg.init for name in taken if not name.startswith("backbone.")}
             fusion = [f"backbone.{name}" for name, _ in model.backbone.named_children()]
@@ -178,7 +184,7 @@ def load_weights(model: LBM, name: str | Path, allow: Sequence[str] = ()) -> str
     weights, _ = read_network(name)
     adapted = adapt(model, weights, resizing=True)
     differences = fit_weights(model, adapted, allow, name, option="init_allow")
-    line = f"weights from {name}"
+    line = f"weights from {describe(name)}"
     if adapted.get(PLACES) is not weights.get(PLACES):
         line += f", resized for input_size {list(model.input_size)}"
     return "; ".join([line, *differences])

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 from common import config, optim
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
-from common.command_line import Idle
+from common.command_line import Idle, idle_entries
 from common.config import Config, Given
 from common.files import storage
 from common.options import presets
@@ -184,8 +184,20 @@ def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) ->
         warn(f"WARNING: {fault}: set --encoder_lr 1e-6, or --freeze_encoder")
 
 
+def warn_of_low_resolution(
+    cfg: Config, model: Any, last_step: int, warn: Callable[[str], None]
+) -> None:
+    """Warn if the run ends before it trains at the resolution that it is validated at."""
+    fewest, most = model.num_tokens_range
+    steps = cfg.low_resolution_training_steps
+    if fewest < most and steps and last_step <= steps + 1:
+        fault = f"all steps use {fewest} tokens, but validation and infer.py use {most}"
+        warn(f"WARNING: {fault}: set low_resolution_training_steps ({steps}) below {last_step}")
+
+
 def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
     """For `warn_of_idle`."""
+    yield from idle_entries(cfg)
     if cfg.data.image_sizes:
         yield "data.area_range data.aspect_ratio_range", "data.image_sizes is not null"
     fewest, most = model.num_tokens_range

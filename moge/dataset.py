@@ -1,6 +1,5 @@
 """Training samples of MoGe: random views of the images of several data sets."""
 
-import itertools
 import runpy
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +26,7 @@ from common.runtime.words import plural
 from common.sets import verdict, visits
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.extra_keys import with_all_keys
+from common.sets.mixture import Part, check_weights
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.sample_files import SampleFiles
 from common.sets.survey import kept_rows
@@ -73,7 +73,7 @@ class Source:
             self._opened = open_instances(self.root, self.depth)
         self.name = entry.get("name", self.instances.name)
         self.label_type = entry["label_type"]
-        self.weight = entry.get("weight", 1.0)
+        self.weight = float(entry.get("weight", 1))
         self.aspect_ratio_range = options.pop("aspect_ratio_range")
         options["clamp_max_depth"] = section["clamp_max_depth"]
         options["interpolation"] = section.get("interpolation", "lanczos")
@@ -148,9 +148,9 @@ class MoGeDataset(EpochDataset):
             section = section_of(section, **options)
         elif options:
             raise ValueError(f"{', '.join(options)}: put these in `section`, or pass a path")
-        entries = [entry for entry in section["datasets"] if entry.get("weight", 1) > 0]
+        entries = _used_entries(section).values()
         if not entries:
-            raise ValueError("data.datasets: there is no data set, or none with a weight above 0")
+            raise ValueError("data.datasets: there is no data set: pass --data FOLDER")
         self.sources = [Source(entry, section) for entry in entries]
         self.section = section
         self.samples = section["samples"]
@@ -282,6 +282,13 @@ class MoGeDataset(EpochDataset):
         return sample | {"label_type": source.label_type, "name": f"{source.name}/{name}"}
 
 
+def _used_entries(section: dict) -> dict[str, dict]:
+    """The entries of `data.datasets` with a weight above 0, by their options."""
+    entries = {f"data.datasets.{i}": entry for i, entry in enumerate(section["datasets"] or [])}
+    weights = check_weights({f"{key}.weight": it.get("weight", 1) for key, it in entries.items()})
+    return {key: entries[key] for key, weight in zip(entries, weights, strict=True) if weight}
+
+
 def _size_with(area: float, aspect: float) -> tuple[int, int]:
     return int((area * aspect) ** 0.5), int((area / aspect) ** 0.5)
 
@@ -330,18 +337,17 @@ def training_data(dataset: MoGeDataset, cfg) -> RunData:
 
 
 def _sets_of(cfg, dataset: MoGeDataset) -> list[Opened]:
-    entries = cfg.data.datasets or []
-    unused = [i for i, entry in enumerate(entries) if entry.get("weight", 1) <= 0]
-    numbers = (i for i in itertools.count() if i not in unused)
+    options = dict(enumerate(_used_entries(cfg.data)))
     sources = getattr(dataset, "sources", ())  # a caller's own data set may have only `read`
-    return [_opened(f"data.datasets.{next(numbers)}", source) for source in sources]
+    return [_opened(options.get(i, f"data.datasets.{i}"), it) for i, it in enumerate(sources)]
 
 
 def _opened(option: str, source: Source) -> Opened:
     paths = lambda: (f"{source.root}/{name.decode()}" for name in source.names)
     images = lambda: ((path, f"{path}/image.jpg") for path in paths())
     files = None if user_set_of(source) else SampleFiles(len(source.names), images)
-    return Opened(option, source, lambda: source.names, paths, files=files)
+    part = Part(source.name, plural(len(source.names), "image"), source.weight)
+    return Opened(option, source, lambda: source.names, paths, files=files, part=part)
 
 
 def _sizes_of(sample: dict) -> dict[str, int]:

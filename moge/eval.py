@@ -41,7 +41,7 @@ from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Measure, Result
+from common.scoring.history import Measure, Result, mean_over_sets
 from common.scoring.report import heading
 from common.sets.opened import Opened, RunData
 from common.sets.overlap import warn_if_trained
@@ -385,11 +385,8 @@ def validate(method: Method, sets: list[dict], cfg, device: torch.device, drawn:
         results[entry["name"]] = means(rows)
         results[entry["name"]].pop("seconds", None)
         samples |= {f"{row['set']}/{row['image']}": row for row in rows if "left_out" not in row}
-    scores = means(list(results.values()))
-    if len(results) > 1:
-        for name, result in results.items():
-            scores |= {f"{name}/{metric}": value for metric, value in result.items()}
-    return Result(scores, samples, pictures, {row: name for name, row in places.items()})
+    names = {row: name for name, row in places.items()}
+    return Result(mean_over_sets(results), samples, pictures, names, results)
 
 
 def validation_note(sets: list[dict], cfg, device: torch.device) -> str:

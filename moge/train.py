@@ -41,7 +41,7 @@ from common.zoo.origins import Parts, start_lora
 
 from .baselines import constant_plane
 from .command_line import SHARED, check_encoder, idle_options, warn_of_idle_rate
-from .command_line import warn_of_single_rate
+from .command_line import warn_of_low_resolution, warn_of_single_rate
 from .dataset import open_data, training_data
 from .draw import ERROR_LIMIT, draw_predictions, draw_truth
 from .eval import MEASURES, changing_first, open_held_out, predictor, validate, validation_note
@@ -96,6 +96,7 @@ def main() -> None:
 
     # Loop
     warn_if_short(log, rate, last_step)
+    warn_of_low_resolution(cfg, model, last_step, log.text)
     compile_regions(state, cfg, log.text)
     model.train()
     net = dist.parallel(model, device, cfg.bf16_gradients)

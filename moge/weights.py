@@ -16,6 +16,7 @@ from common.weights import NoRandomInit, fit_weights, read_named, round_layers, 
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
+from common.zoo.messages import describe
 from common.zoo.origins import origins_of
 from common.zoo.pretrained import fitting
 
@@ -181,7 +182,7 @@ def fetch_dinov2(encoder: str, cfg) -> str:
 def load_weights(model: MoGe, name: str | Path, section: dict, allow: list[str]) -> list[str]:
     """Load weights to train on from. Returns lines for the log. allow: see `fit_weights`."""
     weights, about = _read_supported(name, allow)
-    lines = [f"weights from {name}"]
+    lines = [f"weights from {describe(name)}"]
     stored = about.get("config") or about.get("model_config") or section  # a file may lack them
     if kind_and_arguments(stored)[0] is not type(model) and not allow:
         fault = f"{name} does not match the MoGe {model.version} described in the `model` section"

@@ -60,6 +60,8 @@ def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]
 
 def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
     """For `warn_of_idle`."""
+    if cfg.val.objects == 0:
+        yield "val.root", "val.objects is 0"
     if not any(weight.requires_grad for weight in unet.class_embedding.parameters()):
         yield "camera_lr", "the camera embedding is frozen"
     if not (cfg.noise.drop_conditions and cfg.noise.drop_rate):

@@ -51,10 +51,12 @@ from .training.compiling import compile_regions
 from .training.final_evaluation import final_evaluation
 from .training.noise import add_noise, draw_step, object_generators
 from .weights import (
+    PARTS,
     build_unet,
     build_unet_config,
     folder_of,
     load_frozen,
+    mismatch,
     parts_of,
     read_trained,
     start_pipeline,
@@ -79,7 +81,7 @@ SCHEDULES = ("constant", "constant_with_warmup", "linear", "cosine", "cosine_wit
 CHOICES["lr_scheduler"] = (*SCHEDULES, "polynomial")
 _NULLABLE = (*config.NULLABLE, "steps", "warmup_steps", "val.*objects", "loss.snr_gamma")
 _NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
-_KINDS = OptionKinds(weights=["parts.unet", "from_scratch"], locate=folder_of)
+_KINDS = OptionKinds(weights=[*(f"parts.{it}" for it in PARTS), "from_scratch"], locate=folder_of)
 
 
 def main() -> None:
@@ -105,6 +107,8 @@ def main() -> None:
     last_step = run.decide(total_steps, samples)
     unet_config = build_unet_config(cfg, roots, frozen)
     model = build_unet(unet_config, cfg, roots, log, run.saved)
+    if cfg.parts.image_encoder and (fault := mismatch(model, frozen)):
+        raise ValueError(f"parts.image_encoder: {fault}: set a matching parts.unet_config")
 
     # Optimizer
     state = build_state(model.to(device), cfg, log)

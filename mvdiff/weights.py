@@ -15,7 +15,7 @@ import re
 import shutil
 import warnings
 from collections.abc import Callable, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -34,6 +34,7 @@ from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import merge
+from common.zoo.messages import describe
 from common.zoo.origins import WIDENED, Parts, origins_of, start_lora
 from common.zoo.pretrained import fitting
 from common.zoo.private_paths import without_paths
@@ -48,7 +49,7 @@ from .nets.camera import camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
 from .nets.host import eval_mode, image_array
-from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, rename
+from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, part_of, rename
 from .nets.vae import AutoencoderKL
 
 if TYPE_CHECKING:  # `load_model` imports no training code
@@ -70,6 +71,7 @@ NETWORKS = [
     Network("variations", START, "Stable Diffusion, to fine-tune", "CreativeML Open RAIL-M"),
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
+_FILE_PATTERNS = ("*model.safetensors", "*model.bin", "*.safetensors", "*.bin")  # the best first
 TRAINED = ("prediction_type", "guidance", "steps", "object_size")  # stored with a UNet's arguments
 
 
@@ -93,23 +95,58 @@ def part_folder(name: str | Path, part: str) -> Path:
     if run is not None:
         root = run[0].parent
     elif root.is_file():
-        root = root.parent.parent
+        root = root.parent
+        if _holds(root, part):
+            return root
+        root = root.parent
     for folder in (root / part, root / "pipeline" / part, root):
         if any(folder.glob("*config.json")):
             return folder
     if hub.is_name(name):
-        return hub.download(name, [f"{part}/{config_name(part)}"]).parent
+        return _download(name, part, [config_name(part)]).parent
     raise FileNotFoundError(f"{name}: not a weights folder containing {part}/")
 
 
+def _holds(folder: Path, part: str) -> bool:
+    """Whether the config in a folder is this part's."""
+    path = folder / config_name(part)
+    if not path.is_file():
+        return False
+    return (part_of(read_json(path)) or (folder.name if folder.name in PARTS else part)) == part
+
+
+def _download(name: str | Path, part: str, files: Sequence[str]) -> Path:
+    """The first of a part's files on Hugging Face: beside the file that `name` ends with, in the
+    part's folder, or at the top. A named file of weights takes the place of the usual ones.
+    """
+    inner = hub.NAME.fullmatch(str(name))["file"]
+    repo = str(name).removesuffix(f"/{inner}")
+    folders = [part, ""]
+    if inner and PurePosixPath(inner).parent.name not in set(PARTS) - {part}:
+        folders = [PurePosixPath(inner).parent]
+        if files == WEIGHT_FILES and inner.endswith(hub.ENDINGS):
+            return hub.download(name)
+    paths = [str(PurePosixPath(folder, file)) for folder in folders for file in files]
+    return hub.download(repo, paths)
+
+
+def _weight_files(folder: Path) -> list[Path]:
+    """Rather in full precision, rather safetensors."""
+    files = [path for pattern in _FILE_PATTERNS for path in sorted(folder.glob(pattern))]
+    return list(dict.fromkeys(files))
+
+
 def part_file(root: str | Path, part: str) -> Path:
-    """The file with a part's weights: rather in full precision, rather safetensors."""
+    """The file with a part's weights: the named one, or else the best in the part's folder."""
+    name = folder_of(root)
     folder = part_folder(root, part)
-    for pattern in ("*model.safetensors", "*model.bin", "*.safetensors", "*.bin"):
-        for path in sorted(folder.glob(pattern)):
-            return path
-    if hub.is_name(folder_of(root)):
-        return hub.download(folder_of(root), [f"{part}/{file}" for file in WEIGHT_FILES])
+    files = _weight_files(folder)
+    if Path(name) in files:
+        return Path(name)
+    if hub.is_name(name) and (not files or str(name).endswith(hub.ENDINGS)):
+        return _download(name, part, WEIGHT_FILES)
+    if files:
+        return files[0]
     raise FileNotFoundError(f"{folder}: no .safetensors or .bin file with weights")
 
 
@@ -265,7 +302,22 @@ def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -
     with NoRandomInit():  # not in `load_frozen`: a training's seeded draws follow that
         network = load_unet(unet or roots["unet"])
         frozen = load_frozen(roots, network.prediction_type)
+    if unet and (fault := mismatch(network, frozen)):
+        remedy = "pass --checkpoint with the weights folder or run that this UNet belongs to"
+        raise ValueError(f"{unet} does not fit the parts of {name}: {fault}: {remedy}")
     return Networks(network.to(device), frozen.to(device))
+
+
+def mismatch(unet: UNet, frozen: Frozen) -> str:
+    """Why a UNet cannot run with these networks; "" if it can."""
+    channels, given = unet.conv_out.out_channels, frozen.vae.latent_channels
+    if channels != given:
+        return f"the UNet has {channels} latent channels, the autoencoder {given}"
+    layers = [it for name, it in unet.named_modules() if name.endswith("attn2.to_k")]
+    width = frozen.image_encoder.projection_dim
+    if layers and layers[0].in_features != width:
+        return f"the UNet takes embeddings of size {layers[0].in_features}, CLIP gives {width}"
+    return ""
 
 
 def round_weights(unet: UNet, dtype: torch.dtype) -> UNet:
@@ -298,7 +350,7 @@ def weights_folders(
     cfg, resumed: Path | None = None, warn: Callable[[str], None] = print
 ) -> dict[str, str]:
     """{part: the folder that its weights come from}. resumed: the checkpoint folder of a resumed
-    run, whose pipeline/ replaces the parts that are gone.
+    run, which keeps the frozen parts in its pipeline/, and a UNet's config that is gone.
     """
     start = folders_of(cfg.init)
     roots = {part: cfg.parts[part] or start[part] for part in PARTS}
@@ -308,11 +360,29 @@ def weights_folders(
         roots |= dict.fromkeys(gone, str(pipeline))
         if gone:
             warn(f"`init` no longer provides {', '.join(gone)}: using {pipeline}")
+        for part in PARTS[1:]:
+            # Up to 0.13, the file of an earlier run could stay beside the run's own
+            files = _weight_files(pipeline / part)
+            if _holds(pipeline / part, part) and (part == "scheduler" or len(files) == 1):
+                roots[part] = str(pipeline)
     for part, root in roots.items():
         if root is None:
             remedy = f"pass --init with a folder that contains {'/ '.join(PARTS)}/"
             raise ValueError(f"no weights for {part}: {remedy}")
+    for part in ("vae", "image_encoder"):
+        if roots[part] == cfg.parts[part]:
+            _check_named_file(Path(roots[part]), part)
     return roots
+
+
+def _check_named_file(path: Path, part: str) -> None:
+    """ValueError for a part's file that cannot be loaded, so that no neighbour takes its place."""
+    is_other = path.suffix == ".json" or path.parent.name in {"checkpoint", *PARTS} - {part}
+    if not path.is_file() or is_other:
+        return
+    if not _holds(path.parent, part) or path not in _weight_files(path.parent):
+        remedy = f"name a .safetensors or .bin file that has the {part}'s config.json beside it"
+        raise ValueError(f"parts.{part}: cannot load {path}: {remedy}")
 
 
 def _has_part(root: str | Path | None, part: str) -> bool:
@@ -391,8 +461,13 @@ def initial_weights(unet: UNet, name: str | Path, allow: Sequence[str] = ()) -> 
     for any other difference outside of `allow`, and where a new part is there by half.
     """
     weights, _ = read_unet(name)
-    lines = [f"UNet from {name}"]
+    lines = [f"UNet from {describe(name)}"]
     origins = origins_of(unet).sources = fitting(unet, weights, name)
+    channels = unet.conv_out.out_channels
+    known = len(weights.get("conv_out.weight", unet.conv_out.weight))
+    if known != channels and not matches("conv_out.weight", allow):
+        fault = f"the UNet of {name} has {known} latent channels, the autoencoder {channels}"
+        raise ValueError(f"{fault}: leave out parts.vae, or train a new UNet with --from_scratch")
     first = weights.get("conv_in.weight")
     if first is not None and first.shape[1] < unet.conv_in.in_channels:
         new_channels = unet.conv_in.in_channels - first.shape[1]
@@ -420,6 +495,8 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         write_json(out / part / "config.json", without_paths(read_json(source / "config.json")))
         if not source.samefile(out / part):  # a run may start from itself
             _copy(file, out / part)
+        for other in set(_weight_files(out / part)) - {out / part / file.name}:
+            other.unlink()  # it could be loaded instead
         _mend_metadata(out / part / file.name)
     write_json(out / "vae" / "config.json", _complete_vae(read_json(out / "vae" / "config.json")))
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}

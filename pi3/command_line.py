@@ -79,6 +79,12 @@ def _in_use(amounts: Config) -> list[str]:
 
 def idle_options(cfg: Config) -> Iterator[Idle]:
     """For `warn_of_idle`."""
+    for name, weight in cfg.data.weights.items():
+        is_validated = cfg.val.samples[name] and not cfg.data[name].get("test_root")
+        if not weight and not is_validated:
+            yield f"data.{name}.root", f"data.weights.{name} is 0"
+        if not cfg.val.samples[name]:
+            yield f"data.{name}.test_root", f"val.samples.{name} is 0"
     if cfg.data.resolution:
         sizes = "data.pixel_count_range data.aspect_ratio_range data.num_resolution"
         yield sizes, "data.resolution is not null"

@@ -31,6 +31,7 @@ from common.options.precedence import yield_to
 from common.runtime.words import plural
 from common.sets import extra_keys, user_code
 from common.sets.dataloader import EpochDataset
+from common.sets.mixture import Part, check_weights
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.sample_files import SampleFiles
 from common.sets.survey import kept_rows
@@ -346,6 +347,7 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
     """Samples to train on, and of each validation set. ValueError names all that is missing.
     With `data.match_aspect` it fills in `val.resolution`.
     """
+    check_weights({f"data.weights.{name}": it for name, it in cfg.data.weights.items()})
     wanted = [name for name in cfg.data.weights if cfg.data.weights[name] or cfg.val.samples[name]]
     unset = [f"data.{name}.root" for name in wanted if not cfg.data[name].root]
     problems = missing_weights(cfg)
@@ -452,8 +454,14 @@ def with_held_out(sets: RunData, held_out: dict[str, Mixture]) -> RunData:
 
 def _sets_of(dataset: Mixture) -> list[Opened]:
     names = dict(enumerate(dataset.names or ())) if isinstance(dataset, Mixture) else {}
-    readers = enumerate(dataset.readers)
-    return [opened_sequences(f"data.{names.get(i, i)}.root", reader) for i, reader in readers]
+    sets = []
+    for i, reader in enumerate(dataset.readers):
+        opened = opened_sequences(f"data.{names.get(i, i)}.root", reader)
+        if i in names:
+            size = plural(len(reader), "sequence")
+            opened = opened._replace(part=Part(names[i], size, dataset.weights[i]))
+        sets.append(opened)
+    return sets
 
 
 def _scored_sets(cfg, held_out: dict[str, Mixture]) -> list[Opened]:

@@ -229,12 +229,9 @@ def validate(
     means = summary(list(rows.values()))
     if "without_baseline" in means and "reference" not in sets and dist.is_main():
         tell_once(_about_baselines(means))
-    if len(sets) > 1:
-        for name in sets:
-            own = [row for (source, _), row in rows.items() if source == name]
-            means |= {f"{name}/{key}": value for key, value in summary(own).items()}
+    by_set = {name: summary([rows[key] for key in rows if key[0] == name]) for name in sets}
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
-    return Result(means, samples, pictures, names)
+    return Result(means, samples, pictures, names, by_set)
 
 
 def sample_scores(

@@ -22,7 +22,7 @@ from common.zoo import hub
 from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
-from common.zoo.messages import config_of_run
+from common.zoo.messages import config_of_run, describe
 from common.zoo.origins import COPY, origins_of
 from common.zoo.pretrained import fitting
 
@@ -282,7 +282,7 @@ def load_weights(
     from_pi3 = isinstance(model, Pi3X) and "metric_token" not in weights
     usual = ["conf_*", *(ONLY_IN_X if from_pi3 else ())]
     differences = fit_weights(model, weights, [*usual, *allow], name, option="init_allow")
-    lines = [f"weights from {name}"]
+    lines = [f"weights from {describe(name)}"]
     lines += [line for line in differences if matches(line.split()[0], allow)]
     if from_pi3:
         lines.append("initialised from Pi3; the point head, metric scale and conditioning are new")

@@ -1,12 +1,13 @@
 """The options that all five trainers share, translated to the keys of configs/default.yaml."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from common import config
 from common.command_line import add_group, beside, check_loss_rows, follows_data, groups_naming
-from common.command_line import Idle, inside, is_overridden, number_of, only_entry, path_of, put
+from common.command_line import Idle, idle_entries, inside, is_overridden, number_of, only_entry
+from common.command_line import path_of, put
 from common.config import Config, Given
 from common.zoo.ancestry import ancestor_of
 
@@ -79,6 +80,7 @@ def _part(root: str, name: str) -> str:
 
 def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
     """For `warn_of_idle`."""
+    yield from idle_entries(cfg)
     used = {name for it in sources for name in it.augment}
     for key, name in _AUGMENTATION_OF.items():
         if name not in used:
@@ -89,6 +91,22 @@ def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
         yield "amp_dtype", f"amp is {cfg.amp}"
     if all(group.get("weight_decay") == 0 for group in cfg.optimizer.params):
         yield "optimizer.no_decay_1d", "weight_decay is 0"
+
+
+def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str], None]) -> None:
+    """The published loss is a mean over a batch's labelled pixels, for each label type."""
+    sources = list(sources)
+    used = [it for it in sources if float(it.weight)]
+    sparse = [it for it in used if it.is_sparse()] if len(used) > 1 or cfg.data.replay else []
+    for source in sparse:
+        dense = [it.name for it in used if it.label_type == source.label_type and it not in sparse]
+        remedy = "give it its own label_type and entry in `loss`"
+        if cfg.data.replay and source.label_type == sources[0].label_type:
+            dense.append("replay")  # which has the first set's label type
+            remedy = "use --batch_size 1 with --accumulation"
+        if dense:
+            fault = f"the sparse set {source.name} shares its label_type with {', '.join(dense)}"
+            warn(f"WARNING: {fault}, whose dense labels outweigh it in a batch: {remedy}")
 
 
 def _ancestor(name: str) -> str:

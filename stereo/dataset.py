@@ -3,6 +3,7 @@
 import runpy
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import spec_from_file_location
@@ -22,6 +23,7 @@ from common.log import set_of
 from common.runtime.words import plural
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset, as_tensors
+from common.sets.mixture import Part, check_weights
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.sample_files import SampleFiles
 from common.training import replay
@@ -77,7 +79,9 @@ class StereoSet:
         self.pairs = list_pairs(path, split=split, **files)
         self.incomplete = self.pairs.incomplete()
         self.eval_options = {key: files[key] for key in ("codec", "x_offset") if files.get(key)}
-        self.weight = {None: len(self.pairs) ** 0.5, "pairs": len(self.pairs)}.get(weight, weight)
+        self.weight = len(self.pairs) ** 0.5 if weight is None else weight
+        if weight == "pairs":
+            self.weight = len(self.pairs)
         self.label_type = label_type
         self.sparse = sparse
         self.mask = mask
@@ -125,6 +129,13 @@ class StereoSet:
             ignored = f"values of {max_disparity:g} px or more are ignored (model.max_disp)"
             lines.append(f"WARNING: disparities go up to {max(largest):.0f} px, and {ignored}")
         return "; ".join([*lines, *faults])
+
+    def is_sparse(self) -> bool:
+        """As declared by the config, or else by the format or the class of a few pairs."""
+        if self.sparse is None:
+            with suppress(OSError, ValueError):  # the training replaces and counts a bad pair
+                return any(pair.sparse for pair in spread(self.pairs, 3))
+        return bool(self.sparse)
 
     def can_flip(self, pair: Pair) -> bool:
         return self.flip_from_warp or bool(pair.right_disparity)
@@ -180,7 +191,8 @@ class StereoDataset(EpochDataset):
         for width, height in self.image_sizes or []:
             if width % 32 or height % 32:
                 raise ValueError(f"image_sizes: {width}x{height}: both must be multiples of 32")
-        weights = np.array([source.weight for source in self.sets], float)
+        named = {f"data.datasets.{i}.weight": it.weight for i, it in enumerate(self.sets)}
+        weights = np.array(check_weights(named))
         self.shares = weights / weights.sum()
 
     def __len__(self) -> int:
@@ -208,9 +220,9 @@ class StereoDataset(EpochDataset):
         return max(64, height), max(64, width)
 
     def read(self, position: int, attempt: int = 0) -> dict:
-        """The sample of a position in the run, as in `read(0)`; with attempt > 0 another in place
-        of the one that failed. A pair with hardly any ground truth is replaced here, as that is no
-        fault of a file.
+        """The sample of a position in the run, as in `read(0)`; with attempt > 0 another one of
+        the same set. A pair with hardly any ground truth is replaced here, as that is no fault of a
+        file.
 
         left_image, right_image    (H, W, 3) uint8
         disparity                  (H, W), pixels
@@ -221,12 +233,17 @@ class StereoDataset(EpochDataset):
             try:
                 return self._draw(position, attempt + skipped)
             except _NoTruth:
-                tell_once("some pairs have hardly any ground truth: others are sampled instead")
+                fault = f"{self._set_at(position).name}: some pairs have hardly any ground truth"
+                tell_once(f"{fault}: others are sampled instead")
         return self._draw(position, attempt + _TRIES - 1)
 
+    def _set_at(self, position: int) -> StereoSet:
+        return self.sets[data.rng(self.seed, position, 0, 0).choice(len(self.sets), p=self.shares)]
+
     def _draw(self, position: int, attempt: int) -> dict:
+        source = self._set_at(position)
         rng = data.rng(self.seed, position, 0, attempt)
-        source = self.sets[rng.choice(len(self.sets), p=self.shares)]
+        rng.random()  # the number that chooses the set
         if len(self.sets) == 1 and attempt == 0:
             item = data.epoch_item(self.seed, position, len(source.pairs))
         else:
@@ -311,10 +328,26 @@ class StereoDataset(EpochDataset):
         }
 
 
+def weights_of(entries: list[dict]) -> list[float]:
+    """The checked weights of a config's list, with 1 for those that depend on the set's size."""
+    weights = {}
+    for number, entry in enumerate(entries):
+        weight = entry.get("weight")
+        weights[f"data.datasets.{number}.weight"] = 1 if weight in (None, "pairs") else weight
+    return check_weights(weights)
+
+
 def open_data(cfg, pairs: int, entries: list[dict] | None = None) -> StereoDataset:
     """The training data. pairs: of a step. entries: other data sets than the config's."""
     shared = {key: cfg.data[key] for key in ("image_augmentation", "stereo_augmentation", "jitter")}
-    sets = open_sets(entries or cfg.data.datasets, **shared)
+    entries = entries or cfg.data.datasets or []
+    sets = []
+    for entry, weight in zip(entries, weights_of(entries), strict=True):
+        try:
+            sets += open_sets([entry], **shared)
+        except (OSError, ValueError):
+            if weight:  # an unused set need not exist
+                raise
     known = StereoDataset.__dataclass_fields__
     crops = {key: value for key, value in cfg.data.items() if key in known}
     crops["max_disparity"] = limit_of(cfg)
@@ -359,7 +392,11 @@ def with_held_out(sets: RunData, held_out: list[StereoSet]) -> RunData:
 
 def _sets_of(dataset: StereoDataset) -> list[Opened]:
     sources = getattr(dataset, "sets", ())  # a caller's own data set may have only `read`
-    return [opened_pairs(f"data.datasets.{i}", it.pairs) for i, it in enumerate(sources)]
+    sets = []
+    for number, source in enumerate(sources):
+        part = Part(source.name, plural(len(source.pairs), "pair"), float(source.weight))
+        sets.append(opened_pairs(f"data.datasets.{number}", source.pairs)._replace(part=part))
+    return sets
 
 
 def _scored_sets(sources: list[StereoSet]) -> list[Opened]:

@@ -33,7 +33,7 @@ from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Measure, Result
+from common.scoring.history import Measure, Result, mean_over_sets
 from common.scoring.report import metric_table
 from common.sets import check_files
 from common.sets.overlap import warn_if_trained
@@ -147,14 +147,14 @@ def validate(
     limit = limit_of(cfg)
     first = sets[0].pairs[: cfg.val.pairs]
     rows = {first[place].left: row for row, place in enumerate(chosen(len(first), drawn))}
-    result = Result({}, {}, {})
+    pictures, names, samples, means = {}, {}, {}, {}
 
     def draw(pair: Pair, left: np.ndarray, truth: np.ndarray, disparity: np.ndarray) -> None:
         if pair.left in rows:
             found = draw_disparity(disparity, like=truth)
             error = draw_error(disparity, truth, truth > 0)
-            result.pictures[rows[pair.left]] = [left, draw_disparity(truth), found, error]
-            result.names[rows[pair.left]] = shown_name(pair)
+            pictures[rows[pair.left]] = [left, draw_disparity(truth), found, error]
+            names[rows[pair.left]] = shown_name(pair)
 
     for source in sets:
         # All of the reference, as small losses matter there
@@ -165,12 +165,10 @@ def validate(
         for reason in scored["unreadable"].values():
             say(f"WARNING: skipped a validation pair: {reason}")
         for row in scored["per_pair"]:
-            result.samples[f"{source.name}/{row['pair']}"] = row
-        for name, value in scored["per_image"].items():
-            result.means[name] = result.means.get(name, 0.0) + value / len(sets)
-            if len(sets) > 1:
-                result.means[f"{source.name}/{name}"] = value
-    return result
+            samples[f"{source.name}/{row['pair']}"] = row
+        is_left_out = len(sets) > 1 and not scored["images"]
+        means[source.name] = {} if is_left_out else scored["per_image"]
+    return Result(mean_over_sets(means), samples, pictures, names, means)
 
 
 def validation_note(sets: list[StereoSet], cfg, inference: dict) -> str:

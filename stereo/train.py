@@ -39,7 +39,7 @@ from common.validation import Validation, check_outcome
 from common.zoo.origins import Parts
 
 from .baselines import sgbm
-from .command_line import SHARED, idle_options
+from .command_line import SHARED, idle_options, warn_of_sparse_sets
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import MEASURES, predictor, validate, validation_note, with_further
@@ -234,6 +234,7 @@ def _warn_of_options(state: TrainState, sets: RunData, cfg) -> None:
     model, say = state.model, state.log.text
     warn_of_idle(cfg, idle_options(cfg, sets.train.sets), say)
     warn_if_frozen(cfg, model.feature.stages, say)
+    warn_of_sparse_sets(cfg, sets.train.sets, say)
 
 
 def _open_batches(

@@ -19,6 +19,7 @@ from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
 from common.zoo.lora import frozen_layers
+from common.zoo.messages import describe
 from common.zoo.origins import origins_of, start_lora
 from common.zoo.pretrained import fitting
 
@@ -214,7 +215,7 @@ def initial_weights(model: FoundationStereo, weights: dict[str, Tensor] | None, 
         )
         lines += load_weights(model, weights, cfg.init, cfg.init_strict, cfg.init_allow)
         origins_of(model).sources = fitting(model, weights, cfg.init)
-        return [*lines, f"weights from {cfg.init}"]
+        return [*lines, f"weights from {describe(cfg.init)}"]
     vit, cnn = cfg.vit_checkpoint, cfg.cnn_checkpoint
     if not vit and cfg.model.vit_size and not cfg.allow_random_vit:  # as the recipe has it
         vit = _fetch_branch(cfg.model.vit_size, "vit")

@@ -61,8 +61,9 @@ def _files_of(name: str | Path) -> list[Path]:
         return [cached] if cached else []
     try:
         return [find_weights(name)]
-    except (FileNotFoundError, ValueError):  # perhaps a folder with several networks
-        return sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
+    except (FileNotFoundError, ValueError):  # perhaps a folder with several networks, or one
+        files = lambda stem: [it for end in hub.ENDINGS for it in Path(name).glob(stem + end)]
+        return sorted(files("*/*") or files("*"))
 
 
 # ------------------------------------------------------------------------------ released names

@@ -14,7 +14,8 @@ see `blends`.
 import hashlib
 import json
 import math
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
@@ -58,6 +59,30 @@ class Result:
     samples: dict[str, dict[str, float]]  # those of each sample, by its name
     pictures: dict[int, list[np.ndarray]] = field(default_factory=dict)  # of some samples: a row
     names: dict[int, str] = field(default_factory=dict)  # of the samples in `pictures`
+    sets: Scores = field(default_factory=dict)  # the means of each data set; {} without labels
+
+    def __post_init__(self) -> None:
+        """With several sets, `means` also has their scores, as "SET/score"."""
+        for name, scores in self.sets.items() if len(self.sets) > 1 else ():
+            self.means = self.means | {f"{name}/{key}": it for key, it in scores.items()}
+
+    def followed(self, measures: Sequence[Measure]) -> dict[str, float]:
+        """The means of these measures, and the first one's of each of several sets."""
+        keys = [it.name for it in measures] + [f"{name}/{measures[0].name}" for name in self.sets]
+        return {key: float(self.means[key]) for key in keys if key in self.means}
+
+
+def mean_over_sets(sets: Scores) -> dict[str, float]:
+    """Each score's mean over the sets that have it, whatever their sizes."""
+    keys = dict.fromkeys(key for scores in sets.values() for key in scores)
+    return {key: float(np.mean([it[key] for it in sets.values() if key in it])) for key in keys}
+
+
+def measures_by_set(first: Measure, scores: dict[str, float]) -> list[Measure]:
+    """The first measure on each set that is among scores from `Result.followed`."""
+    suffix = f"/{first.name}"
+    titles = {key: f"{first.title} on {key.removesuffix(suffix)}" for key in scores}
+    return [replace(first, name=key, title=titles[key]) for key in scores if key.endswith(suffix)]
 
 
 @dataclass
@@ -201,9 +226,8 @@ class Progress:
         """The scores that are followed, and the standard errors of their changes since step 0."""
         scores: Scores = {}
         for name, result in results.items():
-            scores[name] = {}
-            for key in [measure.name for measure in self.measures if measure.name in result.means]:
-                scores[name][key] = float(result.means[key])
+            scores[name] = result.followed(self.measures)
+            for key in list(scores[name]):
                 error = change_error(self.first.get(name, {}), result.samples, key)
                 if math.isfinite(error):
                     scores[name][f"{key} error"] = error
@@ -257,7 +281,7 @@ class Progress:
         parts = []
         for name, scores in self.scores[step].items():
             texts = []
-            for it in self.measures:
+            for it in [*self.measures, *measures_by_set(self.measures[0], scores)]:
                 value = scores.get(it.name, math.nan)
                 if math.isfinite(value) or it == self.measures[0]:
                     error = scores.get(f"{it.name} error", math.nan)
@@ -280,13 +304,20 @@ def names_digest(results: dict[str, Result]) -> str:
     return hashlib.sha256(json.dumps(names, sort_keys=True).encode()).hexdigest()[:16]
 
 
+def read_progress(path: Path) -> dict:
+    """The content of a progress.json; {} if it is missing or damaged."""
+    try:
+        return json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return {}
+
+
 def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
     """Whether, by its progress.json, a run at this step has had so many validations in a row
     without better weights.
     """
-    try:
-        stored = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    stored = read_progress(path)
+    if not stored:
         return False
     rows = stored["scores"].items()
     steps = [int(key) for key, row in rows if key.isdigit() and "share" not in row]
@@ -300,11 +331,7 @@ def is_out_of_patience(path: Path, patience: int | None, step: int) -> bool:
 
 def has_no_gain(path: Path) -> bool:
     """Whether, by its progress.json, a run has ended with the verdict NOTHING IMPROVED."""
-    try:
-        stored = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return False
-    return stored.get("verdict", "").startswith("NOTHING IMPROVED")
+    return read_progress(path).get("verdict", "").startswith("NOTHING IMPROVED")
 
 
 def today(row: dict) -> dict:

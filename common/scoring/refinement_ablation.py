@@ -55,9 +55,7 @@ class Comparison:
 
 def means_of(results: Sequence[Result], measures: Sequence[Measure]) -> dict[str, Any]:
     """`before` or `best` of a `Comparison`, from what `Refinement.score` returns."""
-    names = [it.name for it in measures]
-    means = [{name: float(it.means[name]) for name in names if name in it.means} for it in results]
-    return dict(zip(WAYS, means, strict=False))
+    return dict(zip(WAYS, [it.followed(measures) for it in results], strict=False))
 
 
 def _loss(measure: Measure, before: _Means, now: _Means) -> float:

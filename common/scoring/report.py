@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ..runtime.words import plural
-from .history import FEW, NOTICEABLE, Measure, Progress, advice, aligned, label
+from .history import FEW, NOTICEABLE, Measure, Progress, advice, aligned, label, measures_by_set
 from .refinement_ablation import Comparison
 
 _Means = Mapping[str, float]
@@ -87,6 +87,8 @@ class Report:
             way = "refined" if found.refine else "alone"
             columns = [found.before[way], found.best[way], found.baseline]
         self.own = [_row(it, it.title, columns) for it in progress.measures]
+        by_set = measures_by_set(progress.measures[0], columns[1])
+        self.by_set = [_row(it, it.title, columns) for it in by_set]
         columns = [it.get("reference", {}) for it in (before, after, progress.baseline)]
         prefix = "unrefined reference" if found and found.refine else "reference"
         self.reference = [_row(it, f"{prefix} {it.title}", columns) for it in progress.measures]
@@ -97,7 +99,8 @@ class Report:
         return [*self.table(), "", *filter(None, notes)]
 
     def table(self) -> list[str]:
-        rows = [row for row in [*self.own, self.reference[0]] if math.isfinite(row.after)]
+        rows = [*self.own, *self.by_set, self.reference[0]]
+        rows = [row for row in rows if math.isfinite(row.after)]
         after = [_cell(row.measure, row.after) for row in rows]
         if 0 not in self.progress.scores:
             columns = {label(self.step): after}
@@ -167,7 +170,8 @@ class Report:
             sentences = [f"Inconclusive: {first.describe()}, but on only {samples}"]
         else:
             sentences = [f"Improved: {first.describe()}"]
-        if worse := [row.describe() for row in others + self.reference if row.gain <= -NOTICEABLE]:
+        others += self.by_set + self.reference
+        if worse := [row.describe() for row in others if row.gain <= -NOTICEABLE]:
             sentences.append(f"Worse than before: {', '.join(worse)}")
         beaten = [row for row in self.own if row.measure.loss(row.baseline, row.after) > 0]
         if beaten:

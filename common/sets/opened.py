@@ -27,6 +27,7 @@ from ..training.rank_check import Names
 from ..training.replay import Open, with_named_replay
 from . import overlap, user_code, visits
 from .extra_keys import Read, keys_of, with_all_keys
+from .mixture import Part, describe_shares
 from .sample_files import Image, LabelDigest, SampleFiles
 from .user_checks import OverlapCheck, RepeatCheck
 from .user_set import UserSet
@@ -51,6 +52,7 @@ class Opened(NamedTuple):
     paths: Callable[[], Iterable[str]]  # equal for a sample that is in two sets
     role: Role = "train"
     files: SampleFiles | None = None  # None for a user's class
+    part: Part | None = None  # of a mixture of training sets
 
     @property
     def user_set(self) -> UserSet | None:
@@ -163,7 +165,12 @@ class RunData:
         return {it.option: it.names() for it in self.opened}
 
     def describe(self, log: Logger) -> None:
-        """Log the extra keys of each class, and warn of held-out samples that are trained on."""
+        """Log the shares of a mixture and the extra keys of each class, and warn of held-out
+        samples that are trained on.
+        """
+        parts = [it.part for it in self.opened if it.role == "train" and it.part]
+        for line in describe_shares(parts, self.cfg.data.replay if self._replay_scenes else 0):
+            log.text(line)
         for source in _classes_of(self.opened):
             extra = [key for key in source.further if key not in source.understood]
             if extra:

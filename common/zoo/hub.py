@@ -91,8 +91,9 @@ def download(name: str | Path, files: Sequence[str] = FILES) -> Path:
             path = Path(hf_hub_download(repo, file, **options))
             pickled.trust(path)
             return path
-        except errors.LocalEntryNotFoundError:
-            is_reached = False  # another one may be in the cache
+        except errors.LocalEntryNotFoundError as error:  # another one may be in the cache
+            response = getattr(error.__cause__, "response", None)
+            is_reached = getattr(response, "status_code", None) == 404  # a mirror lacks the file
         except errors.EntryNotFoundError:
             continue
         except errors.GatedRepoError:

@@ -45,6 +45,7 @@ _PUBLISHED: dict[str, Origin] = {
     "yyfz233/Pi3X": {"license": "cc-by-nc-4.0"},
     "flamehaze1115/wonder3d-v1.0": {"license": UNKNOWN, "remark": _WONDER3D},
     "lambdalabs/sd-image-variations-diffusers": {"license": "creativeml-openrail-m"},
+    "stabilityai/sd-vae-ft-mse": {"license": "mit"},
     "facebook/VGGT-1B": {"license": "cc-by-nc-4.0"},
     "facebook/dinov2-*": {"license": "apache-2.0"},
     "depth-anything/Depth-Anything-V2-Small": {"license": "apache-2.0"},

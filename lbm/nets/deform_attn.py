@@ -78,6 +78,7 @@ class DeformableAttention(ExactBuffers):
 
     def forward(self, query: Tensor, reference: Tensor, pyramid: Tensor) -> Tensor:
         """query, result (B, Q, C); reference (B, Q, 2), x, y in [0, 1]; pyramid (B, cells, C)."""
+        check_kernel(self.kernel, pyramid.device)
         levels, points = len(self.shapes), self.points
         offsets = self.sampling_offsets(query).unflatten(-1, (self.heads, -1)) / self.sizes
         places = offsets + reference.repeat(1, 1, levels * points)[:, :, None]
@@ -190,8 +191,16 @@ def best_kernel(device: torch.device) -> str:
     return _best_kernel(device)
 
 
+def check_kernel(msda: str, device: torch.device) -> None:
+    """ValueError if a named kernel does not work. mmcv built for another GPU only returns zeros."""
+    if msda in ("mmcv", "triton") and (reason := why_not(msda, device)):
+        remedy = f"install {msda} with kernels for this device, or set msda: auto"
+        raise ValueError(f"msda {msda} does not work on {device} ({reason}): {remedy}")
+
+
 # As torch.compiler.assume_constant_result does, but that imports torch._dynamo, which takes seconds
 best_kernel._dynamo_marked_constant = True
+check_kernel._dynamo_marked_constant = True
 
 
 @functools.cache  # apart: torch.compile looks into a cached function instead of calling it
@@ -207,6 +216,7 @@ def _best_kernel(device: torch.device) -> str:
 
 def describe_kernel(msda: str, device: torch.device) -> str:
     """A line for the log: the kernel that `msda` selects on a device, and why no faster one."""
+    check_kernel(msda, device)
     if msda != "auto":
         return f"attention kernel: {msda}, set by msda"
     if device.type != "cuda":
@@ -236,8 +246,10 @@ def why_not(kernel: str, device: torch.device) -> str:
     own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     try:
         with torch.enable_grad(), own_hooks:
-            sample(value, places, weights, ((2, 2),), kernel).sum().backward()
+            out = sample(value, places, weights, ((2, 2),), kernel)
+            out.sum().backward()
     except Exception as error:  # a missing package, an old driver, a failing compiler ...
         cause = error.__cause__ or error
         return f"{type(cause).__name__}: {cause}".splitlines()[0]
-    return "" if torch.allclose(value.grad, torch.full_like(value, 0.25)) else "incorrect results"
+    ones = torch.cat((out.flatten(), 4 * value.grad.flatten()))
+    return "" if torch.allclose(ones, torch.ones_like(ones)) else "incorrect results"

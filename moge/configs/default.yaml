@@ -7,13 +7,14 @@ data:
   # Keys of each entry, which may also override the options marked * below:
   #   path, name         where the data set is, and its name in the log
   #   label_type         which section of `loss` applies
-  #   weight             sampling weight
+  #   weight             sampling weight; default: 1; 0: not used
   #   index, exclude     files listing the instances to use, and to skip (as written by `tools/data.py check --exclude`)
   #   depth              file name of the depth maps
   #   depth_unit         metres per depth unit, for metric depth; 0: not metric; default: from meta.json, written by `convert`
   #   finite_depth_mask  only_known, for sensor data: pixels without depth do not train the mask (by default they count as valid)
   datasets: []
-  aspect_ratio_range: [0.5, 2.0]     # * range of aspect ratios (width / height), sampled uniformly per step
+  aspect_ratio_range: [0.5, 2.0]     # * range of aspect ratios (width / height). All images of a step share one, sampled uniformly from the span
+                                     # of their data sets' ranges
   area_range: [250000, 1000000]      # range of image areas in pixels
   image_sizes: null                  # list of [width, height] to use instead of the two ranges above
   match_aspect: false                # keep the pixel count of these sizes but use the data's aspect ratio. Turned off by setting image_sizes or

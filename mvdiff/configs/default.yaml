@@ -45,7 +45,7 @@ init_section: auto                   # preset in own.yaml to apply: small | base
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
 lora_layers: ["*.to_*"]              # name patterns of the linear layers that get LoRA adapters
-parts:                               # load individual components from other folders
+parts:                               # take a component from another folder, file or name on Hugging Face
   unet: null
   unet_config: null                  # folder or file with a different config.json for the UNet
   vae: null

@@ -71,13 +71,17 @@ class Cache:
 
 def open_cache(root: str | Path, cfg, frozen: Frozen) -> Cache:
     """The cache for a training, under today's key or under that of an earlier version."""
-    caches = []
-    # Earlier keys hashed the weights in the order of the modules: 776e621's, and that before it
+    cache = Cache(root, cache_settings(cfg, frozen))
+    if storage.is_file(cache.folder / "objects.json"):
+        return cache
+    # Up to 0.13 the key lacked the factor, and up to 776e621 it hashed the weights in other orders
     for order in (sorted, list, norm_first):
-        caches.append(Cache(root, cache_settings(cfg, frozen, order)))
-        if storage.is_file(caches[-1].folder / "objects.json"):
-            return caches[-1]
-    return caches[0]
+        settings = cache_settings(cfg, frozen, order)
+        del settings["scaling_factor"]
+        earlier = Cache(root, settings)
+        if storage.is_file(earlier.folder / "objects.json"):
+            return earlier
+    return cache
 
 
 def cache_settings(cfg, frozen: Frozen, order: Callable = sorted) -> dict:
@@ -89,6 +93,7 @@ def cache_settings(cfg, frozen: Frozen, order: Callable = sorted) -> dict:
     keys = ("resolution", "condition_view", "crop", "clean_normals", "clip_resize")
     weights = hash_weights(*parts, order=order)
     settings = {"weights": weights, "amp": cfg.amp, "num_views": cfg.model.num_views}
+    settings["scaling_factor"] = frozen.vae.scaling_factor
     return settings | {key: cfg.data[key] for key in keys}
 
 

@@ -35,12 +35,19 @@ RENAMED = {
     ".value.": ".to_v.",
     ".proj_attn.": ".to_out.0.",
 }
+# Keys that only one part's config has
+_KEY_OF = {"cross_attention_dim": "unet", "latent_channels": "vae", "patch_size": "image_encoder"}
 # Parts that weights to start from may lack, each as a whole
 NEW_PARTS = ("*_joint_mid.*", "*_joint_last.*", "class_embedding.*")
 
 
 def config_name(part: str) -> str:
     return "scheduler_config.json" if part == "scheduler" else "config.json"
+
+
+def part_of(config: dict) -> str | None:
+    """The part that a config.json describes; None if it does not tell."""
+    return next((part for key, part in _KEY_OF.items() if key in config), None)
 
 
 def rename(weights: dict[str, Tensor]) -> dict[str, Tensor]:

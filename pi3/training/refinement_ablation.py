@@ -5,6 +5,7 @@ The comparison is in common/scoring/refinement_ablation.py.
 
 import inspect
 import math
+from collections import defaultdict
 from functools import partial
 from typing import Any
 
@@ -45,7 +46,7 @@ def refinement_of(state: TrainState, sets: dict[str, Mixture], cfg: Config) -> R
         is_same = math.isclose(pixels, final, rel_tol=0.2)  # another shape, in whole patches
         return f"{(final if is_same else pixels) / 1000:.0f}k pixels per view"
 
-    readers = [samples.readers[0] for samples in sets.values()]
+    readers = {name: samples.readers[0] for name, samples in sets.items()}
     count = min(_SAMPLES, sum(cfg.val.samples[name] for name in sets))
     score = partial(_score, state, readers, count)
     validated = {"resolution": validation_size(cfg)}
@@ -58,20 +59,22 @@ def _pixels(state: TrainState, settings: Settings) -> int:
 
 
 def _score(
-    state: TrainState, readers: list[Reader], count: int, settings: Settings
+    state: TrainState, readers: dict[str, Reader], count: int, settings: Settings
 ) -> list[Result]:
     """Every rank scores all samples, as a sharded model needs them all."""
     model: Any = state.model
     pixels = _pixels(state, settings)
     published = all(table.get("published", True) for table in state.inference.get("table", []))
-    samples, faults = {}, []
+    samples, set_of, faults = {}, {}, []
     for number in range(count):
-        reader = readers[number % len(readers)]
+        set_name, reader = list(readers.items())[number % len(readers)]
         item = number * len(reader) // count
         with noting(faults):
             frames = _frames(reader, item, np.random.default_rng(number))
             truth = read_views(reader, item, frames, 0, pixels, published)
-            samples[f"{reader.root}/{reader.name(item)} {frames}"] = reader, item, frames, truth
+            name = f"{reader.root}/{reader.name(item)} {frames}"
+            samples[name] = reader, item, frames, truth
+            set_of[name] = set_name
     for fault in faults:
         state.log.text(f"WARNING: skipped a validation sample: {fault}")
 
@@ -86,7 +89,15 @@ def _score(
         if settings.get("refine"):
             refined[name] = sample_scores(refine(images, out, warn=None), truth, published)
     ways = [alone, refined] if settings.get("refine") else [alone]
-    return [Result(summary(list(rows.values())) if rows else {}, rows) for rows in ways]
+    return [_result(rows, set_of) for rows in ways]
+
+
+def _result(rows: dict[str, dict], set_of: dict[str, str]) -> Result:
+    groups = defaultdict(list)
+    for name, row in rows.items():
+        groups[set_of[name]].append(row)
+    by_set = {name: summary(group) for name, group in groups.items()}
+    return Result(summary(list(rows.values())) if rows else {}, rows, sets=by_set)
 
 
 def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:

@@ -5,7 +5,7 @@ data:
   # Keys of each entry, which may also override the augmentation options below:
   #   path            a folder, or a data set class as FILE.py:NAME (see stereo/README.md)
   #   name            name shown in the log
-  #   weight          sampling weight: a number, or `pairs` for the number of pairs; default: the square root of that number
+  #   weight          sampling weight: a number, or `pairs` for the number of pairs; default: the square root of that number; 0: not used
   #   split           default: train, which excludes SceneFlow's TEST folders
   #   format, codec   folder layout and disparity encoding, see stereo/formats/
   #   exclude, index  pairs or folders to skip, or the only ones to use: a list of names, or a file with one name per line

@@ -1,0 +1,42 @@
+"""Several training sets: their sampling weights, and the share of the samples that each gets."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+
+class Part(NamedTuple):
+    name: str
+    size: str  # with its unit, such as "9 pairs"
+    weight: float
+
+
+def check_weights(weights: Mapping[str, Any]) -> list[float]:
+    """The weights, given by their options, as numbers. ValueError if none is above 0."""
+    numbers = []
+    for option, value in weights.items():
+        try:
+            number = float(value)
+        except (TypeError, ValueError):
+            number = math.nan
+        if not 0 <= number < math.inf:
+            found = "empty" if value is None else repr(value)
+            raise ValueError(f"{option} is {found}: set a positive number, or 0 to skip the set")
+        numbers.append(number)
+    if numbers and not any(numbers):
+        raise ValueError(f"no data set has a weight above 0: set one, such as {option}=1")
+    return numbers
+
+
+def describe_shares(parts: Sequence[Part], replay: float) -> list[str]:
+    """A line for each of several sets. replay: the share that is taken from other data."""
+    if len(parts) < 2:
+        return []
+    total = sum(part.weight for part in parts)
+    lines = []
+    for name, size, weight in parts:
+        share = (1 - replay) * weight / total
+        lines.append(f"training set {name}: {size}, {100 * share:.3g} % of the samples")
+    if replay:
+        lines.append(f"replay: {100 * replay:.3g} % of the samples")
+    return lines
