@@ -45,7 +45,7 @@ class Build(build_py):
 
 found = find_namespace_packages(
     include=[*FOLDERS, *(f"{name}.*" for name in FOLDERS)],
-    exclude=["*.configs", "*.docs", "*.tiny", "*.tiny.*"],
+    exclude=["*.configs", "*.docs", "*.licence_texts", "*.tiny", "*.tiny.*"],
 )
 packages = [f"{NAME}.{name}" for name in found]
 if "editable_wheel" in sys.argv:  # there the files are the repository's, with its imports

@@ -9,7 +9,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
@@ -261,6 +261,8 @@ class Shared(NamedTuple):
     translate: Callable[[Config], None]  # sets its own keys from `Config.given`
     answers: Mapping[str, str]  # for `hints.answer`
     ancestor_of: Callable[[str], str] | None = None  # of weights, see zoo/ancestry.py
+    # Keys other than numbers that must not be null, given the other options
+    required: Callable[[Config], Iterable[str]] = lambda config: ()
 
 
 class _UnknownKey(ValueError):
@@ -349,6 +351,11 @@ def parse(
     for key, default in flatten(defaults, free).items():
         if type(default) in (int, float) and values.get(key) is None and not _allows(nullable, key):
             raise ValueError(f"'{key}' is empty: set a number, or remove the key")
+    required = [*shared.required(config)] if shared else []
+    required += ["lora_layers"] if config.get("lora") else []
+    for key in required:
+        if find(config, key) is None:
+            raise ValueError(f"'{key}' is empty: set a value, or remove the key")
     for key in ("batch_size", "accumulation", *counts):
         value = find(config, key)
         if value is not MISSING and (value or 0) < 1:

@@ -171,7 +171,8 @@ class Logger:
         if is_terminal():
             self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
 
-        steps = f"steps {self.first_step} to {self.last_step}, each of {self.samples} {self.unit}s"
+        samples = plural(self.samples, self.unit)
+        steps = f"steps {self.first_step} to {self.last_step}, each of {samples}"
         if self.samples > cfg.batch_size:
             processes = plural(dist.world_size(), "process", "processes")
             steps += (

@@ -58,6 +58,8 @@ class Run:
     decision: Decision  # set by `decide`
 
     def __init__(self, cfg: config.Config, kinds: OptionKinds) -> None:
+        if cfg.workspace is None:
+            raise ValueError("'workspace' is empty: set the run's folder, or remove the key")
         self.cfg = cfg
         self.kinds = kinds
         self._code = source.of_scripts(_scripts())

@@ -78,6 +78,7 @@ class Validation:
     refinement: Refinement | None = None
     labels: Callable[[], str] = str
     noun: str = "sample"  # what the table calls one
+    source: tuple[str, str] = Report.source  # and those of `Result.sources`
 
     def __post_init__(self) -> None:
         self.sets = {"own": self.own}
@@ -417,6 +418,7 @@ class Validation:
                     results[scored] = refinement.score(self.state.inference)
             before, best = (means_of(results[it], self.measures) for it in (0, progress.best))
             found = Comparison(progress.best, len(results[0][0].samples), before, best)
+            found.independent = results[0][0].independent
             found.has_same_settings = True
             found.settings = refinement.describe(self.state.inference)
             found.refine = "refined" in best
@@ -427,7 +429,7 @@ class Validation:
             found.refine = progress.compared.get("refine", found.refine)  # an earlier version's
             is_scored = self.measures[0].name in best["alone"]
             progress.compared = dist.gather(asdict(found) if is_scored else {})[0]
-            self.log.detail(f"final evaluation: {progress.compared}")
+            self.log.detail(f"final evaluation: {found.describe(self.measures)}")
         if progress.compared:
             chosen = {"refine": progress.compared["refine"]}
             chosen = chosen if progress.initial.get("refine") else {}
@@ -462,11 +464,14 @@ class Validation:
         progress = self.progress
         refines = bool(self.state.inference.get("refine"))
         initial, validated, final = self._settings_in_words()
-        limit = self.refinement.limit if self.refinement else ""
-        report = Report(progress, self.noun, initial, validated, final, refines, limit)
+        report = Report(progress, self.noun, initial, validated, final, refines, source=self.source)
+        if self.refinement:
+            report.limit = self.refinement.limit
+            describe = self.refinement.unscored
+            report.unscored = describe(progress.initial), describe(self.state.inference)
         if undefined := [row.measure.title for row in report.own if math.isnan(row.after)]:
             self.log.detail(f"metrics not available for this data or model: {', '.join(undefined)}")
-        if self.note:
+        if self.note and not report.compared:  # which has scored as eval.py does by default
             self.log.detail(self.note)
         if self.ended:
             validations = plural(progress.patience, "validation")

@@ -53,9 +53,8 @@ def announce(begin: float, part: str, title: str) -> None:
 def start(command: str, log: Path) -> subprocess.Popen:
     """Start a command line of the repository with this Python. Warnings and errors go to `log`."""
     _, *words = shlex.split(command)
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     with open(log, "a", encoding="utf-8") as file:
-        return subprocess.Popen([sys.executable, *words], env=environment, stderr=file)
+        return subprocess.Popen([sys.executable, *words], stderr=file)
 
 
 def run(command: str, log: Path) -> float:
@@ -123,7 +122,7 @@ COMMANDS = {
 ABOUT = {
     "moge": "3-D points from one image. Drag them to look from the side.",
     "stereo": "Disparity from a pair of images. Near is red, far is blue.",
-    "lbm": "Any pixel tracked through a video. Rings mark points that are hidden or lost.",
+    "lbm": "Any pixel tracked through a video. Rings mark hidden or uncertain points.",
     "pi3": "Cameras and 3-D points from several images. The map shows both from above.",
     "mvdiff": "Six views of an object and its surface normals, from one image.",
 }
@@ -203,9 +202,8 @@ def main() -> None:
     os.chdir(ROOT)
     begin = time.time()
     sections, cloud = show_networks(out, begin)
-    training, scores = teach(out, args.steps, begin)
+    training, _ = teach(out, args.steps, begin)
     write_page(out, [*sections, training], cloud, NEXT)
-    print(f"\nResults on held-out images of the shelf:\n{scores}")
     print(f"\n{time.time() - begin:.0f} s. Open {out}/index.html in a browser.\n{NEXT}")
 
 

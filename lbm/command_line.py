@@ -129,8 +129,12 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
         yield "loss.visibility loss.uncertainty", "train_visibility is false"
 
 
+def _required(cfg: Config) -> list[str]:
+    return ["model.input_size"] if cfg.validation else ["model.input_size", "data.root"]
+
+
 def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent)
 
 
-SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS, _ancestor)
+SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS, _ancestor, _required)

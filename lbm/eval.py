@@ -31,7 +31,7 @@ from common.scoring.history import Measure, Result
 from common.scoring.report import metric_table
 from common.sets import verdict
 from common.sets.overlap import warn_if_trained
-from common.zoo.messages import NAMES
+from common.zoo.messages import NAMES, tell_weights
 
 from . import baselines
 from .draw import held_out_row
@@ -147,7 +147,8 @@ def score(
     rows, pictures, names = [], {}, {}
     frames, seconds = 0, 0.0
     first, videos = held_out.rank_share(root, dataset, query_mode, limit, channels)
-    for name, sample in progress_bar(videos, "evaluate", unit="video", disable=not bar):
+    total = (limit or count_videos(root, dataset)) // dist.world_size()
+    for name, sample in progress_bar(videos, "evaluate", total, unit="video", disable=not bar):
         watch.at(len(rows), f"evaluate {name}")
         start = time.perf_counter()
         points, visible = track(sample["video"], sample["queries"][:, [0, 2, 1]])
@@ -241,6 +242,7 @@ def main() -> None:
     chosen = choose_settings(args, MEMORY_SIZE[args.dataset])
     dtype = dist.autocast_dtype(args.amp, device)
     model = open_model(args, device, args.memory_size, dtype)
+    tell_weights(file_of(args.checkpoint))
     if dist.is_main():
         print(chosen)
     refined = args.refine
@@ -286,7 +288,7 @@ def main() -> None:
 from common.options import settings  # noqa: F401
 from common.runtime.gpu import DEVICES  # noqa: F401
 from common.runtime.patches import forward_patches
-from common.zoo.messages import REFINE_DEFAULT, tell_weights  # noqa: F401
+from common.zoo.messages import REFINE_DEFAULT  # noqa: F401
 from .command_line import SHARED  # noqa: F401
 from .inference import network as _network
 from .inference.network import tell_kernel  # noqa: F401

@@ -94,7 +94,7 @@ class LBM(nn.Module):
         if num_layers < 2:
             raise ValueError(f"num_layers {num_layers}: there must be at least 2")
         if in_channels not in (3, 4):
-            raise ValueError(f"in_channels {in_channels}: 3 for RGB, or 4 with an extra input")
+            raise ValueError(f"in_channels must be 3, or 4 with an extra input, got {in_channels}")
         self.input_size = tuple(input_size)
         self.memory_size = memory_size
         self.spatial_penalty = spatial_penalty

@@ -96,7 +96,8 @@ def read_flags(path: Path, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         return values.astype(bool), np.ones(values.shape, bool)
     if kinds <= {0, 1, 2}:
         return values == 2, values > 0
-    raise ValueError(f"{path}: visible must be boolean: threshold scores, e.g. likelihood > 0.6")
+    remedy = "apply a threshold to scores first, such as likelihood > 0.6"
+    raise ValueError(f"{path}: visible must be boolean; {remedy}")
 
 
 def with_places(

@@ -204,7 +204,7 @@ def parse(words: list[str]) -> config.Config:
         raise ValueError(f"train_visibility must be true, false or null: {cfg.train_visibility}")
     if cfg.bn not in (None, "train", "frozen"):
         raise ValueError(f"bn must be train, frozen or null, not {cfg.bn}")
-    cfg.workspace = old_runs.workspace(cfg.workspace, cfg.defaults.workspace)
+    cfg.workspace = cfg.workspace and old_runs.workspace(cfg.workspace, cfg.defaults.workspace)
     cfg.data.resize = old_runs.resizes(cfg)
     return cfg
 

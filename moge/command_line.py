@@ -210,9 +210,16 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
         yield f"loss.{label}", f"no data set has the label_type {label}"
 
 
+def _required(cfg: Config) -> list[str]:
+    keys = ["image_augmentation", "fov_range_absolute", "fov_range_relative"]
+    keys += [] if cfg.data.image_sizes else ["area_range", "aspect_ratio_range"]
+    entries = cfg.data.datasets or []
+    return [f"data.{key}" for key in keys if any(key not in entry for entry in entries)]
+
+
 def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent)
 
 
 _KEYS = ("data.root", "val.root", "encoder_lr", "weight_decay")
-SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor)
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required)

@@ -50,7 +50,7 @@ from common.sets.user_set import is_class
 from common.state import TrainState
 from common.training import replay
 from common.validation import chosen
-from common.zoo.messages import NAMES
+from common.zoo.messages import NAMES, tell_weights
 from common.zoo.pretrained import included
 
 from .augment import draw_view, evaluation_sample
@@ -332,7 +332,6 @@ def score(
         device = torch.device("cpu")
     rows = []
     mine = entry["images"][dist.rank() :: dist.world_size()]
-    bar = bar and dist.is_main()
     location = instances_of(entry).location
     for number, image in progress_bar(mine, entry["name"], unit="image", disable=not bar):
         watch.at(number, f"evaluate {image}")
@@ -644,6 +643,7 @@ def main() -> None:
         outputs.check([item])
     options = model_options(args, device)
     model = open_model(args, device, options["dtype"])
+    tell_weights(file_of(args.checkpoint))
     if not benchmark:
         tell_tokens(model, args.num_tokens, args.resolution_level)
     methods[method] = predictor(model, **options)
@@ -664,7 +664,7 @@ def main() -> None:
         part = world * max(100, len(images) // world // 20)  # the file is renewed after so many
         arguments = device, args.oracle, args.fov_augmentation, write, False  # no bar of its own
         mine = len(images[::world])
-        with progress_bar(None, entry["name"], mine, unit="image", disable=dist.rank() > 0) as bar:
+        with progress_bar(None, entry["name"], mine, unit="image") as bar:
             for first in range(0, len(images), part):
                 entry["images"] = images[first : first + part]
                 with naming_num_tokens(args):
@@ -700,7 +700,6 @@ def main() -> None:
 
 from common.runtime.gpu import DEVICES  # noqa: F401
 from common.runtime.patches import forward_patches
-from common.zoo.messages import tell_weights  # noqa: F401
 from .inference import network as _network
 from .weights import load_model, round_weights  # noqa: F401
 

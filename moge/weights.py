@@ -215,14 +215,18 @@ def all_arguments(section: dict) -> dict:
 
 
 def adopt_arguments(cfg, saved: dict | None) -> None:
-    """Give `cfg.model` the arguments of `init`, or of the checkpoint `saved`, if the config leaves
-    it as it is or only adds keys to it, such as a head.
+    """Give `cfg.model` the arguments of `init`, or of the checkpoint `saved`, with the keys that
+    the config changes or adds; unless it describes a whole network of its own.
     """
     defaults = cfg.defaults.model
-    if all(cfg.model.get(key) == value for key, value in defaults.items()):
-        added = {key: value for key, value in cfg.model.items() if key not in defaults}
-        stored = Saved(saved).about if saved else _read_supported(cfg.init, cfg.init_allow)[1]
-        cfg.model = config.Config(arguments_of(stored, cfg.init) | added)
+    is_default = all(cfg.model.get(key) == value for key, value in defaults.items())
+    if not is_default and cfg.last_given("model") and "encoder" in cfg.model:
+        return
+    stored = Saved(saved).about if saved else _read_supported(cfg.init, cfg.init_allow)[1]
+    if not is_default and not stored.keys() & {"config", "model_config"}:
+        return
+    changed = {key: value for key, value in cfg.model.items() if value != defaults.get(key, ...)}
+    cfg.model = config.Config(arguments_of(stored, cfg.init) | changed)
 
 
 def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:

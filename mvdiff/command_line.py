@@ -76,10 +76,15 @@ def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
         yield "warmup_steps", "lr_scheduler is constant"
 
 
+def _required(cfg: Config) -> list[str]:
+    keys = ["betas", "val.guidance"]
+    return keys if cfg.debug or cfg.data.cache else [*keys, "data.root"]
+
+
 def _ancestor(name: str) -> str:
     if folder_of(name) != name:  # the short name of a published network
         return "none"
     return ancestor_of(name, Path(__file__).parent, unet_file)
 
 
-SHARED = config.Shared((), _translate, _HINTS, _ancestor)
+SHARED = config.Shared((), _translate, _HINTS, _ancestor, _required)

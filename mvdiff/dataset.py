@@ -232,6 +232,7 @@ class MultiViewDataset(EpochDataset):
             line = f"overlap of opposite silhouettes: {mean['opposite'][0]:.0%}"
         else:
             line = f"normal/silhouette agreement: {mean['axes'][0].trace():.2f}"
+            line += " (correct normals: 0.4 to 0.8)"
             fits = mean["surfaces"] + mean["opposite"]
             if not finding.fault and (fits > fits[0] - 0.04).sum() > max(2, len(self.views)):
                 line += "; the objects are too round to check the view order"

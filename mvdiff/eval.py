@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib.util import spec_from_file_location
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -36,11 +36,12 @@ from common.runtime import watch
 from common.runtime.bars import progress_bar
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
-from common.scoring.history import Measure, Result
+from common.scoring.history import Measure, Result, standard_error
 from common.scoring.report import heading
 from common.sets.overlap import warn_if_trained
 from common.sets.user_set import is_class
 from common.state import TrainState
+from common.zoo.messages import tell_weights
 
 from . import baselines
 from .augment import compose
@@ -53,7 +54,7 @@ from .inference.settings import PRED_TYPES
 from .inference.perceptual import Distance, load_lpips
 from .metrics import foreground, mask_iou, normal_error, psnr, ssim
 from .model import Frozen, Sampler, sampler
-from .readers import list_objects
+from .readers import count_objects, list_objects, mesh_of, spread_over_meshes
 from .weights import folder_of
 
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
@@ -82,19 +83,22 @@ def evaluate(
     say: Callable[[str], None] = print,
     bar: str = "",
     lpips: Distance | None = None,
+    only_drawn: bool = False,
 ) -> dict:
     """Score what `generate` makes of a data set's objects, which the ranks share; object i has seed
     + i. Objects that cannot be read are named and left out.
 
     Returns {metric: value} as "mean" and "error", the standard error; the figures of each of the
-    "objects"; and "pictures", uint8 (H, W, 3), of the first `drawn`. bar: title of a progress bar.
+    "objects"; and "pictures", uint8 (H, W, 3), of `drawn` objects of different meshes, with their
+    names as "drawn". bar: title of a progress bar. only_drawn: skip the other objects.
     """
     load = lambda name: dataset.load(name, np.random.default_rng(0))
     root = None if is_class(dataset.root) else dataset.root  # a folder may be missing for a moment
-    mine = range(len(dataset))[:limit][dist.rank() :: dist.world_size()]
+    shown = sorted(spread_over_meshes(islice(dataset.names, limit))[:drawn])
+    items = shown if only_drawn else range(len(dataset))[:limit]
+    mine = items[dist.rank() :: dist.world_size()]
     rows = []
-    is_hidden = not (bar and dist.is_main())
-    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=is_hidden):
+    for start in progress_bar(range(0, len(mine), batch_size), bar, disable=not bar):
         watch.at(start, "evaluate")
         samples = []
         for i in mine[start : start + batch_size]:
@@ -115,12 +119,13 @@ def evaluate(
             is_normal = batch["is_normal"][n].tolist()
             figures = score_object(images[n], truth[n], masks[n], is_normal, seen, lpips)
             rows.append({"index": i, "object": dataset.names[i], **figures})
-            if i < drawn:
+            if i in shown:
                 condition = batch["condition"][n] / 2 + 0.5
                 rows[-1]["picture"] = draw_object(condition, images[n], truth[n])
     rows = sorted(chain(*dist.gather(rows)), key=lambda row: row["index"])
+    names = [row["object"] for row in rows if "picture" in row]
     pictures = [row.pop("picture") for row in rows if "picture" in row]
-    return {**summary(rows), "objects": rows, "pictures": pictures}
+    return {**summary(rows), "objects": rows, "pictures": pictures, "drawn": names}
 
 
 def validate(
@@ -131,20 +136,20 @@ def validate(
     drawn: int = 0,
     say: Callable[[str], None] = print,
 ) -> Result:
-    """What a method reaches on the validation objects, with pictures of the first `drawn`."""
+    """What a method reaches on the validation objects, with pictures of `drawn` of them."""
     options = {"drawn": drawn, "say": say, "bar": "validate"}
     result = evaluate(generate, objects, device, cfg.seed, cfg.val.batch_size, **options)
     samples = {row["object"]: row for row in result["objects"]}
     rows = _named_pictures(result)
     pictures = {number: row for number, (_, row) in enumerate(rows)}
     names = {number: name for number, (name, _) in enumerate(rows)}
-    return Result(result["mean"], samples, pictures, names)
+    meshes = {name: mesh_of(name) for name in samples}
+    return Result(result["mean"], samples, pictures, names, sources=meshes)
 
 
 def _named_pictures(result: dict) -> list[tuple[str, list[np.ndarray]]]:
-    """The rows for a `sample_sheet` of what `evaluate` has drawn: its first objects."""
-    drawn = zip(result["objects"], result["pictures"], strict=False)
-    return [(row["object"], [picture]) for row, picture in drawn]
+    """The rows for a `sample_sheet` of what `evaluate` has drawn."""
+    return [(name, [it]) for name, it in zip(result["drawn"], result["pictures"], strict=True)]
 
 
 def sample_others(
@@ -168,16 +173,8 @@ def sample_others(
         for name, objects in (("val", held_out), ("val_train", trained)):
             if objects is None or (scores and name == "val" and guidance == cfg.val.guidance[0]):
                 continue
-            limit = None if scores else cfg.val.drawn
-            options = (
-                cfg.seed,
-                cfg.val.batch_size,
-                limit,
-                cfg.val.drawn,
-                log.text,
-                f"sample {name}",
-            )
-            result = evaluate(generate, objects, device, *options)
+            options = cfg.seed, cfg.val.batch_size, None, cfg.val.drawn, log.text, f"sample {name}"
+            result = evaluate(generate, objects, device, *options, only_drawn=not scores)
             if scores:
                 mean = result["mean"]
                 log.scalars(step, {f"{name}/{key}_cfg{guidance:.1f}": mean[key] for key in mean})
@@ -262,14 +259,16 @@ def _overlaps(found: dict[str, Tensor], truth: Tensor, masks: Tensor) -> dict[st
 
 
 def summary(rows: list[dict]) -> dict[str, dict[str, float]]:
-    """Mean and standard error over the objects, of every metric."""
+    """Every metric's mean over the objects, and its standard error over their meshes."""
     mean, error = {}, {}
+    meshes = [mesh_of(row.get("object", str(number))) for number, row in enumerate(rows)]
     for name in dict.fromkeys(chain(*rows)):
         if name not in ("index", "object"):
-            values = [row[name] for row in rows if name in row]
-            mean[name] = float(np.mean(values))
-            deviation = np.std(values, ddof=1) if len(values) > 1 else 0.0
-            error[name] = float(deviation / len(values) ** 0.5)
+            values = [
+                (mesh, row[name]) for mesh, row in zip(meshes, rows, strict=True) if name in row
+            ]
+            mean[name] = float(np.mean([value for _, value in values]))
+            error[name] = standard_error(values) if len(dict(values)) > 1 else 0.0
     return {"mean": mean, "error": error}
 
 
@@ -350,7 +349,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--out", type=Path, help="results file: .json, or .csv with one row per object")
     add("--json", type=Path, help="also write the results to this JSON file")
     add("--tb", help="TensorBoard log folder for the results")
-    add("--pictures", type=int, default=0, help="plot the first PICTURES objects")
+    add("--pictures", type=int, default=0, help="plot this many objects")
     add("--picture_dir", type=Path, default="mvdiff_eval", help="folder for the plots")
     add_overwrite(parser)
     return parse_with_benchmark(parser, BENCHMARKS)
@@ -376,6 +375,7 @@ def main() -> None:
     device = dist.start(chosen=args.device)
     benchmark = Benchmark(BENCHMARKS, args) if args.benchmark else None
     (unet, frozen), size, dtype = open_networks(args, device, rounded=True)
+    tell_weights(folder_of(args.unet or args.checkpoint))
     lpips = open_lpips(device, benchmark) if args.lpips else None
     validated = unet.inference_settings.get("trained", {}).get("guidance", 1.0)
     guidances = args.guidance or sorted({1.0, validated, unet.guidance})
@@ -419,6 +419,7 @@ def main() -> None:
         if not any(math.isfinite(means.get(key, math.nan)) for key in ("psnr", "normal_deg")):
             raise ValueError(f"{args.checkpoint}: nothing could be evaluated: {_NOT_FINITE}")
         pictures = results[name].pop("pictures")
+        del results[name]["drawn"]
         if pictures and dist.is_main():
             with outputs.staging(drawings[name]) as stage:
                 write_image(stage / drawings[name].name, np.concatenate(pictures))
@@ -430,10 +431,9 @@ def main() -> None:
         compared = benchmark.result(columns, objects)
     if dist.is_main():
         print(table(results))
-        print(
-            f"{plural(objects, 'object')}, {plural(unet.num_views, 'view')} of {size} x {size}, "
-            f"{plural(steps, 'step')}"
-        )
+        scored = count_objects(row["object"] for row in results[name]["objects"])
+        views = f"{plural(unet.num_views, 'view')} of {size} x {size}"
+        print(f"{scored}, {views}, {plural(steps, 'step')}")
         lines = _about_left_out(results[name], len(names[: args.limit]))
         if not benchmark:
             lines.append(_about_framing(dataset, unet.inference_settings, min(objects, _FRAMED)))
@@ -460,7 +460,7 @@ def main() -> None:
 from common.options.settings import choose, describe, fill_in  # noqa: F401
 from common.runtime.gpu import DEVICES  # noqa: F401
 from common.runtime.patches import forward_patches
-from common.zoo.messages import NAMES, tell_weights  # noqa: F401
+from common.zoo.messages import NAMES  # noqa: F401
 from .inference import network as _network
 from .weights import Networks, load_model, round_weights  # noqa: F401
 

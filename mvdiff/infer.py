@@ -156,7 +156,11 @@ def _complete_options(args: argparse.Namespace, unet: UNet) -> None:
     if args.published or not unet.object_size:
         stored.pop("crop_size", None)
     args.crop_size = args.crop_size or None
+    share = None if args.crop_size else stored.get("crop_size")
+    if share and 0 < share < 1:  # printed in pixels, the option's unit
+        stored["crop_size"] = round(share * args.size)
     choose_settings(args, settings.DEFAULTS | {"crop_size": round(0.75 * args.size)}, stored)
+    args.crop_size = share or args.crop_size  # see `frame_object`
     args.views = view_names(unet.num_views)
     if args.condition_view not in args.views:
         known = f"is not one of the model's views: {', '.join(args.views)}"

@@ -14,6 +14,7 @@ file <name>.npy for each object, and pack.json.
 import hashlib
 import os
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -25,6 +26,7 @@ from PIL import Image
 from common.files import storage
 from common.files.index import listed
 from common.files.storage import read_json
+from common.runtime.words import plural
 from common.sets.user_set import UserSet, is_class
 
 from .formats.pictures import ENDINGS, FILES, open_picture
@@ -90,6 +92,25 @@ def _list_items(
 def mesh_of(name: str) -> str:
     """What the renderings of one mesh have in common: spot_pose000, spot_pose001, ..."""
     return re.sub(r"_pose\d+$", "", name)
+
+
+def count_objects(names: Iterable[str]) -> str:
+    """Their number in words, and that of their meshes if several are poses of one."""
+    meshes = Counter(map(mesh_of, names))
+    objects = plural(meshes.total(), "object")
+    if len(meshes) == meshes.total():
+        return objects
+    return f"{objects} from {plural(len(meshes), 'mesh', 'meshes')}"
+
+
+def spread_over_meshes(names: Iterable[str]) -> list[int]:
+    """The indices of these objects: the first pose of each mesh, then the second, and so on."""
+    counts = Counter()
+    poses = []
+    for mesh in map(mesh_of, names):
+        poses.append(counts[mesh])
+        counts[mesh] += 1
+    return sorted(range(len(poses)), key=poses.__getitem__)
 
 
 def read_names(path: str | Path) -> list[str]:

@@ -47,6 +47,7 @@ from .eval import MEASURES, sample_others, sampler, validate
 from .inference import settings
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
+from .readers import count_objects
 from .training.compiling import compile_regions
 from .training.final_evaluation import final_evaluation
 from .training.noise import add_noise, draw_step, object_generators
@@ -290,6 +291,9 @@ def _open_run_data(cfg, run: Run, frozen: Frozen) -> tuple[RunData, MultiViewDat
             run.log.text(dataset.check())
         if held_out:
             run.log.text(f"for validation: {held_out.check()}")
+    if held_out:
+        trained, held = count_objects(dataset.names), count_objects(held_out.names)
+        run.log.text(f"{trained} for training, {held} held out")
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.track_training(run)
@@ -402,6 +406,7 @@ def _build_validation(
         note=settings.eval_note(cfg, stored, len(held_out)),
         refinement=final_evaluation(state, frozen, held_out, cfg, root),
         noun="object",
+        source=("mesh", "meshes"),
     )
 
 

@@ -108,4 +108,10 @@ def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent)
 
 
-SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS, _ancestor)
+def _required(cfg: Config) -> list[str]:
+    keys = ["data.image_num_range", "betas"]
+    keys += [] if cfg.data.resolution else ["data.pixel_count_range", "data.aspect_ratio_range"]
+    return keys + (["model.conv_widths"] if cfg.model.network == "pi3x" else [])
+
+
+SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS, _ancestor, _required)

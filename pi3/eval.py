@@ -76,6 +76,11 @@ from .readers import KINDS, Reader, open_reader
 from .training.pi3x_loss import total_loss
 from .weights import file_of, load_model, round_weights
 
+HEAD_LOSSES = {  # the measure of a run that trains only the head with this prefix
+    "conf_": Measure("loss/confidence", "confidence loss"),
+    "metric_": Measure("loss/metric", "metric scale loss"),
+    "global_": Measure("loss/global_points", "global point loss"),
+}
 BENCHMARKS = Path(__file__).parent / "configs" / "benchmarks.yaml"
 PAIRS = ("rotation", "translation")  # errors in degrees of all pairs of views
 METRICS = ("pose", "trajectory", "points", "depth")
@@ -198,7 +203,7 @@ def validate(
     """
     size = settings.validation_size(cfg)
     device = next(state.model.parameters()).device
-    rows, pictures, names, bad = {}, {}, {}, []
+    rows, pictures, names, sequences, bad = {}, {}, {}, {}, []
     for name, samples in sets.items():
         count = REFERENCE if name == "reference" else cfg.val.samples[name]
         # A sharded model needs all ranks: each passes the same number of samples, some for nothing.
@@ -207,7 +212,7 @@ def validate(
         keys = [[(min(position, count - 1), cfg.val.image_num, *size)] for position in positions]
         read = held_out_read(samples, [*sources])
         loader = held_out_loader(samples, read, keys, cfg.workers)
-        bar = progress_bar(positions, f"validate {name}", unit="sample", disable=not dist.is_main())
+        bar = progress_bar(positions, f"validate {name}", unit="sample")
         for position, batch in zip(bar, loader, strict=True):
             watch.at(position, "validate")
             bad += batch["bad"]
@@ -220,6 +225,7 @@ def validate(
             out, truth = as_arrays(out), truth_of(batch, published)
             row = {f"loss/{name}": float(value) for name, value in losses.items()}
             rows[name, position] = row | sample_scores(out, truth, published)
+            sequences[f"{name}/{position}"] = f"{name}/{sequence}"
             if position < drawn and samples is next(iter(sets.values())):
                 pictures[position] = held_out_row(out, truth, frames)
                 names[position] = f"{sequence} ({min(frames)}-{max(frames)})"
@@ -231,7 +237,8 @@ def validate(
         tell_once(_about_baselines(means))
     by_set = {name: summary([rows[key] for key in rows if key[0] == name]) for name in sets}
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
-    return Result(means, samples, pictures, names, by_set)
+    sequences = dict(item for part in dist.gather(sequences) for item in part.items())
+    return Result(means, samples, pictures, names, by_set, sequences)
 
 
 def sample_scores(
@@ -272,7 +279,7 @@ def _score_table(model: Pi3, reader: Reader, table: dict, dtype: torch.dtype | N
     published = table.get("published", True)
     rows = []
     positions = range(dist.rank(), table["samples"], dist.world_size())
-    for position in progress_bar(positions, "table", disable=not dist.is_main(), delay=1):
+    for position in progress_bar(positions, "table", delay=1):
         watch.at(position, "table")
         batch = unpack(data.stack([samples[(position, table["views"], *table["size"])]]))
         out = predict(model, batch["images"].to(model.device), dtype)
@@ -289,12 +296,7 @@ def changing_first(measures: list[Measure], model: Pi3, has_depth: bool) -> list
     trunk = ("encoder.", "narrow.", "matches.", "register_token", "decoder.")
     if trains(*trunk, "camera_") or (has_depth and trains("point_")):
         return measures
-    losses = {
-        "conf_": Measure("loss/confidence", "confidence loss"),
-        "metric_": Measure("loss/metric", "metric scale loss"),
-        "global_": Measure("loss/global_points", "global point loss"),
-    }
-    changing = [measure for head, measure in losses.items() if has_depth and trains(head)]
+    changing = [measure for head, measure in HEAD_LOSSES.items() if has_depth and trains(head)]
     return changing and changing + measures
 
 
@@ -641,7 +643,7 @@ def score_all(items: dict, score: Callable) -> tuple[dict[str, dict], list[str]]
     """({name: score(item)} of all items, which the ranks share, a line for each that fails)."""
     rows, problems = {}, []
     mine = list(items)[dist.rank() :: dist.world_size()]
-    bar = progress_bar(mine, "evaluate", unit="sequence", disable=not dist.is_main())
+    bar = progress_bar(mine, "evaluate", unit="sequence")
     for number, name in enumerate(bar):
         watch.at(number, f"evaluate {name}")
         with noting(problems, name):

@@ -32,7 +32,7 @@ from common.runtime.io_threads import ahead
 from common.runtime.memory import free_memory, is_exhausted
 from common.runtime.words import plural
 from common.zoo import hub
-from common.zoo.messages import INFER_NAMES, REFINE_DEFAULT, advise, tell_weights
+from common.zoo.messages import INFER_NAMES, REFINE_DEFAULT, advise
 from common.zoo.pretrained import included
 
 from .export import OnnxPi3
@@ -46,7 +46,7 @@ from .inference.refine import MOST_VIEWS, refine
 from .inference.results import scene_item, write_scene
 from .model import Pi3, Pi3X, resized
 from .nets.given import Given
-from .weights import NETWORKS, QUALITY, file_of, load_model, round_weights
+from .weights import NETWORKS, QUALITY, load_model, round_weights
 
 _COLMAP_POINTS = 100_000  # at most, as a start for Gaussian splatting; points.ply has the others
 _CHUNK = 1000
@@ -174,7 +174,6 @@ def _open_model(
             model = load_model(args.checkpoint, "cpu" if dtype else device)
         if dtype:
             model = round_weights(model, dtype, bool(args.conditions)).to(device)
-        tell_weights(file_of(args.checkpoint))
         pixel_limit = model.pixel_limit
     if args.conditions and not isinstance(model, Pi3X):
         raise ValueError("--conditions is for Pi3X: add --checkpoint x")

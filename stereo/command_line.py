@@ -113,4 +113,9 @@ def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent)
 
 
-SHARED = config.Shared(("data.root", "val.root", "encoder_lr"), _translate, _HINTS, _ancestor)
+def _required(cfg: Config) -> list[str]:
+    return ["data.image_augmentation", "model.hidden_dims", "model.cnn_dims", "model.cnn_depths"]
+
+
+_KEYS = ("data.root", "val.root", "encoder_lr")
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required)

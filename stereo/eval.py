@@ -348,7 +348,8 @@ def main() -> None:
         print(f"{table(results, 'per_pixel')}\n")
     each = f"{plural(last['images'], 'pair')}, {last['seconds']:.2f} s/pair"
     if args.dataset == "auto":
-        print(f"{each}, mask {mask}; --benchmark NAME follows a paper's protocol")
+        pixels = "all" if mask == "all" else "non-occluded"
+        print(f"{each}, {pixels} pixels scored; use --benchmark for a paper's protocol")
     else:
         print(f"{each}; papers report {number} on this data set")
     if args.refine:

@@ -42,7 +42,7 @@ from common.runtime.io_threads import in_threads
 from common.runtime.words import plural
 from common.zoo import hub
 from common.zoo.find import find_weights
-from common.zoo.messages import INFER_NAMES, advise, tell_weights
+from common.zoo.messages import INFER_NAMES, advise
 
 from . import baselines
 from .export import OnnxStereo
@@ -248,7 +248,6 @@ def _open_model(
     model = load_with_range(args.checkpoint, "cpu" if dtype else device, args.max_disp)
     if dtype:
         model = round_weights(model, dtype).to(device)
-    tell_weights(file_of(args.checkpoint))
     reach = model.max_disp / (args.scale or 1)
     print(f"disparity search range: {reach:.0f} px (lower --scale to extend it)")
     return model

@@ -240,7 +240,9 @@ def arguments(parser) -> None:
     kind = parser.add_mutually_exclusive_group()
     words = "textured meshes to render instead: .obj, .off; others need requirements-meshes.txt"
     kind.add_argument("--mesh", type=Path, nargs="+", default=[], metavar="FILE", help=words)
-    kind.add_argument("--chairs", action="store_true", help="generate chairs (none by default)")
+    kind.add_argument(
+        "--chairs", action="store_true", help="generate chairs instead of random objects"
+    )
     words = "the axis of the meshes that points up (default: y, as in OBJ and glTF files)"
     parser.add_argument("--up", choices=["y", "z"], default="y", help=words)
     words = "folder of photos to texture half of the generated objects with, under varied lighting"

@@ -18,11 +18,12 @@ def choose(defaults: Settings, stored: Settings, given: Settings) -> dict[str, A
 
 def describe(defaults: Settings, stored: Settings, given: Settings) -> str:
     """What `choose` returns and where each value is from, in one line."""
-    parts = []
+    by_origin: dict[str, list[str]] = {}
     for key in defaults:
         value, origin = _find(key, defaults, stored, given)
-        parts.append(f"{key} {_as_text(value)} ({origin})")
-    return f"settings: {', '.join(parts)}"
+        by_origin.setdefault(origin, []).append(f"{key} {_as_text(value)}")
+    parts = [f"{', '.join(texts)} ({origin})" for origin, texts in by_origin.items()]
+    return f"settings: {'; '.join(parts)}"
 
 
 def fill_in(args: Namespace, defaults: Settings, stored: Settings) -> str:

@@ -36,7 +36,10 @@ def is_terminal() -> bool:
 def progress_bar(
     items: Iterable[Any] | None, title: str, total: int | None = None, **options: Any
 ) -> tqdm:
-    """A tqdm, with its options. A file or a pipe gets a plain line every 30 seconds instead."""
+    """A tqdm, with its options, on the first rank. A file or a pipe gets a plain line every 30
+    seconds instead.
+    """
+    options["disable"] = options.get("disable") or not _is_first()
     if is_terminal():
         return _Bar(items, title, total, **{"leave": None} | options)  # only the outermost stays
     options |= {"file": _Lines(), "position": 0, "leave": False, "smoothing": 0}
@@ -54,7 +57,7 @@ def phase(title: str) -> tqdm:
     """A `with` block for work that cannot be counted. The first rank shows how long it takes."""
     # With the cursor at the start of the line, whatever the block prints replaces the text
     text = "{desc}: {elapsed}\r" if is_terminal() else "{desc}"
-    return progress_bar(None, title, bar_format=text, delay=5, leave=False, disable=not _is_first())
+    return progress_bar(None, title, bar_format=text, delay=5, leave=False)
 
 
 @contextmanager
@@ -145,7 +148,7 @@ def _break_silence(bars: list[_Bar]) -> None:
         return
     states = [str(bar).removesuffix(", ? left") for bar in bars] or ["still working"]
     elapsed = tqdm.format_interval(now - began)
-    tqdm.write(f"{'; '.join(states)}, {elapsed} elapsed", sys.stderr)
+    tqdm.write(f"{'; '.join(states)}, {elapsed} elapsed in total", sys.stderr)
     _state["line"] = now
     for bar in bars:  # its own next line is due in 30 seconds
         bar.last_print_t = bar.start_t + now - bar.began

@@ -14,7 +14,8 @@ see `blends`.
 import hashlib
 import json
 import math
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
@@ -40,6 +41,12 @@ class Measure:
     factor: float = 1.0  # from the score to the unit
     higher_is_better: bool = False
 
+    @property
+    def heading(self) -> str:
+        """Its name, unit and direction."""
+        unit = f" ({self.unit})" if self.unit else ""
+        return f"{self.title}{unit} {'↑' if self.higher_is_better else '↓'}"
+
     def loss(self, before: float, now: float) -> float:
         """By which share of `before` the score is worse now; negative where it is better."""
         change = (now - before) / max(abs(before), 1e-12)
@@ -60,11 +67,18 @@ class Result:
     pictures: dict[int, list[np.ndarray]] = field(default_factory=dict)  # of some samples: a row
     names: dict[int, str] = field(default_factory=dict)  # of the samples in `pictures`
     sets: Scores = field(default_factory=dict)  # the means of each data set; {} without labels
+    # {sample: the mesh or sequence that it is from}, where several samples may share one
+    sources: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         """With several sets, `means` also has their scores, as "SET/score"."""
         for name, scores in self.sets.items() if len(self.sets) > 1 else ():
             self.means = self.means | {f"{name}/{key}": it for key, it in scores.items()}
+
+    @property
+    def independent(self) -> int:
+        """The number of samples, counting those of one source as one."""
+        return len({self.sources.get(name, name) for name in self.samples})
 
     def followed(self, measures: Sequence[Measure]) -> dict[str, float]:
         """The means of these measures, and the first one's of each of several sets."""
@@ -193,6 +207,8 @@ class Progress:
         self.scores.pop(step, None)  # the last one stands at the end
         self.scores[step] = self.followed(results)
         self.count |= {name: len(result.samples) for name, result in results.items()}
+        if results["own"].sources:
+            self.count["independent"] = results["own"].independent
         if step == 0:
             self.first = {name: result.samples for name, result in results.items()}
         self.scored_on = names_digest(results)
@@ -228,7 +244,7 @@ class Progress:
         for name, result in results.items():
             scores[name] = result.followed(self.measures)
             for key in list(scores[name]):
-                error = change_error(self.first.get(name, {}), result.samples, key)
+                error = change_error(self.first.get(name, {}), result.samples, key, result.sources)
                 if math.isfinite(error):
                     scores[name][f"{key} error"] = error
         return scores
@@ -344,12 +360,21 @@ def label(step: float) -> str:
     return f"step {step}" if isinstance(step, int) else f"{step:.0%} of the way"
 
 
-def change_error(before: dict, now: dict, measure: str) -> float:
+def change_error(before: dict, now: dict, measure: str, sources: dict | None = None) -> float:
     """Standard error of the mean change of a score, over the samples that have it both times."""
     score = lambda samples, name: samples[name].get(measure, math.nan)
-    changes = np.array([score(now, name) - score(before, name) for name in before if name in now])
-    changes = changes[np.isfinite(changes)]
-    return float(changes.std(ddof=1) / len(changes) ** 0.5) if len(changes) > 1 else math.nan
+    changes = {name: score(now, name) - score(before, name) for name in before if name in now}
+    finite = [name for name, change in changes.items() if math.isfinite(change)]
+    return standard_error(((sources or {}).get(name, name), changes[name]) for name in finite)
+
+
+def standard_error(values: Iterable[tuple[str, float]]) -> float:
+    """Of the mean of values, given with their sources. Those of one source count as one."""
+    groups = defaultdict(list)
+    for source, value in values:
+        groups[source].append(value)
+    means = [np.mean(group) for group in groups.values()]
+    return float(np.std(means, ddof=1) / len(means) ** 0.5) if len(means) > 1 else math.nan
 
 
 def aligned(rows: list[list[str]]) -> list[str]:

@@ -28,6 +28,7 @@ class Refinement(NamedTuple):
     validated: Settings = {}  # what the validation uses in place of the result's settings
     baseline: Callable[[], Result] | None = None  # on the samples of `score`
     limit: str = ""  # in words, why `score` may have fewer samples than the validation
+    unscored: Callable[[Settings], str] = lambda _: ""  # as `describe`, what only infer.py applies
 
 
 @dataclass
@@ -42,6 +43,17 @@ class Comparison:
     baseline: _Means = field(default_factory=dict)
     has_same_settings: bool = False  # up to 0.12, `before` had those of the initial weights
     settings: str = ""  # of both, from `Refinement.describe`
+    independent: int = 0  # see `Result`; 0: all samples
+
+    def describe(self, measures: Sequence[Measure]) -> str:
+        """For log.txt: the scores before and after training, in both WAYS."""
+        parts = []
+        for way, best in self.best.items():
+            for it in (it for it in measures if it.name in best):
+                before = it.text(self.before[way].get(it.name, math.nan))
+                name = f"refined {it.title}" if way == "refined" else it.title
+                parts.append(f"{name} {before} -> {it.text(best[it.name])}")
+        return ", ".join(parts)
 
     def choose(self, measures: Sequence[Measure], deciding: Sequence[str] = ()) -> None:
         """Keep the refinement unless it is worse, by the summed relative changes of the first

@@ -62,7 +62,8 @@ class Report:
 
     noun: what a sample is called. initial, validated, final: in words, the settings of the initial
     weights, of the validation, and of the result. refines: the result, unless the final evaluation
-    has decided otherwise. limit: see `Refinement`.
+    has decided otherwise. limit: see `Refinement`. source: what several samples may share, in the
+    singular and plural. unscored: settings that no score depends on, as they were and are.
     """
 
     progress: Progress
@@ -72,6 +73,8 @@ class Report:
     final: str = ""
     refines: bool = False
     limit: str = ""
+    source: tuple[str, str] = ("sequence", "sequences")
+    unscored: tuple[str, str] = ("", "")
 
     def __post_init__(self) -> None:
         progress = self.progress
@@ -80,6 +83,8 @@ class Report:
         is_usable = stored.get("has_same_settings") and stored["step"] == self.step
         self.compared = Comparison(**stored) if is_usable else None
         self.count = self.compared.samples if self.compared else progress.count["own"]
+        known = self.compared.independent if self.compared else progress.count.get("independent")
+        self.independent = known or self.count
 
         before, after = (progress.scores.get(step, {}) for step in (0, self.step))
         columns = [it.get("own", {}) for it in (before, after, progress.baseline)]
@@ -116,8 +121,14 @@ class Report:
         cells = map(list, zip(names, *columns.values(), strict=True))
         return [self._caption(), *aligned([["", *columns], *cells])]
 
+    def _counted(self, noun: str) -> str:
+        """The number of samples, and of their sources if those are fewer."""
+        if self.independent == self.count:
+            return plural(self.count, noun)
+        return f"{plural(self.count, noun)} from {plural(self.independent, *self.source)}"
+
     def _caption(self) -> str:
-        parts = [plural(self.count, f"validation {self.noun}")]
+        parts = [self._counted(f"validation {self.noun}")]
         parts.append(self.final if self.compared else self.validated)
         if self.refines:
             parts.append("refined" if self.compared and self.compared.refine else "unrefined")
@@ -131,8 +142,11 @@ class Report:
 
     def _changed_settings(self) -> str:
         changes = []
-        if self.initial and self.initial != self.final:
-            changes.append(f"{self.final} instead of {self.initial}")
+        for initial, final in ((self.initial, self.final), self.unscored):
+            if initial and initial != final:
+                changes.append(f"{final} instead of {initial}")
+        if changes:
+            changes[-1] += " (this run's config and data replace the initial weights' settings)"
         if self.compared and "refined" in self.compared.before and not self.compared.refine:
             first = self.progress.measures[0]
             scores = (self.compared.before, self.compared.best)
@@ -150,10 +164,11 @@ class Report:
         return f"The final evaluation uses {samples} instead of {validated}: {self.limit}"
 
     def _few_samples(self) -> str:
-        if self.count >= FEW:
+        if self.independent >= FEW:
             return ""
-        samples = plural(self.count, f"validation {self.noun}")
-        return f"WARNING: the results are based on only {samples}; use at least {FEW}"
+        samples = self._counted(f"validation {self.noun}")
+        enough = FEW if self.independent == self.count else plural(FEW, *self.source)
+        return f"WARNING: the results are based on only {samples}; use at least {enough}"
 
     def verdict(self) -> str:
         """What the table says; nothing without a score after the start."""
@@ -165,8 +180,8 @@ class Report:
             sentences = [f"Best checkpoint: {label(self.step)}"]
         elif not first.gain >= NOTICEABLE:
             sentences = self._without_gain(first)
-        elif self.count < FEW:
-            samples = plural(self.count, self.noun)
+        elif self.independent < FEW:
+            samples = self._counted(self.noun)
             sentences = [f"Inconclusive: {first.describe()}, but on only {samples}"]
         else:
             sentences = [f"Improved: {first.describe()}"]
@@ -190,8 +205,11 @@ class Report:
         gains = {it: -progress.lost(it, "own") for it in progress.steps if progress.forgets(it)}
         most = max(gains, key=lambda step: gains[step], default=0)
         if most and gains[most] >= NOTICEABLE:
+            gain = f"{gains[most]:.0%}"
+            if first.measure.unit == "dB":
+                gain = f"{progress.score(most, 'own') - progress.score(0, 'own'):.2f} dB"
             remedy = (
-                f"Step {most} gained {gains[most]:.0%} but lost {progress.lost(most):.0%} on the"
+                f"Step {most} gained {gain} but lost {progress.lost(most):.0%} on the"
                 f" reference data: lower --lr, or raise val.keep_within from {progress.allowed:g}"
             )
         return [f"NOTHING IMPROVED: {outcome}", remedy]
@@ -214,8 +232,6 @@ def _cell(measure: Measure, value: float) -> str:
 
 def heading(measure: Measure) -> str:
     """The metric's name, unit and direction. Words replace an arrow that stdout cannot encode."""
-    name = f"{measure.title} ({measure.unit})" if measure.unit else measure.title
-    arrow, word = ("↑", "higher") if measure.higher_is_better else ("↓", "lower")
-    if arrow.encode(getattr(sys.stdout, "encoding", None) or "utf-8", "ignore"):
-        return f"{name} {arrow}"
-    return f"{name}, {word} is better"
+    if "↑".encode(getattr(sys.stdout, "encoding", None) or "utf-8", "ignore"):
+        return measure.heading
+    return measure.heading.replace(" ↑", ", higher is better").replace(" ↓", ", lower is better")

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from ..files.outputs import unstaged
+from ..runtime.words import plural
 
 PRECISION = 1e-3  # of each stored value, relative to the source's
 _SOURCES = 100  # so many sequences have their first sample read back
@@ -53,8 +54,10 @@ def compare(
         return
     wrong = ~np.isclose(found, given, precision, slack, equal_nan=True)
     if wrong.any():
-        example = f"{given[wrong][0]:.6g} as {found[wrong][0]:.6g}"
-        raise ValueError(f"the {what} would be misread, such as {example} ({wrong.sum()} in all)")
+        example = f"{given[wrong][0]:.6g} becomes {found[wrong][0]:.6g}"
+        raise ValueError(
+            f"{plural(wrong.sum(), 'value')} of the {what} would be misread: {example}"
+        )
 
 
 class Proof:

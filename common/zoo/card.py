@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from .. import __version__
+from ..scoring.history import Measure, measures_by_set
 from . import licences
 from .licences import UNKNOWN, Origin
 from .provenance import Provenance, is_unchanged, origins_in
@@ -13,28 +14,6 @@ from .provenance import Provenance, is_unchanged, origins_in
 # A note that begins so replaces the official code's commands, and all other notes on it
 CANNOT_LOAD = "WARNING: the official code cannot load these weights"
 _SETS = {"own": "validation", "reference": "reference"}
-# {key of a stored score: (its name and unit, the factor to that unit)}
-_METRICS = {
-    "aj": ("AJ (%) ↑", 1),
-    "delta_avg": ("delta_avg (%) ↑", 1),
-    "error": ("median error (px) ↓", 1),
-    "epe": ("EPE (px) ↓", 1),
-    "bp2": ("bad-2 (%) ↓", 1),
-    "depth_scale_invariant.rel": ("depth AbsRel (%) ↓", 100),
-    "points_affine_invariant.rel": ("point Rel (%) ↓", 100),
-    "depth_metric.rel": ("metric AbsRel (%) ↓", 100),
-    "normal.mae": ("normal error (deg) ↓", 1),
-    "point_error": ("point error (%) ↓", 100),
-    "abs_rel": ("depth AbsRel (%) ↓", 100),
-    "auc@30": ("pose AUC@30 (%) ↑", 1),
-    "rot_deg": ("median rotation error (deg) ↓", 1),
-    "trans_deg": ("median translation error (deg) ↓", 1),
-    "loss/confidence": ("confidence loss ↓", 1),
-    "loss/metric": ("metric scale loss ↓", 1),
-    "loss/global_points": ("global point loss ↓", 1),
-    "normal_deg": ("normal error (deg) ↓", 1),
-    "psnr_unseen": ("novel-view PSNR (dB) ↑", 1),
-}
 _DATA_TERMS = (
     "This does not take the training data into account. Its terms may restrict the use of these"
     " weights further, for example to non-commercial research."
@@ -49,6 +28,7 @@ class System(NamedTuple):
     task: str
     pipeline_tag: str  # one of Hugging Face's tasks
     code: str  # address of the official code
+    measures: Sequence[Measure] = ()  # that its runs validate with
 
 
 def text(system: System, provenance: Provenance, loading: str, notes: Sequence[str]) -> str:
@@ -62,7 +42,8 @@ def text(system: System, provenance: Provenance, loading: str, notes: Sequence[s
         metadata["base_model"] = repos[0]
     metadata |= {"library_name": "pytorch", "pipeline_tag": system.pipeline_tag}
     metadata["tags"] = [system.title.lower(), "trainers3d"]
-    ours = [f"from {system.folder}.weights import load_model", 'model = load_model("OWNER/NAME")']
+    module = f"{system.folder}.weights"
+    ours = [f"from {module} import load_model", 'model = load_model("OWNER/NAME")']
     blocks = [
         f"---\n{yaml.safe_dump(metadata, sort_keys=False, allow_unicode=True)}---",
         f"# {system.title}: {system.task}",
@@ -74,10 +55,12 @@ def text(system: System, provenance: Provenance, loading: str, notes: Sequence[s
         licence_line(origins),
         _DATA_TERMS,
         "## Validation",
-        *_score_blocks(provenance.get("scores", {})),
+        *_score_blocks(provenance.get("scores", {}), system.measures),
         "## Use",
-        "Replace OWNER/NAME with this repository's name, or with a local path. In trainers3d:",
+        "Replace OWNER/NAME with this repository's name, or with a local path.",
+        "In a checkout of the trainers3d source code, after `pip install -r requirements.txt`:",
         code("python", *ours),
+        f"After `pip install .` there, import from `trainers3d.{module}` in any folder.",
         "Its scripts accept `--checkpoint OWNER/NAME`.",
         *_official_blocks(system, loading, notes),
     ]
@@ -120,7 +103,7 @@ def _origin_line(origin: Origin) -> str:
     return f"{line}. {origin['remark']}" if "remark" in origin else line
 
 
-def _score_blocks(scores: dict[str, Any]) -> list[str]:
+def _score_blocks(scores: dict[str, Any], measures: Sequence[Measure]) -> list[str]:
     if not scores:
         return ["No validation scores are available for these weights."]
     weights = f"step {scores['step']}"
@@ -130,13 +113,21 @@ def _score_blocks(scores: dict[str, Any]) -> list[str]:
         )
     rows = ["| set | samples | metric | initial weights | these weights |", "|---" * 5 + "|"]
     for name, found in scores["sets"].items():
-        for measure, score in found["now"].items():
-            title, factor = _METRICS.get(measure, (f"`{measure}`", 1))  # or one that a user added
-            first = found["before"].get(measure)
+        by_set = [each for it in measures for each in measures_by_set(it, found["now"])]
+        known = {it.name: it for it in [*by_set, *measures]}
+        samples = str(found["samples"])
+        if found.get("independent", found["samples"]) < found["samples"]:
+            samples += f" ({found['independent']} independent)"
+        for key, score in found["now"].items():
+            title = known[key].heading if key in known else f"`{key}`"  # one that a user added
+            factor = known[key].factor if key in known else 1
+            first = found["before"].get(key)
             before = "" if first is None else f"{factor * first:.4g}"
-            cells = [_SETS.get(name, name), found["samples"], title, before]
-            rows.append(f"| {' | '.join(map(str, cells))} | {factor * score:.4g} |")
-    words = f"Validation results for {weights}, without refinement. These are not benchmarks."
+            cells = [_SETS.get(name, name), samples, title, before, f"{factor * score:.4g}"]
+            rows.append(f"| {' | '.join(cells)} |")
+    way = scores.get("settings", "without refinement")
+    words = f"Validation results for {weights}, {way}. These are not benchmarks."
     if "reference" in scores["sets"]:
-        words += " The reference set resembles the data that the initial weights were trained on."
+        words += " The reference set resembles the data that the initial weights were trained on"
+        words += ", and is scored without refinement." if "settings" in scores else "."
     return [words, "\n".join(rows)]

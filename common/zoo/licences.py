@@ -122,8 +122,17 @@ def text_in(folder: Path, linked: str = "") -> str:
 
 def text_of(origins: Sequence[Origin]) -> str:
     """All licence texts of the origins, each once."""
-    texts = list(dict.fromkeys(origin[TEXT] for origin in origins if TEXT in origin))
+    texts = list(dict.fromkeys(filter(None, map(_text, origins))))
     return "\n".join(it for it in texts if sum(it in other for other in texts) == 1)
+
+
+def _text(origin: Origin) -> str:
+    """An origin's own text, or else a copy. MIT's names its holder, so ours only covers ours."""
+    licence = origin.get("license")
+    is_ours = licence == "mit" and origin.get("name", "").startswith("the included ")
+    if TEXT in origin or not (is_ours or licence == "apache-2.0"):
+        return origin.get(TEXT, "")
+    return (Path(__file__).with_name("licence_texts") / f"{licence}.txt").read_text("utf-8")
 
 
 def without_text(origins: Sequence[Origin]) -> list[Origin]:

@@ -252,7 +252,8 @@ def _stored(about: dict[str, Any]) -> Provenance:
 
 def _scores(file: Path) -> dict[str, Any]:
     """{"step", "share": of a blend, "sets": {"own" or "reference": {"samples", "now": {measure:
-    score}, "before": the same at step 0}}}; {} if these weights were not validated.
+    score}, "before": the same at step 0}}}; {} if these weights were not validated. If "own" is
+    from the run's final evaluation, "settings" has those in words.
     """
     about = _about(file)
     if scores := _stored(about).get("scores"):
@@ -274,7 +275,23 @@ def _scores(file: Path) -> dict[str, Any]:
         if scores := _measures(now.get(name, {})):
             first = _measures(before.get(name, {}))
             sets[name] = {"samples": counts[name], "now": scores, "before": first}
-    return {"step": step, "share": share, "sets": sets} if sets else {}
+    if "own" in sets and "independent" in counts:
+        sets["own"]["independent"] = counts["independent"]
+    found = {"step": step, "share": share, "sets": sets}
+    compared = progress.get("compared", {})
+    if compared.get("has_same_settings") and compared["step"] == (share or step):
+        sets["own"], found["settings"] = _as_inferred(compared, about.get("inference", {}))
+    return found if sets else {}
+
+
+def _as_inferred(compared: dict[str, Any], inference: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    """The scores of a final evaluation that belong to the weights' settings, and those in words."""
+    way = "refined" if inference.get("refine") and "refined" in compared["best"] else "alone"
+    scores = {"now": _measures(compared["best"][way]), "before": _measures(compared["before"][way])}
+    scores["samples"] = compared["samples"]
+    scores["independent"] = compared.get("independent") or compared["samples"]
+    words = [compared["settings"], "refined" if way == "refined" else ""]
+    return scores, f"as infer.py runs them ({', '.join(filter(None, words))})"
 
 
 def _measures(row: dict[str, float]) -> dict[str, float]:

@@ -271,4 +271,5 @@ def describe(found: Iterable[Finding]) -> str:
     where = max((finding.figures for finding in found), default="")
     if not along:
         return f"cannot tell whether the tracks follow the image: too little motion{where}"
-    return f"patch correlation along tracks{where}: {np.mean(along):.2f} (exact tracks: about 0.90)"
+    scale = "about 0.9 if exact, lower for key points on moving limbs, 0 if unrelated"
+    return f"patch correlation along tracks{where}: {np.mean(along):.2f} ({scale})"

@@ -11,12 +11,12 @@ from common.options import settings
 from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.runtime.memory import free_memory
-from common.zoo.messages import REFINE_DEFAULT, tell_weights
+from common.zoo.messages import REFINE_DEFAULT
 
 from ..command_line import SHARED
 from ..model import LBM
 from ..nets.deform_attn import describe_kernel
-from ..weights import DEFAULTS, file_of, load_model, round_weights, stored_settings
+from ..weights import DEFAULTS, load_model, round_weights, stored_settings
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
@@ -68,7 +68,6 @@ def open_model(
         model = load_model(args.checkpoint, "cpu" if dtype else device, **shape)
     if dtype:
         model = round_weights(model, dtype).to(device)
-    tell_weights(file_of(args.checkpoint))
     if device.type == "cuda":
         tell_kernel("auto", device)
     if args.vis_threshold is not None:

@@ -86,9 +86,11 @@ class Results:
     def write(self, found: dict[str, np.ndarray]) -> None:
         """Write all that is asked for. found: the result of `track`."""
         tracks, visible, uncertainty = found.values()
-        share = visible.sum() / max(np.isfinite(uncertainty).sum(), 1)
+        total = max(np.isfinite(uncertainty).sum(), 1)
+        share, sure = visible.sum() / total, (visible & (uncertainty < _UNSURE)).sum() / total
         points = plural(len(self.queries), "point")
         print(f"{points} tracked through {plural(len(tracks), 'frame')}; {share:.0%} visible")
+        print(f"the preview draws {sure:.0%} as dots, and hidden or uncertain points as rings")
         try:
             with self._staging as stack:
                 if not self.is_drawn:

@@ -26,6 +26,7 @@ from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import card, convert
 
+from ..eval import MEASURES
 from ..model import LBM, MEMORY
 from ..weights import file_of
 
@@ -34,7 +35,9 @@ from ..weights import file_of
 _CONFIGURED = ("input_size", "num_layers", "num_heads", "num_neighbors", "top_k_regions")
 _CONFIGURED += ("memory_size",)
 _CODE = "https://github.com/George-Zhuang/lbm"
-_SYSTEM = card.System("lbm", "LBM", "point tracking in videos", "keypoint-detection", _CODE)
+_SYSTEM = card.System(
+    "lbm", "LBM", "point tracking in videos", "keypoint-detection", _CODE, MEASURES
+)
 _LOADING = card.code(
     "bash",
     "hf download OWNER/NAME --local-dir weights",

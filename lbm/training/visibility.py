@@ -57,7 +57,9 @@ def outputs_to_protect(cfg: Config, saved: Saved | None) -> list[str]:
 
 def describe(state: TrainState) -> None:
     if "visibility" in state.protected:
-        state.log.text("upweighting rare occluded points (disable: train_visibility=true)")
+        state.log.text(
+            "upweighting rare occluded points; train_visibility=true uses the published loss"
+        )
 
 
 def untrained(read: _Read) -> _Read:

@@ -23,7 +23,7 @@ from ..readers import CONFIRM_CAMERA, read_instance, read_normal
 from .instances import Instances, open_instances
 
 METRES = (0.1, 500.0)  # where the median depth of a scene may lie,
-USUAL = (0.5, 15.0)  # and where that of most lies
+USUAL = (0.3, 15.0)  # and where that of most lies
 KINECT = 0.00289  # 1 / m: the first Kinect and its like step by this times the square of the depth
 REACH = 10  # metres that it measures
 RUN = 4  # neighbours that are drawn together, as frames of a film tell more than single images
@@ -203,7 +203,7 @@ def other_units(stored: np.ndarray, scale: float) -> str:
         return ""
     found = f"the median depth is {middle / scale:.3g} m"
     for unit in fit.UNITS:
-        if unit >= 100 and unit != scale and 0.3 < middle / unit < USUAL[1]:
+        if unit >= 100 and unit != scale and USUAL[0] < middle / unit < USUAL[1]:
             found += f", or {middle / unit:.3g} m with --depth_scale {unit:g}"
     return found
 

@@ -11,11 +11,10 @@ from common import config, dist
 from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
 from common.runtime.memory import is_exhausted
-from common.zoo.messages import tell_weights
 from common.zoo.pretrained import included
 
 from ..model import MoGe
-from ..weights import file_of, load_model, round_weights
+from ..weights import load_model, round_weights
 
 
 def add_model_options(parser: argparse.ArgumentParser, amp: str) -> None:
@@ -43,7 +42,6 @@ def open_model(
         model = load_model(args.checkpoint, "cpu" if dtype else device, args.version)
     if dtype:
         model = round_weights(model, dtype).to(device)
-    tell_weights(file_of(args.checkpoint))
     return model
 
 

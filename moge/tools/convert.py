@@ -23,6 +23,7 @@ from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import card, convert
 
+from ..eval import MEASURES
 from ..model import kind_and_arguments
 from ..nets.decoder import for_each_level
 from ..nets.timm_vit import PREFIX
@@ -37,7 +38,9 @@ _OFFICIAL = {*_V1.split(), *_STACKS, "scale_head"}
 # Of a stack: the official code has one value for all levels, and takes a list of norms for none
 _SINGLE = ("dim_times_res_block_hidden", "res_block_in_norm", "res_block_hidden_norm")
 _CODE = "https://github.com/microsoft/MoGe"
-_SYSTEM = card.System("moge", "MoGe", "3-D points from one image", "depth-estimation", _CODE)
+_SYSTEM = card.System(
+    "moge", "MoGe", "3-D points from one image", "depth-estimation", _CODE, MEASURES
+)
 
 
 def _in_official_form(arguments: dict) -> dict:

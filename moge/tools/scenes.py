@@ -80,7 +80,7 @@ def convert_scenes(
         keys += ", depth_unit: 1"
     if any(it.entry.notes["unknown"] for it in given if it not in failed):
         keys += ", finite_depth_mask: only_known"  # it must not teach the mask
-    print(f"add to data.datasets: {{{keys}}} and a label_type, as in configs/public.yaml")
+    print(f"add this entry to data.datasets, with a label_type (configs/public.yaml): {{{keys}}}")
     return names
 
 

@@ -10,9 +10,9 @@ from common import config, dist
 from common.options.settings import fill_in
 from common.runtime.bars import phase
 from common.runtime.gpu import DEVICES
-from common.zoo.messages import NAMES, tell_weights
+from common.zoo.messages import NAMES
 
-from ..weights import Networks, folder_of, load_model, round_weights
+from ..weights import Networks, load_model, round_weights
 from . import settings
 
 
@@ -44,7 +44,6 @@ def open_networks(
         print("--variant has no effect: .fp16 files are found automatically")
     with phase("load the weights"):
         networks = load_model(args.checkpoint, args.unet, "cpu")
-    tell_weights(folder_of(args.unet or args.checkpoint))
     dtype = dist.autocast_dtype(args.amp or ("on" if device.type == "cuda" else "off"), device)
     if rounded and dtype:
         round_weights(networks.unet, dtype)

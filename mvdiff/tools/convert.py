@@ -27,6 +27,7 @@ from common.weights import fit_weights
 from common.zoo import card, convert
 from common.zoo.private_paths import without_paths
 
+from ..eval import MEASURES
 from ..model import UNet
 from ..nets.camera import VIEWS
 from ..weights import complete_config, folder_of, folders_of, load_frozen, part_folder, read_trained
@@ -35,7 +36,7 @@ from ..weights import pipeline_item, start_pipeline, unet_arguments, unet_file, 
 _FILE_SUFFIXES = (".safetensors", ".pt", ".pth", ".bin")
 _CODE = "https://github.com/xxlong0/Wonder3D"
 _SYSTEM = card.System(
-    "mvdiff", "Wonder3D", "views of an object from one image", "image-to-3d", _CODE
+    "mvdiff", "Wonder3D", "views of an object from one image", "image-to-3d", _CODE, MEASURES
 )
 _LOADING = card.code(
     "python",

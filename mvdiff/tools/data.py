@@ -17,7 +17,7 @@ import sys
 import tempfile
 from contextlib import ExitStack, suppress
 from importlib.util import spec_from_file_location
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 
 if __spec__ is None or not __spec__.parent:  # a script: import from the folder above
@@ -58,7 +58,7 @@ from ..formats.user_objects import UserObjects
 from ..inference.inputs import clear_veil, has_alpha, list_pictures
 from ..inference.masks import FOLDERS, find_mask, guess_mask, read_cut_out
 from ..nets.camera import AZIMUTHS, DOMAINS
-from ..readers import RECORD, lacks_normals, list_objects
+from ..readers import RECORD, lacks_normals, list_objects, spread_over_meshes
 from ..train import parse
 from ..weights import load_frozen, weights_folders
 
@@ -87,7 +87,8 @@ def check(
     _, unusable = survey.read_all(len(dataset), read, scope, "object")
     findings = survey.examine(len(dataset), dataset.examine, scope, together=16)
     rows = []
-    for item in islice((item for item in range(len(dataset)) if item not in unusable), shown):
+    usable = [item for item in spread_over_meshes(dataset.names) if item not in unusable]
+    for item in usable[:shown]:
         sample = load(item)
         pictures = compose(data.stack([sample]), clean_normals=True)
         condition, targets = (pictures[key][0] / 2 + 0.5 for key in ("condition", "targets"))
@@ -337,12 +338,11 @@ def _write_cache(root: str, options: list[str], stack: ExitStack) -> list[str]:
     frozen.to(device).cast(dist.autocast_dtype(cfg.amp, device))
     counts = {"written": 0, "kept": 0}
     bad = []
-    is_quiet = not dist.is_main()
     mine = range(dist.rank(), len(dataset), dist.world_size())
     names = [dataset.names[item] for item in mine]
     images = zip(names, first_images(source, names), strict=True)
     ids = {}
-    for name, image in progress_bar(images, "cache", len(names), unit="object", disable=is_quiet):
+    for name, image in progress_bar(images, "cache", len(names), unit="object"):
         watch.at(counts["written"], "cache")
         with noting(bad):
             files = source.digest(name) if is_users else hash_content(source.files(name))

@@ -55,7 +55,7 @@ def _check_arguments(args: argparse.Namespace) -> None:
     if args.turntable and args.turntable.suffix.lower() not in (".png", ".jpg", ".jpeg"):
         raise ValueError(f"--turntable {args.turntable}: specify a .png or .jpg file")
     if args.truth_up and not args.truth:
-        raise ValueError("--truth_up describes the ground truth: add --truth MESH")
+        raise ValueError("--truth_up requires --truth MESH")
     views = args.views.glob("**/*_000_*.png")
     inputs = [args.truth, *views]
     for path in filter(None, (args.out, args.turntable)):

@@ -47,10 +47,15 @@ def final_evaluation(
         settings = {**usual, **settings}
         return f"{plural(settings['steps'], 'sampling step')}, guidance {settings['guidance']:g}"
 
+    def crop(settings: Settings) -> str:
+        share = settings.get("crop_size")
+        return f"crop size {round(share * cfg.data.resolution)}" if share else ""
+
     return Refinement(
         initial,
         score,
         describe=describe,
         validated={"steps": cfg.val.steps, "guidance": cfg.val.guidance[0]},
         baseline=lambda: evaluate(face_camera),
+        unscored=crop,
     )

@@ -167,7 +167,7 @@ class VGGTOmega(Scenes, layouts.VGGTOmega):
         def near(frame: int) -> np.ndarray:
             row = ranking[frame]
             if row[0] != frame or row.min() < 0 or row.max() >= count:
-                raise ValueError(f"{path}: row {frame} does not rank the frames of the scene")
+                raise ValueError(f"{path}: row {frame} is not a valid frame ranking")
             return row[1:]
 
         return near

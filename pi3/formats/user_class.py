@@ -216,8 +216,8 @@ def check_same_keys(where: object, frames: Sequence[dict[str, Any]]) -> None:
     """Mistake if some frames of a sequence have a key that others lack."""
     for frame in frames:
         for key in sorted(frame.keys() ^ frames[0].keys()):
-            expected = "it in all frames of a sequence; fill it with a value that the loss ignores"
-            raise Mistake(f"{where}: '{key}' is only in some frames, expected {expected}")
+            remedy = "fill it there with a value that the loss ignores"
+            raise Mistake(f"{where}: '{key}' is missing from some frames: {remedy}")
 
 
 def _flags_of(values: Item) -> dict[str, bool]:

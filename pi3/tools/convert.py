@@ -28,6 +28,7 @@ from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
 from common.zoo import card, convert, provenance
 
+from ..eval import HEAD_LOSSES, table_measures
 from ..model import Pi3, Pi3X
 from ..weights import file_of
 
@@ -35,7 +36,10 @@ from ..weights import file_of
 _TRAINING = ("checkpointing", "num_dec_blk_not_to_checkpoint", "checkpoint_heads", "keep_features")
 _NAMED = ("train_conf", "use_global_points", "conditions", "rope_base", "rope_angles")
 _CODE = "https://github.com/yyfz/Pi3"
-_SYSTEM = card.System("pi3", "Pi3", "camera poses and 3-D points from images", "image-to-3d", _CODE)
+_MEASURES = (*table_measures(True), *table_measures(False), *HEAD_LOSSES.values())
+_SYSTEM = card.System(
+    "pi3", "Pi3", "camera poses and 3-D points from images", "image-to-3d", _CODE, _MEASURES
+)
 _NOT_FLAT = (
     'WARNING: this file has the extra keys "model" and "config", which strict loaders such as the'
     " official example.py reject: for the official code, write a .safetensors file"

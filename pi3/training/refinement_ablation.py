@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from common import dist
 from common.config import Config
 from common.files.faults import noting
 from common.options.settings import Settings
@@ -79,7 +78,7 @@ def _score(
         state.log.text(f"WARNING: skipped a validation sample: {fault}")
 
     alone, refined = {}, {}
-    bar = progress_bar(samples.items(), "final evaluation", disable=not dist.is_main())
+    bar = progress_bar(samples.items(), "final evaluation")
     for number, (name, (reader, item, frames, truth)) in enumerate(bar):
         watch.at(number, "final evaluation")
         with model.register_forward_pre_hook(_check_inputs, prepend=True, with_kwargs=True):
@@ -96,8 +95,10 @@ def _result(rows: dict[str, dict], set_of: dict[str, str]) -> Result:
     groups = defaultdict(list)
     for name, row in rows.items():
         groups[set_of[name]].append(row)
+    means = summary(list(rows.values())) if rows else {}
     by_set = {name: summary(group) for name, group in groups.items()}
-    return Result(summary(list(rows.values())) if rows else {}, rows, sets=by_set)
+    sources = {name: name.rpartition(" [")[0] for name in rows}  # without the frames
+    return Result(means, rows, sets=by_set, sources=sources)
 
 
 def _check_inputs(model: nn.Module, args: tuple, kwargs: dict[str, Any]) -> None:

@@ -27,6 +27,7 @@ from common.zoo import card, convert
 from common.zoo.find import find_weights
 from common.zoo.private_paths import without_paths
 
+from ..eval import MEASURES
 from ..model import FoundationStereo
 from ..weights import PAGE, SETTINGS, arguments_of, file_of
 
@@ -49,7 +50,7 @@ _OVER_DISPARITIES = (
     " with model.legacy_head_attention=true"
 )
 _SYSTEM = card.System(
-    "stereo", "FoundationStereo", "disparity from a stereo pair", "depth-estimation", PAGE
+    "stereo", "FoundationStereo", "disparity from a stereo pair", "depth-estimation", PAGE, MEASURES
 )
 _LOADING = card.code(
     "bash",

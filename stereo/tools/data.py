@@ -282,7 +282,7 @@ def main() -> None:
     parser = config.parser(__doc__)
     natural = config.number(int, 0)
     form = argparse.ArgumentParser(add_help=False)  # what a folder of pairs holds
-    form.add_argument("root", help="folder of pairs, packed or not; `check`: also FILE.py:NAME")
+    form.add_argument("root", help="folder or pack of pairs; check also accepts FILE.py:NAME")
     form.add_argument("--format", default="auto", choices=FORMATS)
     form.add_argument("--codec", default="", help="disparity encoding (see codes.py)")
     words = "how far below 0 disparities may go, in pixels; the right images are shifted by this"

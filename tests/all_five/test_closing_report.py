@@ -2,7 +2,6 @@
 
 import json
 import re
-from importlib import import_module
 
 import pytest
 import torch
@@ -10,8 +9,6 @@ from repetitions import one_of
 from runs import checkpoint, once, script
 from systems import NAMES, SYSTEMS, tiny_data
 from torch.nn.functional import batch_norm
-
-from common.zoo import card
 
 ONE_PER_SEQUENCE = "uses 1 sample instead of 2: at most 10, and only 1 per sequence of up to 10"
 # What the initial weights store, more options, and the line about what differs in the table
@@ -52,16 +49,3 @@ def test_a_learning_rate_near_zero_gains_nothing(name, tmp_path, tmp_path_factor
     assert set(re.findall(r"[+-](\d+\.\d)%", output)) <= {"0.0"}
     assert changed in output
     assert ("(as in infer.py)" in output) == (name != "moge")
-
-
-@pytest.mark.parametrize("name", NAMES)
-def test_a_model_card_names_the_metrics_as_the_table_does(name):
-    """The card has its own list, because common/zoo cannot import the trainers."""
-    evaluation = import_module(f"{name}.eval")
-    if name == "pi3":
-        measures = [*evaluation.table_measures(True), *evaluation.table_measures(False)]
-    else:
-        measures = evaluation.MEASURES
-    for it in measures:
-        arrow = "↑" if it.higher_is_better else "↓"
-        assert card._METRICS[it.name] == (f"{it.title} ({it.unit}) {arrow}", it.factor)

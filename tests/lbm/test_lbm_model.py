@@ -738,3 +738,21 @@ def test_torchvision_resnet18_loads(tmp_path):
     want = theirs.layer3(theirs.layer2(theirs.layer1(stem)))
     ours = model.backbone
     assert_same([ours.layer3(ours.layer2(ours.layer1(x)))], [want], 1e-5)
+
+
+@pytest.mark.parametrize("fault", ["zeros", "error"])
+def test_a_named_kernel_that_does_not_work_is_refused(fault, monkeypatch):
+    def broken(value, places, weights, shapes):
+        if fault == "error":
+            raise RuntimeError("implementation for device not found")
+        return 0 * deform_attn.sample_torch(value, places, weights, shapes)
+
+    monkeypatch.setitem(
+        sys.modules, "lbm.nets.msda_mmcv", types.SimpleNamespace(sample_mmcv=broken)
+    )
+    monkeypatch.setattr(deform_attn, "why_not", why_not.__wrapped__)
+    layer = deform_attn.DeformableAttention(16, 2, 2, ((2, 2),), 0.0, "mmcv")
+    with pytest.raises(ValueError, match=r"msda mmcv does not work on cpu .* set msda: auto"):
+        layer(torch.ones(1, 1, 16), torch.ones(1, 1, 2), torch.ones(1, 4, 16))
+    with pytest.raises(ValueError, match="msda mmcv does not work"):
+        describe_kernel("mmcv", torch.device("cpu"))

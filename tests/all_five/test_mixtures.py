@@ -1,0 +1,162 @@
+"""Several training or validation sets, and a stage that starts from another run."""
+
+import json
+import re
+import shutil
+from collections import Counter
+
+import cv2
+import pytest
+from repetitions import one_of
+from runs import generated, metrics, script
+from systems import NAMES, SYSTEMS, tiny_data
+
+from stereo.dataset import StereoDataset, StereoSet
+
+SHORT = {"max_steps": 1, "workers": 0}
+
+
+def train(name, tmp_path, tmp_path_factory, options, code=0, workspace="run"):
+    system, data = SYSTEMS[name], tiny_data(tmp_path_factory, name)
+    return script(*system.words(data, tmp_path / workspace, SHORT, options), code=code)
+
+
+def entries(name, *weights, **last):
+    """`data.datasets` with sets a, b, ... on the tiny data. last: more keys for the last one."""
+    entry = {"path": "{data}/train"}
+    if name == "moge":
+        entry = {"path": "{data}", "index": ".train.txt", "label_type": "synthetic"}
+    sets = [entry | {"name": "abc"[i], "weight": weight} for i, weight in enumerate(weights)]
+    sets[-1] |= last
+    return {"data.datasets": json.dumps(sets)}
+
+
+def without_labels(source, folder, files="*"):
+    shutil.copytree(source, folder)
+    for path in folder.glob(f"*/disparity/{files}.png"):
+        cv2.imwrite(str(path), 0 * cv2.imread(str(path), -1))
+    return str(folder)
+
+
+@pytest.mark.parametrize("name, size", [("stereo", "4 pairs"), ("moge", "4 images")])
+def test_shares_are_printed_and_an_unused_set_need_not_exist(
+    name, size, tmp_path, tmp_path_factory
+):
+    options = entries(name, 1.5, "0.5", 0) | {"data.datasets.2.path": tmp_path / "missing"}
+    output = train(name, tmp_path, tmp_path_factory, options)
+    assert f"training set a: {size}, 75 % of the samples" in output
+    assert f"training set b: {size}, 25 % of the samples" in output
+    assert "WARNING: data.datasets.2.path has no effect because data.datasets.2.weight" in output
+
+
+def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tmp_path, tmp_path_factory):
+    own = generated(
+        tmp_path_factory, "pi3", *"--scenes 1 --frames 2 --size 48x64 --fov 60 70".split()
+    )
+    options = {"data.folder.root": own, "data.weights.folder": 1, "data.co3d.root": "mine"}
+    options["data.weights.tartanair"] = 7999
+    output = train("pi3", tmp_path, tmp_path_factory, options)
+    assert "training set folder: 1 sequence, 0.0125 % of the samples" in output
+    assert "WARNING: data.co3d.root has no effect because data.weights.co3d is 0" in output
+
+
+@pytest.mark.parametrize(
+    "name, weights, fault",
+    [
+        ("stereo", (1, "sqrt"), "data.datasets.1.weight is 'sqrt'"),
+        ("stereo", (1, -1), "data.datasets.1.weight is -1"),
+        ("stereo", (1, [1]), "data.datasets.1.weight is [1]"),
+        ("stereo", (0, 0), "no data set has a weight above 0"),
+        ("moge", (1, "pairs"), "data.datasets.1.weight is 'pairs'"),
+        ("moge", (1, None), "data.datasets.1.weight is empty"),
+        ("pi3", (), "no data set has a weight above 0"),
+    ],
+)
+def test_a_wrong_weight_gets_one_line(name, weights, fault, tmp_path, tmp_path_factory):
+    options = entries(name, *weights) if weights else {"data.weights.tartanair": 0}
+    assert f"error: {fault}" in train(name, tmp_path, tmp_path_factory, options, code=2)
+
+
+def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_factory, capsys):
+    whole = tiny_data(tmp_path_factory, "stereo") / "train"
+    half = without_labels(whole, tmp_path / "half", "000[01]")
+
+    def sets_drawn(path):
+        sets = [StereoSet(str(whole), "a", weight=1), StereoSet(path, "half", weight=1)]
+        dataset = StereoDataset(sets, image_sizes=[[64, 64]])
+        return Counter(dataset.read(position)["set"] for position in range(30))
+
+    assert sets_drawn(half) == sets_drawn(str(whole))
+    assert "half: some pairs have hardly any ground truth" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("label", ["stereo", "lidar"])
+def test_a_sparse_set_beside_a_dense_one_gets_a_warning(label, tmp_path, tmp_path_factory):
+    options = entries("stereo", 1, 1, sparse=True, label_type=label)
+    options["loss.lidar"] = "{l1: {function: foundation_stereo_loss, weight: 1}}"
+    output = train("stereo", tmp_path, tmp_path_factory, options)
+    assert ("WARNING: the sparse set b shares its label_type with a" in output) == (
+        label != "lidar"
+    )
+
+
+def test_validation_sets_have_rows_and_one_without_labels_is_left_out(tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "stereo")
+    paths = {"a": data / "val", "b": data / "train"}
+    paths["empty"] = without_labels(data / "val", tmp_path / "empty")
+    sets = json.dumps([{"name": name, "path": str(path)} for name, path in paths.items()])
+    output = train("stereo", tmp_path, tmp_path_factory, {"val.datasets": sets, "val.first": True})
+    assert output.count("WARNING: validation set empty has no usable labels") == 1
+    row = metrics(tmp_path / "run")[1]
+    assert row["val/epe"] == pytest.approx((row["val/a/epe"] + row["val/b/epe"]) / 2)
+    for name in "ab":
+        (cells,) = re.findall(rf"^EPE on {name} \(px\) ↓ (.*)", output, re.MULTILINE)
+        shown = [float(cell) for cell in cells.split() if "%" not in cell]
+        assert metrics(tmp_path / "run")[0][f"val/{name}/epe"] == pytest.approx(shown[0], rel=1e-3)
+    assert (tmp_path / "run/checkpoint/best.pt").is_file()
+
+
+@pytest.mark.parametrize("name", one_of(NAMES, "pi3"))
+def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tmp_path, tmp_path_factory):
+    first = tmp_path / "first"
+    later = {"init": first, **({"from_scratch": False} if name == "mvdiff" else {})}
+    train(name, tmp_path, tmp_path_factory, {"steps": 2}, workspace="first")
+    output = train(name, tmp_path, tmp_path_factory, later)
+    assert f" from {first}, step 1" in output
+    assert f"WARNING: the run in {first} is unfinished, at step 1 of 2" in output
+
+    train(name, tmp_path, tmp_path_factory, {"steps": 2, "max_steps": 2}, workspace="first")
+    output = train(name, tmp_path, tmp_path_factory, later, workspace="again")
+    assert f" from {first}, step 2" in output and "unfinished" not in output
+
+
+@pytest.mark.parametrize("steps", [0, 5])
+def test_moge_warns_of_a_run_that_ends_at_low_resolution(steps, tmp_path, tmp_path_factory):
+    options = {"model.num_tokens_range": "[12,20]", "low_resolution_training_steps": steps}
+    output = train("moge", tmp_path, tmp_path_factory, options)
+    assert ("WARNING: all steps use 12 tokens, but validation" in output) == bool(steps)
+
+
+def test_one_changed_key_keeps_the_rest_of_moges_architecture(tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "moge")
+    words = "--init small --steps 1 --workers 0 --val null --data.replay 0 --data.check false"
+    words += f" --data {data} --workspace {tmp_path} --model.num_tokens_range [20,20]"
+    output = script("moge/train.py", "--config", "moge/configs/own.yaml", *words.split())
+    (changed,) = re.findall("differs from the config's: (.*)", output)
+    assert re.fullmatch(r"num_tokens_range: .* -> \[20, 20\]", changed)
+
+
+EMPTY = {
+    "lbm": "workspace data.root model.input_size",
+    "stereo": "workspace model.hidden_dims data.image_augmentation",
+    "moge": "workspace data.image_augmentation data.fov_range_relative",
+    "pi3": "betas data.image_num_range",
+    "mvdiff": "workspace data.root betas val.guidance",
+}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_an_empty_option_gets_one_line(name, tmp_path, tmp_path_factory):
+    for key in [*EMPTY[name].split(), "lora_layers"]:
+        output = train(name, tmp_path, tmp_path_factory, {"lora": 2, key: "null"}, code=2)
+        assert f"error: '{key}' is empty: set " in output

@@ -1,0 +1,118 @@
+"""A run trains with the autoencoder and the image encoder that were named, and keeps them."""
+
+import json
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from runs import ROOT, script
+from safetensors.torch import load_file, save_file
+from systems import SYSTEMS, tiny_data
+
+from common.images import read_image
+from common.zoo import hub
+from mvdiff import weights
+from mvdiff.nets.vae import AutoencoderKL
+
+FILES = {"vae": "diffusion_pytorch_model.safetensors", "image_encoder": "model.safetensors"}
+SD_VAE = "stabilityai/sd-vae-ft-mse"
+
+
+def write_part(folder: Path, part: str, factor: float, name: str = "") -> Path:
+    """The included part with all weights scaled."""
+    folder.mkdir(parents=True, exist_ok=True)
+    shutil.copy(weights.TINY / part / "config.json", folder)
+    tensors = load_file(weights.TINY / part / FILES[part])
+    path = folder / (name or FILES[part])
+    save_file({key: factor * value for key, value in tensors.items()}, path)
+    return path
+
+
+def factor_of(run: Path, part: str) -> float:
+    total = lambda root: sum(it.float().norm() for it in weights.read_part(root, part).values())
+    return round(float(total(run) / total(weights.TINY)), 2)
+
+
+@pytest.fixture
+def train(tmp_path, tmp_path_factory):
+    data = tiny_data(tmp_path_factory, "mvdiff")
+    words = SYSTEMS["mvdiff"].words(data, tmp_path / "run", {"max_steps": 1, "workers": 0})
+    return lambda *more, code=0: script(*words, *more, code=code)
+
+
+@pytest.mark.parametrize("part", FILES)
+def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
+    run = tmp_path / "run"
+    write_part(tmp_path / "models" / part, part, 0.9)
+    write_part(tmp_path / "models/mine", part, 0.8)
+    named = write_part(tmp_path / "models/mine", part, 1.1, "model.fp16.safetensors")
+    train()
+    output = train(f"parts.{part}={named}", "max_steps=2", code=2)
+    assert f"started without parts.{part}, and cannot switch" in output
+    train(f"parts.{part}={named}", "checkpoint=none")
+    assert factor_of(run, part) == 1.1 and factor_of(run / "earlier_1", part) == 1
+    assert len(list((run / "pipeline" / part).glob("*.safetensors"))) == 1
+
+    other = tmp_path / "models" / part
+    assert "cannot switch" in train(f"parts.{part}={other}", "max_steps=2", code=2)
+    train("max_steps=2")
+    assert factor_of(run, part) == 1.1
+
+
+def test_a_file_without_its_config_is_refused(train, tmp_path):
+    write_part(tmp_path / "vae", "vae", 0.9)
+    named = write_part(tmp_path / "mine", "vae", 1.1)
+    named.with_name("config.json").unlink()
+    assert f"error: parts.vae: cannot load {named}" in train(f"parts.vae={named}", code=2)
+
+
+def test_another_scaling_factor_gets_another_cache(tmp_path, tmp_path_factory):
+    config = write_part(tmp_path / "vae", "vae", 1).with_name("config.json")
+    _, *options = SYSTEMS["mvdiff"].words(tiny_data(tmp_path_factory, "mvdiff"), tmp_path / "run")
+    options += [f"parts.vae={config.parent}", "data.max_objects=1", "data.background=white"]
+    for factor in (1.0, 0.5):
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"scaling_factor": factor}))
+        output = script("mvdiff/tools/data.py", "cache", tmp_path / "cache", *options)
+        assert "1 written, 0 kept" in output
+
+
+def test_a_unet_with_another_autoencoder_is_refused(train):
+    with pytest.raises(ValueError, match="12 latent channels, the autoencoder 24: pass --checkp"):
+        weights.load_model("base", unet=weights.SMALL)
+    output = train("init=small", "from_scratch=false", "parts.vae=mvdiff/base", code=2)
+    assert "the autoencoder 24: leave out parts.vae, or train a new UNet with --from_scr" in output
+
+
+@pytest.mark.parametrize("ending, factor", [("", 0.9), ("@v1", 0.9), ("/other.safetensors", 1.1)])
+def test_a_repository_may_have_the_files_at_its_top(ending, factor, tmp_path, monkeypatch):
+    """On a mirror, whose 404 lacks the header by which the client knows a missing file."""
+    import huggingface_hub
+
+    write_part(tmp_path, "vae", 0.9)
+    write_part(tmp_path, "vae", 1.1, "other.safetensors")
+
+    def download(repo, file, revision, local_files_only):
+        if local_files_only or not (tmp_path / file).exists():
+            cause = OSError()
+            cause.response = SimpleNamespace(status_code=404)
+            raise huggingface_hub.errors.LocalEntryNotFoundError(file) from cause
+        return str(tmp_path / file)
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    assert factor_of(f"owner/vae{ending}", "vae") == factor
+
+
+@pytest.mark.slow
+def test_stable_diffusions_autoencoder_gives_a_photograph_back(fetch):
+    fetch(f"{SD_VAE}/config.json")
+    assert hub.is_name(SD_VAE)
+    vae = weights.load_part(AutoencoderKL, SD_VAE, "vae")
+    image = torch.tensor(read_image(ROOT / "demo/cup.jpg")).permute(2, 0, 1)[None] / 127.5 - 1
+    image = torch.nn.functional.interpolate(image, (192, 256), mode="area")
+    with torch.no_grad():
+        latent, _ = vae.encode(image)
+        error = (vae.decode(latent) - image).square().mean() / 4
+    assert latent.shape == (1, 4, 24, 32) and 0.5 < latent.std() < 1.5
+    assert -10 * error.log10() > 26
