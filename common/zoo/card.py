@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 import yaml
 
 from .. import __version__
-from ..scoring.history import Measure, measures_by_set
 from . import licences
 from .licences import UNKNOWN, Origin
 from .provenance import Provenance, is_unchanged, origins_in
@@ -28,7 +27,7 @@ class System(NamedTuple):
     task: str
     pipeline_tag: str  # one of Hugging Face's tasks
     code: str  # address of the official code
-    measures: Sequence[Measure] = ()  # that its runs validate with
+    measures: Sequence[Any] = ()  # that its runs validate with: see scoring/history.py
 
 
 def text(system: System, provenance: Provenance, loading: str, notes: Sequence[str]) -> str:
@@ -103,7 +102,15 @@ def _origin_line(origin: Origin) -> str:
     return f"{line}. {origin['remark']}" if "remark" in origin else line
 
 
-def _score_blocks(scores: dict[str, Any], measures: Sequence[Measure]) -> list[str]:
+def _title_and_factor(key: str, measures: Sequence[Any]) -> tuple[str, float]:
+    """Of a stored score: a measure, that of one set as SET/NAME, or one that a user added."""
+    for it in measures:
+        if f"/{key}".endswith(f"/{it.name}"):
+            return key.removesuffix(it.name).replace("/", ": ") + it.heading, it.factor
+    return f"`{key}`", 1
+
+
+def _score_blocks(scores: dict[str, Any], measures: Sequence[Any]) -> list[str]:
     if not scores:
         return ["No validation scores are available for these weights."]
     weights = f"step {scores['step']}"
@@ -113,14 +120,11 @@ def _score_blocks(scores: dict[str, Any], measures: Sequence[Measure]) -> list[s
         )
     rows = ["| set | samples | metric | initial weights | these weights |", "|---" * 5 + "|"]
     for name, found in scores["sets"].items():
-        by_set = [each for it in measures for each in measures_by_set(it, found["now"])]
-        known = {it.name: it for it in [*by_set, *measures]}
         samples = str(found["samples"])
         if found.get("independent", found["samples"]) < found["samples"]:
             samples += f" ({found['independent']} independent)"
         for key, score in found["now"].items():
-            title = known[key].heading if key in known else f"`{key}`"  # one that a user added
-            factor = known[key].factor if key in known else 1
+            title, factor = _title_and_factor(key, measures)
             first = found["before"].get(key)
             before = "" if first is None else f"{factor * first:.4g}"
             cells = [_SETS.get(name, name), samples, title, before, f"{factor * score:.4g}"]
