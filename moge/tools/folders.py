@@ -111,10 +111,10 @@ def convert_folders(
 def _as_source(folder: Path, frames: list[tuple[str, Path, Path]], options: dict) -> Source:
     images = {name: image for name, image, _ in frames}
     others = {f"depth/{name}": depth for name, _, depth in frames}
-    cameras = (
-        [f"intrinsics/{name}.txt" for name in images] if (folder / "intrinsics").is_dir() else []
-    )
-    for name in ("camera.json", "intrinsics.txt", "scene.json", *cameras):
+    cameras = ["camera.json", "intrinsics.txt", "scene.json"]
+    if (folder / "intrinsics").is_dir():
+        cameras += [f"intrinsics/{name}.txt" for name in images]
+    for name in cameras:
         others[f"./{name}"] = folder / name
     if options.get("intrinsics"):
         others["./--intrinsics"] = options["intrinsics"]
