@@ -97,10 +97,11 @@ class Watcher(ExitStack):
         self.steps[-1]["batches"].append(batch)
 
     def note_loss(self, loss: torch.Tensor, batch: dict) -> None:
-        """Record a micro-batch's "items" and "images". Its backward pass adds "factor", by which
-        the loop has multiplied the loss; "is_cleared"; and the "gradients" of that product.
+        """Record a micro-batch's "loss", "items" and "images". Its backward pass adds "factor",
+        by which the loop has multiplied the loss; "is_cleared"; and the product's "gradients".
         """
         record = self.steps[-1]["batches"][-1]
+        record["loss"] = loss.item()
         record["items"] = batch["item"].tolist()
         record["images"] = tuple(digest(batch[key]) for key in IMAGES if key in batch)
 
