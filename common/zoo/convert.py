@@ -119,7 +119,7 @@ def finish(
     """Print the notes on the official code. In a folder, write the model card and the licence
     texts of the initial weights. loading: see `card.text`.
     """
-    for line in [line for line in notes if line.startswith(card.CANNOT_LOAD)] or notes:
+    for line in notes:
         print(line)
     warn_if_unchanged(args)
     if not args.to_folder:

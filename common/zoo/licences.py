@@ -22,6 +22,9 @@ TEXT = "license_text"
 FILE = "LICENSE"  # where a folder to upload has it
 _FILES = re.compile(r"((?i:licen[cs]e|copying)|NOTICE|LICEN[CS]E[-_][\w-]+)(\.(md|txt|rst))?")
 _HEADER = re.compile(r"\s*---[ \t]*\n(.*?)^---[ \t]*$", re.DOTALL | re.MULTILINE)
+# The texts in licence_texts/, and how the names of the origins that they cover begin. An MIT licence
+# names its holder, so ours only covers our weights.
+_COPIED = {"mit": "the included ", "apache-2.0": ""}
 # From the least restrictive to the most; see `_rank` for any other
 TITLES = {
     "mit": "MIT",
@@ -75,7 +78,7 @@ def of_folder(folder: Path) -> Origin:
     if terms := of_card(folder / "README.md"):
         return terms
     is_ours = folder.resolve() == Path(__file__).resolve().parents[2]  # which covers the code
-    text = "" if is_ours else text_in(folder)
+    text = "" if is_ours else _their_text(folder)
     return {"license": UNKNOWN, TEXT: text} if text else {}
 
 
@@ -93,7 +96,7 @@ def of_card(path: Path) -> Origin:
     terms["license"] = max(names, key=_rank)
     is_address = terms.get("license_link", "").startswith(("https://", "http://"))
     linked = "" if is_address else terms.pop("license_link", "")  # a file of that repository
-    if text := text_in(path.parent, linked):
+    if text := _their_text(path.parent, linked):
         terms[TEXT] = text
     return terms
 
@@ -120,19 +123,29 @@ def text_in(folder: Path, linked: str = "") -> str:
     return "\n".join(decode_text(path.read_bytes(), path) for path in files)
 
 
+def _their_text(folder: Path, linked: str = "") -> str:
+    """`text_in` without the copies that `text_of` has added, which the ancestors bring again."""
+    text = text_in(folder, linked)
+    for licence in _COPIED:
+        copy = re.escape(_copy_of(licence))
+        text = re.sub(f"\n{copy}|{copy}\n?", "", text)
+    return text
+
+
+def _copy_of(licence: str) -> str:
+    text = (Path(__file__).with_name("licence_texts") / f"{licence}.txt").read_text("utf-8")
+    return f"Some of the weights that these derive from are under this licence:\n\n{text}"
+
+
 def text_of(origins: Sequence[Origin]) -> str:
     """All licence texts of the origins, each once."""
-    texts = list(dict.fromkeys(filter(None, map(_text, origins))))
-    return "\n".join(it for it in texts if sum(it in other for other in texts) == 1)
-
-
-def _text(origin: Origin) -> str:
-    """An origin's own text, or else a copy. MIT's names its holder, so ours only covers ours."""
-    licence = origin.get("license")
-    is_ours = licence == "mit" and origin.get("name", "").startswith("the included ")
-    if TEXT in origin or not (is_ours or licence == "apache-2.0"):
-        return origin.get(TEXT, "")
-    return (Path(__file__).with_name("licence_texts") / f"{licence}.txt").read_text("utf-8")
+    texts = list(dict.fromkeys(origin[TEXT] for origin in origins if TEXT in origin))
+    texts = [it for it in texts if sum(it in other for other in texts) == 1]
+    for licence, name in _COPIED.items():
+        lacking = [it for it in origins if it.get("license") == licence and TEXT not in it]
+        if any(it.get("name", "").startswith(name) for it in lacking):
+            texts.append(_copy_of(licence))
+    return "\n".join(texts)
 
 
 def without_text(origins: Sequence[Origin]) -> list[Origin]:

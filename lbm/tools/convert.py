@@ -70,11 +70,11 @@ def _differences(config: dict, settings: dict) -> list[str]:
     ours["backbone_dim"] = ours["backbone_dim"] or ours["embed_dim"]
     own = {key: f"{key}: {ours[key]}" for key in published if ours[key] != published[key]}
 
-    lines = []
     fixed = [own[key] for key in ("embed_dim", "backbone_dim", "in_channels") if key in own]
     if fixed:
         fault = card.CANNOT_LOAD.removeprefix("WARNING: ")
-        lines.append(f"{fault}: it has no option for {', '.join(fixed)}")
+        return [f"{fault}: it has no option for {', '.join(fixed)}"]
+    lines = []
     changes = [own[key] for key in _CONFIGURED if key in own]
     if changes:
         lines.append(f"set in the official code's config: {', '.join(changes)}")

@@ -99,11 +99,10 @@ def _differences(weights: dict[str, Tensor], config: dict, inference: dict) -> l
         is_same = (tuple(value) if isinstance(value, list) else value) == default
         if not is_same and key not in (*_TRAINING, *_NAMED):
             changed.append(key)
-    lines = []
+    lines = _other_parts(weights, is_x)
     if changed:
         reason = f"The published network differs in {', '.join(changed)}"
-        lines.append(f"{card.CANNOT_LOAD}, and may fail silently: use pi3/infer.py. {reason}")
-    lines += _other_parts(weights, is_x)
+        return [f"{card.CANNOT_LOAD}, and may fail silently: use pi3/infer.py. {reason}", *lines]
     base = config.get("rope_base", published["rope_base"])
     if base != published["rope_base"]:
         remedy = "change the base of its RoPE" if is_x else f'build Pi3(pos_type="rope{base:g}")'

@@ -340,7 +340,7 @@ def test_frames_follow_the_ranking(root):
         frames = reader.draw(np.random.default_rng(seed), 0, [0, 1, 2, 3], 4)
         assert [{0: 2, 2: 1, 1: 3, 3: 0}[frame] for frame in frames[:3]] == frames[1:]
     np.save(folder / "ranking.npy", [[0, 2], [1, 3], [2, 1], [3, 9]])
-    with pytest.raises(ValueError, match=r"ranking\.npy: row 3 does not rank"):
+    with pytest.raises(ValueError, match=r"ranking\.npy: row 3 is not a valid frame ranking"):
         reader.neighbours(0)(3)
     line = lambda frame: np.delete(np.argsort(abs(np.arange(300) - frame), kind="stable"), 0)
     steps = []

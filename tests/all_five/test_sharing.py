@@ -28,6 +28,8 @@ from common.zoo.find import find_weights
 from lbm.weights import IMAGENET
 from stereo.weights import BRANCHES, LOOKUP_KERNEL, PATCH_KERNEL
 
+OURS = "Some of the weights that these derive from are under this licence:\n\n"
+OURS += (ROOT / "LICENSE").read_text()
 FILES = {
     "lbm": {"lbm.pt"},
     "stereo": {"model_best_bp2.pth", "cfg.yaml"},
@@ -119,6 +121,7 @@ def test_a_folder_has_the_official_files_and_loads_by_path_and_by_name(name, tmp
     assert {file for file in files if not file.startswith(".written")} == {
         *FILES[name],
         "README.md",
+        "LICENSE",
     }
     assert (card.data.license, card.data.base_model) == ("mit", None)
     assert card.data.pipeline_tag in ("keypoint-detection", "depth-estimation", "image-to-3d")
@@ -486,10 +489,10 @@ def test_the_text_of_a_licence_is_passed_on_or_asked_for(theirs, tmp_path):
     for source in (out, tmp_path / "alone.pt"):
         data = shared("lbm", source, tmp_path / "again").data
         assert (data.license, data.license_link) == ("other", "LICENSE")
-        assert (tmp_path / "again/LICENSE").read_text() == "For research only.\n"
+        assert (tmp_path / "again/LICENSE").read_text() == f"For research only.\n\n{OURS}"
 
     convert("lbm", "small", tmp_path / "again")
-    assert not (tmp_path / "again/LICENSE").exists()
+    assert (tmp_path / "again/LICENSE").read_text() == OURS
     (tmp_path / "again/LICENSE").write_text("My terms.\n")
     assert "LICENSE is kept" in convert("lbm", out, tmp_path / "again")
     assert (tmp_path / "again/LICENSE").read_text() == "My terms.\n"
@@ -499,7 +502,7 @@ def test_a_licence_file_counts_without_a_card(theirs, tmp_path):
     (theirs / "README.md").unlink()
     (theirs / "LICENSE.md").write_text("For research only.\n")
     assert shared("lbm", theirs, tmp_path / "out").data.license == "unknown"
-    assert (tmp_path / "out/LICENSE").read_text() == "For research only.\n"
+    assert (tmp_path / "out/LICENSE").read_text() == f"For research only.\n\n{OURS}"
     assert licences.of_folder(ROOT) == {}  # it covers the code, not weights that were put there
 
 

@@ -75,7 +75,9 @@ def test_every_run_names_the_weights_of_each_part(name, train):
     output = train(name)
     assert starts(output) == dict.fromkeys(RANDOM[name], "new") | frozen
     assert [part for part, _, rate, _ in parts_table(output) if rate == "frozen"] == others
-    assert starts(train(name, {"max_steps": 2})) == dict.fromkeys(RANDOM[name], "step 1") | frozen
+    resumed = starts(train(name, {"max_steps": 2}))
+    assert all(resumed.pop(part).endswith("/run/pipeline") for part in others)
+    assert resumed == dict.fromkeys(RANDOM[name], "step 1")
 
 
 @pytest.mark.parametrize("name", one_of(["lbm", "stereo", "moge", "pi3"], "moge"))

@@ -266,7 +266,7 @@ def test_a_command_replaces_its_own_files_only(command, start, tmp_path, monkeyp
     if " pack " in command:  # a complete one is never replaced
         (out / "shards.json").unlink()
         own.discard("shards.json")
-    own.discard("README.md")  # an edited model card is kept, and stops nothing: see test_sharing.py
+    own -= {"README.md", "LICENSE"}  # if edited, they are kept and stop nothing: test_sharing.py
     for name in one_of_each_kind(name for name in own if not name.startswith("tb/")):
         (out / name).write_bytes(b"the user's")
         before = files_in(out)

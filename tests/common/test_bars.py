@@ -72,8 +72,10 @@ def test_a_long_item_leaves_a_line_every_30_seconds(hurried, capsys):
             hurried(29)
             hurried(1)
     first, second = capsys.readouterr().err.splitlines()
-    assert first == "evaluate: 0 of 2 scenes; score a, 00:30 elapsed"
-    assert re.fullmatch(r"evaluate: 1 of 2 scenes, \S+ left; score b, 01:00 elapsed", second)
+    assert first == "evaluate: 0 of 2 scenes; score a, 00:30 elapsed in total"
+    assert re.fullmatch(
+        r"evaluate: 1 of 2 scenes, \S+ left; score b, 01:00 elapsed in total", second
+    )
     hurried()
     assert capsys.readouterr().err == ""
 
@@ -87,7 +89,7 @@ def test_a_command_is_never_silent_unless_it_makes_steps(hurried, capsys, monkey
 
     dist.run(main)
     hurried()
-    lines = ["still working, 00:30 elapsed", "still working, 01:30 elapsed"]
+    lines = ["still working, 00:30 elapsed in total", "still working, 01:30 elapsed in total"]
     assert capsys.readouterr().err.splitlines() == lines
 
 
@@ -96,7 +98,7 @@ def test_many_short_bars_leave_a_line(hurried, capsys):
         for name in "abc":
             with progress_bar(None, name, 5, unit="frame"):
                 hurried(12)
-    assert capsys.readouterr().err == "c: 0 of 5 frames, 00:36 elapsed\n"
+    assert capsys.readouterr().err == "c: 0 of 5 frames, 00:36 elapsed in total\n"
 
 
 def test_a_terminal_shows_a_long_phase_and_erases_it(hurried, capsys, monkeypatch):

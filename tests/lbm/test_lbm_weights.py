@@ -74,7 +74,7 @@ def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     init = shutil.copy(refined, tmp_path)
     validation = f"val.root={videos}", "val.memory_size=3", "val.drawn=0"
     fine_tune(data / "movi_f", init, run, *validation)
-    assert "`eval.py --no-refine` reproduces its scores" in log_of(run)
+    assert "--no-refine" not in log_of(run)  # the table is refined
     Path(init).unlink()
     fine_tune(data / "movi_f", init, run, *validation, "max_steps=2")
     wanted = {"refine": True, "memory_size": 3}
@@ -88,8 +88,8 @@ def test_a_run_passes_on_its_settings(data, refined, tmp_path, monkeypatch):
     progress = json.loads((run / "progress.json").read_text())
     best = progress["scores"][str(progress["best"])]["own"]["error"]
     assert evaluate("--no-refine")[1] == best
-    assert "memory_size 3 (from the weights), refine on (from the weights)" in evaluate()[0]
-    assert "memory_size 20 (option), refine off" in evaluate("--benchmark", "davis")[0]
+    assert "memory_size 3, refine on (from the weights)" in evaluate()[0]
+    assert "memory_size 20, refine off (option)" in evaluate("--benchmark", "davis")[0]
 
     sizes = []
     real = LBM.with_memory_size
@@ -145,7 +145,9 @@ def test_only_the_option_leaves_the_visibility_head_alone(data, refined, tmp_pat
     )
     for name, (clips, *options) in others.items():
         output = fine_tune(clips, refined, tmp_path / name, *options)
-        assert ("disable: train_visibility=true" in output) == (name in ("labelled", "key points"))
+        assert ("upweighting rare occluded points" in output) == (
+            name in ("labelled", "key points")
+        )
         assert metrics(tmp_path / name)[1]["loss/visibility"] > 0, name
 
 
@@ -212,7 +214,7 @@ def test_convert_says_what_to_set_for_every_argument(tmp_path):
     for key, (value, advice) in OTHER_VALUES.items():
         torch.save({"model": {"a": torch.ones(1)}, "config": {key: value}}, tmp_path / "in.pt")
         output = script("lbm/tools/convert.py", "-i", tmp_path / "in.pt", "-o", tmp_path / "out.pt")
-        always = 2  # the size of the memory, and the first frame
+        always = 0 if "no option" in advice else 2  # the size of the memory, and the first frame
         assert advice in output and output.count("WARNING") == always + bool(advice), key
 
 

@@ -50,7 +50,7 @@ class Forked:
 def check_demo(folder: Path, output: str) -> None:
     """Five networks, a fine-tuning, its table, and a page with all its pictures."""
     assert output.count("$ python") == 7
-    assert re.search(r"of the shelf:\n +before .*\ndepth AbsRel \(%\).* \d+\.\d+ ", output)
+    assert len(re.findall(r"\n +before .*\ndepth AbsRel \(%\).* \d+\.\d+ ", output)) == 1
     page = (folder / "index.html").read_text()
     assert "$" not in page.replace("$ ", "") and "reload this page" not in page
     pictures = re.findall(r'src="([^"]+)"', page)

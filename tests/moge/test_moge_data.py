@@ -192,7 +192,7 @@ def test_each_data_set_overrides_what_it_names(root):
         ({"label_type": None}, "needs a label_type"),
         ({"path": "nowhere"}, "nowhere/.index.txt: index file not found"),
         ({"image_augmentation": ["x"]}, "unknown image_augmentation 'x'; available: jittering"),
-        ({"weight": 0}, "no data set, or none with a weight above 0"),
+        ({"weight": 0}, "no data set has a weight above 0"),
     ],
 )
 def test_wrong_entries_of_the_config_are_named(root, changes, message):

@@ -345,7 +345,7 @@ def test_a_set_with_wrong_normals_is_refused(root, tmp_path):
     home = tmp_path / "renders"
     shutil.copytree(root, home)
     assert (
-        "5 objects, normal/silhouette agreement: 0.80; the objects are too round"
+        "5 objects, normal/silhouette agreement: 0.80 (correct normals: 0.4 to 0.8); the objects"
         in make(home, resolution=48).check()
     )
     assert "WARNING: renderings of 48 pixels are" in make(home, resolution=64).check()

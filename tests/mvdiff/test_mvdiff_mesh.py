@@ -262,7 +262,7 @@ def test_the_truth_of_a_rendered_object(rendered, tmp_path):
     [
         ("--out {}/mesh.stl", "must end in one of .ply, .glb, .obj"),
         ("--turntable {}/a.txt", "specify a .png or .jpg"),
-        ("--truth_up y", "add --truth"),
+        ("--truth_up y", "requires --truth"),
         ("--truth {}/none.ply", "no such mesh file"),
         ("--truth {}/damaged.ply", "cannot be read as a mesh"),
         ("--truth {}/points.ply", "no triangles"),

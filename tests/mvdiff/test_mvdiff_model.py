@@ -310,8 +310,9 @@ def test_a_training_may_start_from_the_small_network():
 def test_how_to_sample_is_stored_with_the_weights(tmp_path):
     cfg = train.parse(["--init=small", "--val.guidance=[1.0,2.0]"])
     frozen = weights.load_frozen(weights.folders_of("small"), "epsilon")
-    stored = weights.stored_config(SMALL | {"cd_attention_mid": True}, cfg, frozen)
-    torch.save({"model": small_unet().state_dict(), "config": stored}, tmp_path / "unet.pt")
+    tensors, unet_config = weights.read_unet(weights.SMALL)
+    stored = weights.stored_config(unet_config, cfg, frozen)
+    torch.save({"model": tensors, "config": stored}, tmp_path / "unet.pt")
     unet, parts = weights.load_model("small", unet=tmp_path / "unet.pt")
     assert parts.diffusion.prediction_type == "epsilon" and unet.guidance == 2
 

@@ -73,7 +73,7 @@ def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
     words = ["--checkpoint", coloured, "--data", coloured.with_name("data"), "--no_check"]
     words += ["--num_validation_samples", 1, "--out", tmp_path / "scores.json"]
     output = script("mvdiff/eval.py", *words)
-    assert "steps 3 (from the weights)" in output and "WARNING" not in output
+    assert "settings: steps 3, guidance 1, eta 0.5," in output and "WARNING" not in output
     scores = json.loads((tmp_path / "scores.json").read_text())
     assert list(scores) == ["guidance 1"]
     expected = metrics(coloured)[2]["val/psnr_unseen"]
@@ -83,7 +83,7 @@ def test_eval_gives_the_score_of_the_validation(coloured, tmp_path):
 def test_infer_writes_only_what_was_trained_unless_asked(coloured, tmp_path):
     words = ["mvdiff/infer.py", IMAGE, "--checkpoint", coloured, "--out"]
     output = script(*words, tmp_path / "a")
-    assert "domain color (from the weights)" in output and "WARNING" not in output
+    assert "eta 0.5, domain color," in output and "WARNING" not in output
     assert len(list(tmp_path.glob("a/*/rgb_*"))) == 4 and not list(tmp_path.glob("a/*/normals_*"))
     model = weights.load_model(coloured)
     views = model.infer(IMAGE)
@@ -93,7 +93,10 @@ def test_infer_writes_only_what_was_trained_unless_asked(coloured, tmp_path):
 
     asked = ["--domain", "joint", "--guidance", 2, "--condition_view", "left"]
     output = script(*words, tmp_path / "b", *asked)
-    assert "domain joint (option)" in output and len(list(tmp_path.glob("b/*/normals_*"))) == 4
+    assert (
+        "domain joint, condition_view left (option)" in output
+        and len(list(tmp_path.glob("b/*/normals_*"))) == 4
+    )
     assert "WARNING: domain joint: the weights were trained on colours only" in output
     assert "WARNING: guidance 2: the weights were trained without condition dropout" in output
     assert "WARNING: condition_view left: the weights were trained with front" in output

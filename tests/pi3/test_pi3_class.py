@@ -277,7 +277,7 @@ MISTAKES = {
     "normalised": "'intrinsics' has the principal point",
     "transposed": "'pose' has the last row",
     "reserved": "'local_points' is a reserved batch key",
-    "some_frames": "'part' is only in some frames",
+    "some_frames": "'part' is missing from some frames",
     "no_sequence": "expected a sequence of frames",
 }
 

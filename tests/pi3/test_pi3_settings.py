@@ -54,7 +54,7 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
     assert checkpoint(home / "run", 3)["inference"].items() >= STORED.items()
     words = ["pi3/infer.py", home / "data/one/color", "--checkpoint", home / "run", "--out"]
     output = script(*words, tmp_path / "a")
-    assert "settings: refine on (from the weights), edge none (from the weights)" in output
+    assert "settings: refine on, edge none (from the weights)" in output
     assert "refining with" in output and "100% of the points kept" in output
     output = script(*words, tmp_path / "b", "--no-refine")
     assert "refine off (option)" in output and "refining with" not in output
@@ -62,8 +62,7 @@ def test_a_run_inherits_refinement_and_an_option_overrides_it(home, tmp_path):
 
 @repetition  # of test_as_reported.py: eval.py gives the table's scores
 def test_eval_prints_the_figures_of_the_table(home, tmp_path):
-    said = log_of(home / "run")
-    assert "--table" in said and "--no-refine" in said
+    assert "--no-refine" not in log_of(home / "run")  # the table is the final evaluation's
     words = ["pi3/eval.py", "--checkpoint", home / "run", "--no_check", "--metrics", "pose"]
     output = script(*words, "--data", home / "data/val", "--out", tmp_path / "scores.json")
     progress = json.loads((home / "run/progress.json").read_text())

@@ -44,15 +44,13 @@ def evaluate(place, weights, *more) -> tuple[float, str]:
 
 
 @repetition  # of test_as_reported.py: eval.py gives the table's scores
-def test_the_table_names_the_options_that_reproduce_it(place):
-    (note,) = [line for line in (place / "run/log.txt").open() if "eval.py reproduces" in line]
-    assert "unrefined" in note
-    options = note.split("these metrics with ")[1].split()
-    assert options == "--no-refine --scale 1 --max_disparity 64".split()
+def test_eval_reproduces_the_validation_without_refinement(place):
+    assert "eval.py reproduces" not in log_of(place / "run")  # the table is the final evaluation's
+    options = "--no-refine --scale 1 --max_disparity 64".split()
     best = min(row["val/epe"] for row in metrics(place / "run").values())
     assert evaluate(place, place / "run", *options)[0] == pytest.approx(best, rel=1e-6)
     refined, output = evaluate(place, place / "run", "--refine")
-    assert "iters 2 (from the weights), refine on (option)" in output
+    assert "iters 2 (from the weights); refine on (option)" in output
     assert refined > 1.01 * best
 
 
@@ -82,7 +80,7 @@ def test_export_follows_the_weights(place, monkeypatch):
 def test_included_weights_keep_their_defaults_under_any_name(place):
     assert load_model("small").inference_settings == {"iters": 1}
     _, output = evaluate(place, place / "copy.safetensors", "--iters", 1)
-    assert "iters 1 (option), refine on (from the weights)" in output
+    assert "iters 1 (option); refine on (from the weights)" in output
     base = load_model("base")
     assert np.array_equal(base.infer(LEFT, RIGHT), base.infer(LEFT, RIGHT, iters=1))
 
@@ -103,7 +101,7 @@ def test_the_table_of_best_weights_without_settings_names_their_iterations(place
     content = torch.load(best, weights_only=True)
     torch.save({key: value for key, value in content.items() if key != "inference"}, best)
     train(place, "earlier", f"init={place}/copy.safetensors", "val.iters=2", "steps=1")
-    assert "eval.py reproduces these metrics with --iters 2 --scale 1" in log_of(place / "earlier")
+    assert "validation pair, 2 iterations" in log_of(place / "earlier")
 
 
 @repetition  # of test_lbm_weights.py: plain.py keeps the settings
