@@ -26,7 +26,7 @@ from common.runtime.words import plural
 from common.sets import verdict, visits
 from common.sets.dataloader import EpochDataset, as_tensors
 from common.sets.extra_keys import with_all_keys
-from common.sets.mixture import Part, check_weights
+from common.sets.mixture import Part, weights_of
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.sample_files import SampleFiles
 from common.sets.survey import kept_rows
@@ -284,9 +284,9 @@ class MoGeDataset(EpochDataset):
 
 def _used_entries(section: dict) -> dict[str, dict]:
     """The entries of `data.datasets` with a weight above 0, by their options."""
-    entries = {f"data.datasets.{i}": entry for i, entry in enumerate(section["datasets"] or [])}
-    weights = check_weights({f"{key}.weight": it.get("weight", 1) for key, it in entries.items()})
-    return {key: entries[key] for key, weight in zip(entries, weights, strict=True) if weight}
+    entries = section["datasets"] or []
+    used = [number for number, weight in enumerate(weights_of(entries)) if weight]
+    return {f"data.datasets.{number}": entries[number] for number in used}
 
 
 def _size_with(area: float, aspect: float) -> tuple[int, int]:

@@ -225,8 +225,13 @@ def adopt_arguments(cfg, saved: dict | None) -> None:
     stored = Saved(saved).about if saved else _read_supported(cfg.init, cfg.init_allow)[1]
     if not is_default and not stored.keys() & {"config", "model_config"}:
         return
-    changed = {key: value for key, value in cfg.model.items() if value != defaults.get(key, ...)}
+    single = [it for it in cfg.given if it.key.startswith("model.")]
+    names = {key for key, value in cfg.model.items() if value != defaults.get(key, config.MISSING)}
+    names -= {it.key.split(".")[1] for it in single}
+    changed = {key: value for key, value in cfg.model.items() if key in names}
     cfg.model = config.Config(arguments_of(stored, cfg.init) | changed)
+    for it in single:  # also inside a stored section, or back to a default
+        config.assign(cfg, it.key, it.value, cfg.free_sections, it.typed)
 
 
 def adopt_encoder(cfg, saved: dict | None, say: Callable[[str], None]) -> None:

@@ -23,7 +23,7 @@ from common.log import set_of
 from common.runtime.words import plural
 from common.sets import verdict
 from common.sets.dataloader import EpochDataset, as_tensors
-from common.sets.mixture import Part, check_weights
+from common.sets.mixture import Part, check_weights, weights_of
 from common.sets.opened import Opened, RunData, user_set_of
 from common.sets.sample_files import SampleFiles
 from common.training import replay
@@ -328,21 +328,12 @@ class StereoDataset(EpochDataset):
         }
 
 
-def weights_of(entries: list[dict]) -> list[float]:
-    """The checked weights of a config's list, with 1 for those that depend on the set's size."""
-    weights = {}
-    for number, entry in enumerate(entries):
-        weight = entry.get("weight")
-        weights[f"data.datasets.{number}.weight"] = 1 if weight in (None, "pairs") else weight
-    return check_weights(weights)
-
-
 def open_data(cfg, pairs: int, entries: list[dict] | None = None) -> StereoDataset:
     """The training data. pairs: of a step. entries: other data sets than the config's."""
     shared = {key: cfg.data[key] for key in ("image_augmentation", "stereo_augmentation", "jitter")}
     entries = entries or cfg.data.datasets or []
     sets = []
-    for entry, weight in zip(entries, weights_of(entries), strict=True):
+    for entry, weight in zip(entries, weights_of(entries, (None, "pairs")), strict=True):
         try:
             sets += open_sets([entry], **shared)
         except (OSError, ValueError):

@@ -28,6 +28,19 @@ def check_weights(weights: Mapping[str, Any]) -> list[float]:
     return numbers
 
 
+def weights_of(entries: Sequence[Any], by_size: Sequence[Any] = ()) -> list[float]:
+    """`check_weights` of a list like `data.datasets`. by_size: values that stand for a function of
+    the set's size; they count as 1 here, like a missing weight.
+    """
+    weights = {}
+    for number, entry in enumerate(entries):
+        if not isinstance(entry, Mapping):
+            raise ValueError(f"data.datasets.{number} is {entry!r}: write {{path: FOLDER}}")
+        weight = entry.get("weight", 1)
+        weights[f"data.datasets.{number}.weight"] = 1 if weight in by_size else weight
+    return check_weights(weights)
+
+
 def describe_shares(parts: Sequence[Part], replay: float) -> list[str]:
     """A line for each of several sets. replay: the share that is taken from other data."""
     if len(parts) < 2:

@@ -22,8 +22,8 @@ TEXT = "license_text"
 FILE = "LICENSE"  # where a folder to upload has it
 _FILES = re.compile(r"((?i:licen[cs]e|copying)|NOTICE|LICEN[CS]E[-_][\w-]+)(\.(md|txt|rst))?")
 _HEADER = re.compile(r"\s*---[ \t]*\n(.*?)^---[ \t]*$", re.DOTALL | re.MULTILINE)
-# The texts in licence_texts/, and how the names of the origins that they cover begin. An MIT licence
-# names its holder, so ours only covers our weights.
+# The texts in licence_texts/, and how the names of the origins that they cover begin.
+# An MIT licence names its holder, so ours only covers our weights.
 _COPIED = {"mit": "the included ", "apache-2.0": ""}
 # From the least restrictive to the most; see `_rank` for any other
 TITLES = {

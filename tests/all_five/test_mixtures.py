@@ -11,6 +11,8 @@ from repetitions import one_of
 from runs import generated, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
+import moge.train
+import moge.weights
 from stereo.dataset import StereoDataset, StereoSet
 
 SHORT = {"max_steps": 1, "workers": 0}
@@ -75,6 +77,12 @@ def test_pi3_prints_shares_and_warns_of_a_root_without_weight(tmp_path, tmp_path
 def test_a_wrong_weight_gets_one_line(name, weights, fault, tmp_path, tmp_path_factory):
     options = entries(name, *weights) if weights else {"data.weights.tartanair": 0}
     assert f"error: {fault}" in train(name, tmp_path, tmp_path_factory, options, code=2)
+
+
+@pytest.mark.parametrize("name", ["stereo", "moge"])
+def test_a_bare_path_in_the_list_gets_one_line(name, tmp_path, tmp_path_factory):
+    output = train(name, tmp_path, tmp_path_factory, {"data.datasets": "[mine]"}, code=2)
+    assert "error: data.datasets.0 is 'mine': write {path: FOLDER}" in output
 
 
 def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_factory, capsys):
@@ -144,6 +152,16 @@ def test_one_changed_key_keeps_the_rest_of_moges_architecture(tmp_path, tmp_path
     output = script("moge/train.py", "--config", "moge/configs/own.yaml", *words.split())
     (changed,) = re.findall("differs from the config's: (.*)", output)
     assert re.fullmatch(r"num_tokens_range: .* -> \[20, 20\]", changed)
+
+
+def test_a_changed_key_may_be_nested_or_have_its_default_value(monkeypatch):
+    stored = {"encoder": {"backbone": "b", "dim_out": 8}, "num_tokens_range": [4, 4], "neck": {}}
+    monkeypatch.setattr(moge.weights, "_read_supported", lambda *_: ({}, {"config": stored}))
+    words = "--init any.pt model.encoder.dim_out=16 model.num_tokens_range=[1200,2500]"
+    cfg = moge.train.parse(words.split())
+    moge.weights.adopt_arguments(cfg, None)
+    encoder = {"backbone": "b", "dim_out": 16}
+    assert cfg.model == {"encoder": encoder, "num_tokens_range": [1200, 2500], "neck": {}}
 
 
 EMPTY = {

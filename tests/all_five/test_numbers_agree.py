@@ -103,6 +103,12 @@ def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
     assert all((ROOT / file).read_text() in licence for file in ("LICENSE", "docs/apache-2.0.txt"))
 
 
+def test_the_licence_texts_that_travel_with_common_are_the_repositorys():
+    for name, file in (("mit", "LICENSE"), ("apache-2.0", "docs/apache-2.0.txt")):
+        copy = ROOT / "common/zoo/licence_texts" / f"{name}.txt"
+        assert copy.read_bytes() == (ROOT / file).read_bytes()
+
+
 def test_mvdiff_reports_another_crop_size(tmp_path, tmp_path_factory):
     words = "--config mvdiff/configs/own.yaml --init small --steps 1 --workers 0 --batch_size 1"
     words += " --val.objects 1 --val.steps 1 --val.keep off --data.replay 0 --data.check false"
