@@ -50,8 +50,9 @@ class Forked:
 def check_demo(folder: Path, output: str) -> None:
     """Five networks, a fine-tuning, its table, and a page with all its pictures."""
     assert output.count("$ python") == 7
-    assert len(re.findall(r"\n +before .*\ndepth AbsRel \(%\).* \d+\.\d+ ", output)) == 1
+    assert output.count("constant plane") <= 1  # from train.py, if its output is captured too
     page = (folder / "index.html").read_text()
+    assert re.search(r" +before .*\ndepth AbsRel \(%\).* \d+\.\d+ ", page)
     assert "$" not in page.replace("$ ", "") and "reload this page" not in page
     pictures = re.findall(r'src="([^"]+)"', page)
     assert len(pictures) == 7
