@@ -493,11 +493,17 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         source = part_folder(roots[part], part)
         file = part_file(roots[part], part)
         write_json(out / part / "config.json", without_paths(read_json(source / "config.json")))
-        if not source.samefile(out / part):  # a run may start from itself
+        target = out / part / file.name
+        present = _weight_files(out / part)  # the first one would be loaded
+        if source.samefile(out / part):  # a run may start from itself: these files are inputs
+            for other in present[: present.index(target)]:
+                other.replace(f"{other}.unused")
+                print(f"renamed {other} to {other.name}.unused, so that {file.name} is loaded")
+        else:
             _copy(file, out / part)
-        for other in set(_weight_files(out / part)) - {out / part / file.name}:
-            other.unlink()  # it could be loaded instead
-        _mend_metadata(out / part / file.name)
+            for other in set(present) - {target}:
+                other.unlink()
+        _mend_metadata(target)
     write_json(out / "vae" / "config.json", _complete_vae(read_json(out / "vae" / "config.json")))
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}
     schedule = ours | read_config(roots["scheduler"], "scheduler")  # others' defaults differ

@@ -61,6 +61,17 @@ def test_the_named_file_is_used_and_a_resume_keeps_it(part, train, tmp_path):
     assert factor_of(run, part) == 1.1
 
 
+@pytest.mark.parametrize("named, factor", [(FILES["vae"], 0.9), ("model.fp16.safetensors", 1.1)])
+def test_a_pipeline_that_is_its_own_source_loses_no_file(named, factor, tmp_path):
+    folder = tmp_path / "vae"
+    write_part(folder, "vae", 0.9)
+    write_part(folder, "vae", 1.1, "model.fp16.safetensors")
+    roots = dict.fromkeys(weights.PARTS, weights.TINY) | {"vae": folder / named}
+    weights.start_pipeline(tmp_path, roots, weights.load_frozen(roots), {})
+    assert factor_of(tmp_path, "vae") == factor
+    assert len(list(folder.glob("*.safetensors*"))) == 2
+
+
 def test_a_file_without_its_config_is_refused(train, tmp_path):
     write_part(tmp_path / "vae", "vae", 0.9)
     named = write_part(tmp_path / "mine", "vae", 1.1)
