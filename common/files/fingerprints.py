@@ -74,11 +74,11 @@ def id_range(size: int, name: str | Path = "") -> tuple[int, int]:
     return start, min(start + _ID_BYTES, size)
 
 
-def image_id(path: str | Path) -> tuple[int, int]:
+def image_id(path: str | Path, middle_only: bool = False) -> tuple[int, int]:
     """(size, checksum of its `id_range`): equal for every copy of an image file."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        start, stop = id_range(size, path)
+        start, stop = id_range(size, "" if middle_only else path)
         file.seek(start)
         return size, zlib.crc32(file.read(stop - start))
 

@@ -19,7 +19,7 @@ from typing import Any
 from .. import dist
 from ..checkpoint import TRAINED_ON
 from ..files.disk import write_whole
-from ..files.fingerprints import MAX_FILES
+from ..files.fingerprints import MAX_FILES, id_range
 from ..files.packed import packed_at
 from ..state import HELD_OUT
 from .sample_files import Image, ImageId, SampleFiles, id_of, size_of
@@ -95,6 +95,8 @@ class HeldOut:
         for size in sorted({size for size, _ in wanted}):
             for sample, image in self._by_size.get(size, ()):
                 known = id_of(image)
+                if known not in wanted and id_range(size, str(image)) != id_range(size):
+                    known = id_of(image, middle_only=True)  # as 0.13 stored it for every format
                 if known in wanted:
                     yield sample, known
 

@@ -35,7 +35,7 @@ class Reader:
     find()                what `index.listed` keeps, see `look_into`
     frames_in(folder)     usable frames of a sequence, and what is wrong with each of the others
     frame(item, number)   a `Frame`
-    inputs(item, number)  for moge's `convert`: the files that it is read from, its image first
+    inputs(item, number)  optional, for moge's `convert`: the files of a frame, its image first
     """
 
     depth_scale = 1000.0  # of depth in whole numbers: units a metre

@@ -38,18 +38,18 @@ def size_of(image: Image) -> int | None:
         return None
 
 
-def id_of(image: Image) -> ImageId | None:
+def id_of(image: Image, middle_only: bool = False) -> ImageId | None:
     """`image_id`, also within a packed set; None if the file is missing."""
     if isinstance(image, tuple):
         return image
     packed, name = packed_at(image)
     if packed is None:
-        return image_id(image) if os.path.isfile(image) else None
+        return image_id(image, middle_only) if os.path.isfile(image) else None
     found = packed.find(name)
     if found is None:
         return None
     shard, first, size = found
-    start, stop = id_range(size, name)
+    start, stop = id_range(size, "" if middle_only else name)
     return size, zlib.crc32(packed.load(shard, first + start, first + stop))
 
 

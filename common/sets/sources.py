@@ -37,6 +37,10 @@ from .verdict import Finding
 
 _RECORD = f"{RECORDS}/sources.jsonl"
 _STAYING = "the converted samples stay until you delete them, or convert into a new folder"
+_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
+_LABEL = re.compile(
+    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
+)
 
 
 @dataclass
@@ -137,6 +141,17 @@ def read_entries(out: Path) -> Iterator[Entry]:
         except TypeError:
             continue
         yield entry
+
+
+def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
+    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
+    inner = source_paths(out, folder)[1]
+    images, others = {}, {}
+    for name in storage.walk(folder)[0]:
+        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
+            is_image = _IMAGE.search(name) and not _LABEL.search(name)
+            (images if is_image else others)[name] = folder / name
+    return images, others
 
 
 class Sources:
@@ -443,22 +458,3 @@ def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:
     rank = lambda entry: (_share(source, entry), entry.given == source.given, not entry.is_missing)
     best = max(entries, key=rank, default=None)
     return best if best and best.images and rank(best)[0] > 0.5 else None
-
-
-# ------------------------------------------------------------------------------ released names
-
-_IMAGE = re.compile(r"\.(png|jpe?g|tiff?|bmp|webp|heic|ppm|pgm)$", re.IGNORECASE)
-_LABEL = re.compile(
-    "(?<![a-z])(depth|mask|confidence|normal|seg|label|instance)s?(?![a-z])", re.IGNORECASE
-)
-
-
-def files_below(folder: Path, out: Path) -> tuple[dict[str, Path], dict[str, Path]]:
-    """`Source.images` and `Source.others` of a folder in any layout. `out` may lie inside it."""
-    inner = source_paths(out, folder)[1]
-    images, others = {}, {}
-    for name in storage.walk(folder)[0]:
-        if not name.startswith(f"{inner}/") and not os.path.basename(name).startswith("."):
-            is_image = _IMAGE.search(name) and not _LABEL.search(name)
-            (images if is_image else others)[name] = folder / name
-    return images, others

@@ -21,7 +21,7 @@ from common.sets.proof import Proof
 from common.sets.rgbd import Reader
 from common.sets.scannet import ScanNet
 from common.sets.scenes import WAI, VGGTOmega
-from common.sets.sources import Source, of_frames
+from common.sets.sources import Source, files_below, of_frames
 from common.sets.tartanair import TartanAir
 
 from ..readers import write_instance
@@ -56,7 +56,7 @@ def convert_scenes(
     options: those of the reader. Without them, nothing counts as unchanged.
     """
     outputs = Outputs(out, "convert", (), overwrite, "folder")  # no layout has its file names
-    given = [_as_source(reader, row, stride, options) for row in range(len(reader))]
+    given = [_as_source(reader, row, out, stride, options) for row in range(len(reader))]
     sources = open_sources(outputs, reader.root, given)
     sources.may_keep &= options is not None
     rows = {source: row for row, source in enumerate(given)}
@@ -84,16 +84,17 @@ def convert_scenes(
     return names
 
 
-def _as_source(reader: Reader, row: int, stride: int, options: dict | None) -> Source:
+def _as_source(reader: Reader, row: int, out: Path, stride: int, options: dict | None) -> Source:
     """The index counts as well: CO3D's cameras are not in the sequence's folder."""
+    folder = reader.sequences[row]
+    job = stride, options, zlib.crc32(json.dumps(reader.usable(row)).encode())
+    if not hasattr(reader, "inputs"):  # a user's reader may read any file
+        return Source(reader.name(row), folder, *files_below(folder, out), job)
     frames = []
     for number in reader.numbers(row)[::stride]:
         with suppress(OSError, ValueError):  # the conversion names the fault
             frames.append(reader.inputs(row, number))
-    indexed = zlib.crc32(json.dumps(reader.usable(row)).encode())
-    return of_frames(
-        reader.name(row), reader.sequences[row], frames, (), (stride, options, indexed)
-    )
+    return of_frames(reader.name(row), folder, frames, (), job)
 
 
 def _write_sequence(

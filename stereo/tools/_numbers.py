@@ -94,7 +94,8 @@ def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:
     side = sources.stored.get(source.name)
     if not (side and source.earlier) or source.earlier.files:
         return bool(side and source.earlier)
-    files = sources.outputs.folder.glob(f"**/left/rgb/{source.entry.notes[side]:06d}.png")
+    name = f"left/rgb/{source.entry.notes[side]:06d}.png"
+    files = filter(Path.is_file, (sources.outputs.folder / part / name for part in _PARTS))
     with suppress(OSError, ValueError):
         return any(np.array_equal(read_image(file), read_views(pair)[0]) for file in files)
     return False

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import zlib
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,8 +26,13 @@ from common.files.locks import locked
 from common.images import write_image
 from common.options import names
 from common.runtime import system as platform
+from common.sets.opened import Opened
+from common.sets.overlap import HeldOut
+from common.sets.rgbd import Frame, Reader
+from common.sets.sample_files import SampleFiles
 from moge.tools import _lists
 from moge.tools import data as moge_tool
+from moge.tools.scenes import convert_scenes
 
 project = test_known_sources.project
 HOLD = (
@@ -281,6 +287,37 @@ def test_uncompressed_images_with_equal_middle_rows_differ(ending, tmp_path):
         image[0] = number
         Image.fromarray(image).save(tmp_path / f"{number}.{ending}")
     assert len({fingerprints.image_id(path) for path in tmp_path.iterdir()}) == 2
+
+
+def test_a_run_of_0_13_still_knows_its_uncompressed_images(tmp_path):
+    """That version stored the checksum of the middle 16 KB."""
+    for number in range(2):
+        Image.new("RGB", (200, 200), number).save(tmp_path / f"{number}.bmp")
+    content = (tmp_path / "1.bmp").read_bytes()
+    stored = len(content), zlib.crc32(content[len(content) // 2 - 8192 :][:16384])
+    files = SampleFiles(2, lambda: [(name, tmp_path / f"{name}.bmp") for name in "01"])
+    lines = []
+    opened = Opened("--data", None, list, lambda: "01", files=files)
+    HeldOut("evaluation", [opened], lines.append).check_earlier([stored], "before")
+    assert "1 of 2 evaluation samples were trained on before, such as 1," in "".join(lines)
+
+
+def test_moge_converts_with_a_users_reader_that_names_no_inputs(tmp_path):
+    class Mine(Reader):
+        def find(self):
+            return self.look_into([self.root / "wall"])
+
+        def frames_in(self, folder):
+            return [0], []
+
+        def frame(self, item, number):
+            K = np.array([[32, 0, 15.5], [0, 32, 11.5], [0, 0, 1]])
+            image = cv2.imread(str(self.sequences[item] / "0.png"))
+            return Frame(image, np.full((24, 32), 2, np.float32), K, np.eye(4))
+
+    write_image(tmp_path / "raw/wall/0.png", np.zeros((24, 32, 3), np.uint8))
+    names = convert_scenes(Mine(tmp_path / "raw", "mine"), tmp_path / "out", 1, [])
+    assert names == ["wall/000000"]
 
 
 # ------------------------------------------------------------------------------ the split

@@ -132,7 +132,7 @@ def test_only_images_of_equal_size_are_read(tmp_path, monkeypatch):
     trained = files_in(tmp_path / "train", [b"a" * size for size in range(1, 101)])
     held_out = files_in(tmp_path / "val", [b"b" * 5, b"a" * 7, b"a" * 200])
     read = []
-    monkeypatch.setattr(sample_files, "image_id", lambda path: read.append(path) or image_id(path))
+    monkeypatch.setattr(sample_files, "image_id", lambda *it: read.append(it[0]) or image_id(*it))
     (line,) = check(held_out, trained)
     assert line.startswith("WARNING: 1 of 3 validation samples are trained on")
     assert f"such as {tmp_path}/val/1 (same image as {tmp_path}/train/6)" in line
