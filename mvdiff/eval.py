@@ -258,15 +258,18 @@ def _overlaps(found: dict[str, Tensor], truth: Tensor, masks: Tensor) -> dict[st
     return figures | {"unjudged": ((masks & ~in_all).sum() / masks.sum().clamp(min=1)).item()}
 
 
+def _with_meshes(rows: list[dict], metric: str) -> list[tuple[str, float]]:
+    """(mesh, score) of the objects that have this score."""
+    meshes = [mesh_of(str(row.get("object", number))) for number, row in enumerate(rows)]
+    return [(mesh, row[metric]) for mesh, row in zip(meshes, rows, strict=True) if metric in row]
+
+
 def summary(rows: list[dict]) -> dict[str, dict[str, float]]:
     """Every metric's mean over the objects, and its standard error over their meshes."""
     mean, error = {}, {}
-    meshes = [mesh_of(row.get("object", str(number))) for number, row in enumerate(rows)]
     for name in dict.fromkeys(chain(*rows)):
         if name not in ("index", "object"):
-            values = [
-                (mesh, row[name]) for mesh, row in zip(meshes, rows, strict=True) if name in row
-            ]
+            values = _with_meshes(rows, name)
             mean[name] = float(np.mean([value for _, value in values]))
             error[name] = standard_error(values) if len(dict(values)) > 1 else 0.0
     return {"mean": mean, "error": error}
@@ -281,13 +284,18 @@ def table(results: dict[str, dict]) -> str:
     for metric, title in (leading | names | leading).items():
         if metric in (*_FORMER, "unjudged"):
             continue
-        line = title.ljust(width)
-        for result in results.values():
-            known = math.isfinite(result["mean"].get(metric, math.nan))
-            cell = f"{result['mean'][metric]:.3f} ± {result['error'][metric]:.3f}" if known else "-"
-            line += f"{cell:>27}"
-        lines.append(line)
+        cells = [f"{_cell(result, metric):>27}" for result in results.values()]
+        lines.append(title.ljust(width) + "".join(cells))
     return "\n".join(lines)
+
+
+def _cell(result: dict, metric: str) -> str:
+    mean = result["mean"].get(metric, math.nan)
+    if not math.isfinite(mean):
+        return "-"
+    meshes = {mesh for mesh, _ in _with_meshes(result.get("objects", []), metric)}
+    error = "n/a" if len(meshes) == 1 else f"{result['error'][metric]:.3f}"
+    return f"{mean:.3f} ± {error}"
 
 
 def _about_left_out(result: dict, tried: int) -> list[str]:

@@ -12,7 +12,7 @@ from common.scoring.history import FEW, Result
 from common.scoring.refinement_ablation import Refinement
 
 from ..baselines import lucas_kanade
-from ..eval import Tracker, score, tracker
+from ..eval import Tracker, count_videos, score, tracker
 from ..model import LBM, MEMORY
 from ..weights import stored_settings
 
@@ -40,5 +40,5 @@ def _score(model: LBM, root: str, cfg: Config, settings: Settings) -> list[Resul
 
 
 def _validate(track: Tracker, channels: int, root: str, cfg: Config) -> Result:
-    limit = min(cfg.val.videos or _VIDEOS, _VIDEOS)
+    limit = min(cfg.val.videos or _VIDEOS, _VIDEOS, count_videos(root, cfg.val.dataset))
     return score(track, root, cfg.val.dataset, limit=limit, bar=dist.is_main(), channels=channels)

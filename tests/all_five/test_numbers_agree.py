@@ -13,6 +13,7 @@ from common.runtime.bars import progress_bar
 from common.scoring.history import Measure, Progress, Result
 from common.scoring.report import Report
 from mvdiff.eval import summary
+from mvdiff.eval import table as mvdiff_table
 from mvdiff.readers import spread_over_meshes
 
 INPUTS = {
@@ -50,6 +51,12 @@ def test_samples_of_one_source_count_as_one():
     rows = [{"object": f"{'ab'[n % 2]}_pose{n}", "psnr": 20 + 2 * (n % 2)} for n in range(10)]
     assert summary(rows)["error"]["psnr"] == pytest.approx(1)
     assert spread_over_meshes(["a_pose0", "a_pose1", "b_pose0", "b_pose1", "c"]) == [0, 2, 4, 1, 3]
+
+
+@pytest.mark.parametrize("second, cell", [("a_pose1", "± n/a"), ("b_pose0", "± 1.000")])
+def test_poses_of_one_mesh_show_no_standard_error(second, cell):
+    rows = [{"object": "a_pose0", "psnr": 20}, {"object": second, "psnr": 22}]
+    assert mvdiff_table({"run": summary(rows) | {"objects": rows}}).endswith(cell)
 
 
 def test_mvdiff_counts_and_draws_meshes(tmp_path, tmp_path_factory):
