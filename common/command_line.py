@@ -15,6 +15,7 @@ from .config import Config, Given
 from .files import storage
 from .files.storage import is_class
 from .runtime import shell
+from .sets.mixture import weights_of
 from .weights import matches
 
 Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect
@@ -131,6 +132,12 @@ def check_loss_rows(cfg: Config) -> None:
             raise ValueError(f"'loss.{label}' must be a section of loss terms, not {row}: {remedy}")
 
 
+def inherited(cfg: Config, keys: Sequence[str]) -> list[str]:
+    """Those of these options under `data` that an entry of `data.datasets` does not override."""
+    entries = [entry for entry in cfg.data.datasets or [] if isinstance(entry, dict)]
+    return [f"data.{key}" for entry in entries for key in keys if key not in entry]
+
+
 def groups_naming(cfg: Config, words: Sequence[str]) -> list[int]:
     """The groups in `optimizer.params` that have one of the words in each `include` pattern."""
     found = []
@@ -181,10 +188,9 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
 
 
 def idle_entries(cfg: Config) -> Iterator[Idle]:
-    """The paths of the unused entries of `data.datasets`, whose weights have been checked."""
-    for number, entry in enumerate(cfg.data.datasets or []):
-        weight = entry.get("weight")
-        if weight not in (None, "pairs") and not float(weight):
+    """The paths of the unused entries of `data.datasets`."""
+    for number, weight in enumerate(weights_of(cfg.data.datasets or [], (None, "pairs"))):
+        if not weight:
             yield f"data.datasets.{number}.path", f"data.datasets.{number}.weight is 0"
 
 

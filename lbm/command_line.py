@@ -130,7 +130,7 @@ def idle_options(cfg: Config) -> Iterator[Idle]:
 
 
 def _required(cfg: Config) -> list[str]:
-    return ["model.input_size"] if cfg.validation else ["model.input_size", "data.root"]
+    return ["model.input_size"]
 
 
 def _ancestor(name: str) -> str:

@@ -280,6 +280,8 @@ def clips_of(dataset: KubricDataset) -> ClassClips | FolderClips:
 def open_data(cfg, **changed) -> KubricDataset:
     """The training clips, with some options of `data` changed."""
     options = {key: value for key, value in cfg.data.items() if not key.startswith("replay")}
+    if (options | changed)["root"] is None:
+        raise ValueError("'data.root' is empty: set the training data with --data FOLDER")
     if cfg.model.get("in_channels", 3) != 3:
         options["channels"] = cfg.model.in_channels
     return KubricDataset(seed=cfg.seed, size=cfg.model.input_size, **options | changed)

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 from common import config, optim
 from common.command_line import add_group, check_loss_rows, follows_data, groups_naming, inside
 from common.command_line import is_overridden, number_of, only_entry, path_of, put, put_default
-from common.command_line import Idle, idle_entries
+from common.command_line import Idle, idle_entries, inherited
 from common.config import Config, Given
 from common.files import storage
 from common.options import presets
@@ -190,7 +190,9 @@ def warn_of_low_resolution(
     """Warn if the run ends before it trains at the resolution that it is validated at."""
     fewest, most = model.num_tokens_range
     steps = cfg.low_resolution_training_steps
-    if fewest < most and steps and last_step <= steps + 1:
+    lengths = [it.value for it in cfg.given if it.key == "steps" and not it.typed]
+    is_intended = steps in lengths  # a recipe that sets both to the same number, as for `base`
+    if fewest < most and steps and last_step <= steps + 1 and not is_intended:
         fault = f"all steps use {fewest} tokens, but validation and infer.py use {most}"
         warn(f"WARNING: {fault}: set low_resolution_training_steps ({steps}) below {last_step}")
 
@@ -212,9 +214,9 @@ def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:
 
 def _required(cfg: Config) -> list[str]:
     keys = ["image_augmentation", "fov_range_absolute", "fov_range_relative"]
-    keys += [] if cfg.data.image_sizes else ["area_range", "aspect_ratio_range"]
-    entries = cfg.data.datasets or []
-    return [f"data.{key}" for key in keys if any(key not in entry for entry in entries)]
+    if not cfg.data.image_sizes:
+        keys += ["area_range", "aspect_ratio_range"]
+    return inherited(cfg, keys)
 
 
 def _ancestor(name: str) -> str:

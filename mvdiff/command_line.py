@@ -41,7 +41,7 @@ def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]
     """Train colours only if `--data` has no normals, like the output of `tools/data.py convert`."""
     if cfg.data.pred_type not in ("joint", "mix") or "pred_type" in cfg.data.typed:
         return
-    if cfg.debug or cfg.data.cache or is_class(cfg.data.root):
+    if cfg.debug or cfg.data.cache or cfg.data.root is None or is_class(cfg.data.root):
         return
     if saved and saved.resumes:
         applies = saved.record.options.get("data.pred_type") == "color"
@@ -77,8 +77,7 @@ def idle_options(cfg: Config, unet: Any) -> Iterator[Idle]:
 
 
 def _required(cfg: Config) -> list[str]:
-    keys = ["betas", "val.guidance"]
-    return keys if cfg.debug or cfg.data.cache else [*keys, "data.root"]
+    return ["betas", "val.guidance"]
 
 
 def _ancestor(name: str) -> str:

@@ -336,6 +336,9 @@ def split_objects(cfg, cache: Cache | None = None) -> tuple[Subset, Sequence[str
     """(objects to train on, objects to validate on). With a cache only the second have pictures."""
     lists = (cfg.data.object_list, cfg.data.invalid_list)
     count = cfg.val.objects
+    needs_root = not cache or (count and not cfg.val.root)
+    if needs_root and cfg.data.root is None:
+        raise ValueError("'data.root' is empty: set the training data with --data FOLDER")
     if cache:
         names = cache.list_objects(cfg.data.background, *lists)
     else:

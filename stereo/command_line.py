@@ -7,7 +7,7 @@ from typing import Any
 from common import config
 from common.command_line import add_group, beside, check_loss_rows, follows_data, groups_naming
 from common.command_line import Idle, idle_entries, inside, is_overridden, number_of, only_entry
-from common.command_line import path_of, put
+from common.command_line import inherited, path_of, put
 from common.config import Config, Given
 from common.zoo.ancestry import ancestor_of
 
@@ -97,7 +97,9 @@ def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str
     """The published loss is a mean over a batch's labelled pixels, for each label type."""
     sources = list(sources)
     used = [it for it in sources if float(it.weight)]
-    sparse = [it for it in used if it.is_sparse()] if len(used) > 1 or cfg.data.replay else []
+    if len(used) < 2 and not cfg.data.replay:
+        return
+    sparse = [it for it in used if it.is_sparse()]
     for source in sparse:
         dense = [it.name for it in used if it.label_type == source.label_type and it not in sparse]
         remedy = "give it its own label_type and entry in `loss`"
@@ -114,7 +116,8 @@ def _ancestor(name: str) -> str:
 
 
 def _required(cfg: Config) -> list[str]:
-    return ["data.image_augmentation", "model.hidden_dims", "model.cnn_dims", "model.cnn_depths"]
+    sizes = ["model.hidden_dims", "model.cnn_dims", "model.cnn_depths"]
+    return inherited(cfg, ["image_augmentation"]) + sizes
 
 
 _KEYS = ("data.root", "val.root", "encoder_lr")

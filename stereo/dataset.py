@@ -59,6 +59,8 @@ class StereoSet:
     flipping both ways. files: see `list_pairs`.
     """
 
+    option = ""  # the config's key for it, from `open_data`
+
     def __init__(
         self,
         path: str,
@@ -333,9 +335,10 @@ def open_data(cfg, pairs: int, entries: list[dict] | None = None) -> StereoDatas
     shared = {key: cfg.data[key] for key in ("image_augmentation", "stereo_augmentation", "jitter")}
     entries = entries or cfg.data.datasets or []
     sets = []
-    for entry, weight in zip(entries, weights_of(entries, (None, "pairs")), strict=True):
+    for number, weight in enumerate(weights_of(entries, (None, "pairs"))):
         try:
-            sets += open_sets([entry], **shared)
+            sets += open_sets([entries[number]], **shared)
+            sets[-1].option = f"data.datasets.{number}"
         except (OSError, ValueError):
             if weight:  # an unused set need not exist
                 raise
@@ -385,8 +388,9 @@ def _sets_of(dataset: StereoDataset) -> list[Opened]:
     sources = getattr(dataset, "sets", ())  # a caller's own data set may have only `read`
     sets = []
     for number, source in enumerate(sources):
+        option = getattr(source, "option", "") or f"data.datasets.{number}"
         part = Part(source.name, plural(len(source.pairs), "pair"), float(source.weight))
-        sets.append(opened_pairs(f"data.datasets.{number}", source.pairs)._replace(part=part))
+        sets.append(opened_pairs(option, source.pairs)._replace(part=part))
     return sets
 
 

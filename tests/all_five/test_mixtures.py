@@ -4,16 +4,20 @@ import json
 import re
 import shutil
 from collections import Counter
+from types import SimpleNamespace
 
 import cv2
 import pytest
 from repetitions import one_of
-from runs import generated, metrics, script
+from runs import ROOT, generated, metrics, script
 from systems import NAMES, SYSTEMS, tiny_data
 
 import moge.train
 import moge.weights
-from stereo.dataset import StereoDataset, StereoSet
+import stereo.train
+from common import config
+from moge.command_line import warn_of_low_resolution
+from stereo.dataset import StereoDataset, StereoSet, open_data, training_data
 
 SHORT = {"max_steps": 1, "workers": 0}
 
@@ -80,9 +84,18 @@ def test_a_wrong_weight_gets_one_line(name, weights, fault, tmp_path, tmp_path_f
 
 
 @pytest.mark.parametrize("name", ["stereo", "moge"])
-def test_a_bare_path_in_the_list_gets_one_line(name, tmp_path, tmp_path_factory):
-    output = train(name, tmp_path, tmp_path_factory, {"data.datasets": "[mine]"}, code=2)
-    assert "error: data.datasets.0 is 'mine': write {path: FOLDER}" in output
+@pytest.mark.parametrize("path", ["mine", 2026])
+def test_a_bare_path_in_the_list_gets_one_line(name, path, tmp_path, tmp_path_factory):
+    output = train(name, tmp_path, tmp_path_factory, {"data.datasets": f"[{path}]"}, code=2)
+    assert f"error: data.datasets.0 is {path!r}: write {{path: FOLDER}}" in output
+
+
+def test_sets_keep_their_numbers_after_a_missing_one(tmp_path, tmp_path_factory):
+    options = entries("stereo", 0, 1)
+    options["data.datasets"] = options["data.datasets"].replace("/train", "/missing", 1)
+    _, *words = SYSTEMS["stereo"].words(tiny_data(tmp_path_factory, "stereo"), tmp_path, options)
+    cfg = stereo.train.parse(words)
+    assert [it.option for it in training_data(open_data(cfg, 1), cfg).opened] == ["data.datasets.1"]
 
 
 def test_a_pair_without_labels_is_replaced_from_its_own_set(tmp_path, tmp_path_factory, capsys):
@@ -145,6 +158,17 @@ def test_moge_warns_of_a_run_that_ends_at_low_resolution(steps, tmp_path, tmp_pa
     assert ("WARNING: all steps use 12 tokens, but validation" in output) == bool(steps)
 
 
+@pytest.mark.parametrize(
+    "recipe, steps, count", [("own.yaml", 60, 0), ("own.yaml", 200, 0), ("v2.json", 60, 1)]
+)
+def test_a_recipe_for_low_resolution_alone_gets_no_warning(recipe, steps, count):
+    words = ["--config", str(ROOT / "moge/configs" / recipe), "--init", "base", f"steps={steps}"]
+    lines = []
+    model = SimpleNamespace(num_tokens_range=[12, 20])
+    warn_of_low_resolution(moge.train.parse(words), model, steps, lines.append)
+    assert len(lines) == count
+
+
 def test_one_changed_key_keeps_the_rest_of_moges_architecture(tmp_path, tmp_path_factory):
     data = tiny_data(tmp_path_factory, "moge")
     words = "--init small --steps 1 --workers 0 --val null --data.replay 0 --data.check false"
@@ -178,3 +202,17 @@ def test_an_empty_option_gets_one_line(name, tmp_path, tmp_path_factory):
     for key in [*EMPTY[name].split(), "lora_layers"]:
         output = train(name, tmp_path, tmp_path_factory, {"lora": 2, key: "null"}, code=2)
         assert f"error: '{key}' is empty: set " in output
+
+
+@pytest.mark.parametrize("name", ["stereo", "moge"])
+def test_an_option_may_be_empty_if_every_set_has_its_own(name, tmp_path, tmp_path_factory):
+    options = entries(name, 1, image_augmentation=["jittering"])
+    train(name, tmp_path, tmp_path_factory, options | {"data.image_augmentation": "null"})
+    assert 1 in metrics(tmp_path / "run")
+
+
+def test_lbms_inference_takes_a_config_without_training_data(tmp_path):
+    options = config.read(ROOT / "lbm/configs/small.yaml") | {"data": {"root": None}}
+    (tmp_path / "mine.json").write_text(json.dumps(options))
+    words = f"demo/clip --grid 2 --no_video --checkpoint small --config {tmp_path}/mine.json"
+    assert "4 points tracked" in script("lbm/infer.py", *words.split(), "--out", tmp_path / "out")

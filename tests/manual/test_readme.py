@@ -81,7 +81,7 @@ def test_demo_in_processes_of_its_own(tmp_path, fetch):
     fetch(ENCODER)
     output = run("demo/demo.py", *SMALL, tmp_path / "demo", timeout=900)
     check_demo(tmp_path / "demo", output)
-    assert not re.search(r"Traceback|Warning|^[WE]\d{4} ", output, re.M)
+    assert not re.search(r"Traceback|Warning|^[WE]\d{4} |low_resolution", output, re.M)
 
 
 def test_demo_leaves_other_files_alone(tmp_path):
