@@ -95,6 +95,14 @@ def test_batch_norms_of_stereo_take_the_statistics_of_all_ranks():
     program("computes_what_a_cpu_does", "stereo", ranks=2)
 
 
+def test_lbm_refuses_a_named_kernel_that_fails_when_it_loads(tmp_path):
+    program = tmp_path / "load.py"
+    lines = ["import sys", "sys.path.insert(0, '.')", "sys.modules['mmcv'] = None"]
+    lines += ["from lbm.weights import load_model", "load_model('small', 'cuda', msda='mmcv')"]
+    program.write_text("\n".join(lines))
+    assert "ValueError: msda mmcv does not work on cuda:0" in run(program, gpu="h100", code=1)
+
+
 @slow
 def test_its_command_line():
     code = "import torch; print(torch.cuda.get_device_name(), torch.ones(2, device='cuda') + 1)"
