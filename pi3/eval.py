@@ -235,7 +235,9 @@ def validate(
     means = summary(list(rows.values()))
     if "without_baseline" in means and "reference" not in sets and dist.is_main():
         tell_once(_about_baselines(means))
-    by_set = {name: summary([rows[key] for key in rows if key[0] == name]) for name in sets}
+    by_set = {}
+    for name in sets:
+        by_set[name] = summary([row for (source, _), row in rows.items() if source == name])
     samples = {f"{name}/{position}": summary([row]) for (name, position), row in rows.items()}
     sequences = dict(item for part in dist.gather(sequences) for item in part.items())
     return Result(means, samples, pictures, names, by_set, sequences)

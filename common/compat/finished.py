@@ -1,11 +1,11 @@
 """What 6f41629 had here. Today common/resume/decision.py compares a command with its workspace."""
 
-import json
 from pathlib import Path
 
 from .resume.backups import keep_config
 from .forks import decide_by_config
 from .resume.record import FREE, training_options
+from .scoring.history import read_progress
 from . import config
 
 
@@ -24,8 +24,4 @@ def copy_if_changed(path: Path, cfg: dict, step: int) -> None:
 
 def has_ended(workspace: Path) -> bool:
     """Whether `patience` has ended the run, by its progress.json."""
-    try:
-        text = (workspace / "progress.json").read_text(encoding="utf-8")
-        return json.loads(text).get("ended", False)
-    except (OSError, ValueError):
-        return False
+    return read_progress(workspace / "progress.json").get("ended", False)

@@ -62,8 +62,8 @@ def _files_of(name: str | Path) -> list[Path]:
     try:
         return [find_weights(name)]
     except (FileNotFoundError, ValueError):  # perhaps a folder with several networks, or one
-        files = lambda stem: [it for end in hub.ENDINGS for it in Path(name).glob(stem + end)]
-        return sorted(files("*/*") or files("*"))
+        inner = sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*/*{end}"))
+        return inner or sorted(path for end in hub.ENDINGS for path in Path(name).glob(f"*{end}"))
 
 
 # ------------------------------------------------------------------------------ released names

@@ -82,14 +82,21 @@ class Result:
 
     def followed(self, measures: Sequence[Measure]) -> dict[str, float]:
         """The means of these measures, and the first one's of each of several sets."""
-        keys = [it.name for it in measures] + [f"{name}/{measures[0].name}" for name in self.sets]
+        keys = [it.name for it in measures]
+        keys += [f"{name}/{measures[0].name}" for name in self.sets]
         return {key: float(self.means[key]) for key in keys if key in self.means}
 
 
 def mean_over_sets(sets: Scores) -> dict[str, float]:
     """Each score's mean over the sets that have it, whatever their sizes."""
-    keys = dict.fromkeys(key for scores in sets.values() for key in scores)
-    return {key: float(np.mean([it[key] for it in sets.values() if key in it])) for key in keys}
+    return _means_by_key(item for scores in sets.values() for item in scores.items())
+
+
+def _means_by_key(items: Iterable[tuple[str, float]]) -> dict[str, float]:
+    groups = defaultdict(list)
+    for key, value in items:
+        groups[key].append(value)
+    return {key: float(np.mean(group)) for key, group in groups.items()}
 
 
 def measures_by_set(first: Measure, scores: dict[str, float]) -> list[Measure]:
@@ -370,10 +377,7 @@ def change_error(before: dict, now: dict, measure: str, sources: dict | None = N
 
 def standard_error(values: Iterable[tuple[str, float]]) -> float:
     """Of the mean of values, given with their sources. Those of one source count as one."""
-    groups = defaultdict(list)
-    for source, value in values:
-        groups[source].append(value)
-    means = [np.mean(group) for group in groups.values()]
+    means = list(_means_by_key(values).values())
     return float(np.std(means, ddof=1) / len(means) ** 0.5) if len(means) > 1 else math.nan
 
 
