@@ -8,6 +8,8 @@ import torch
 from ablations import AUROC, DELTA, DEPTH, EPE, NORMALS, PSNR, ROTATION, SKY, TRANSLATION, ZOOM
 from repetitions import repetition
 
+from common.zoo.pretrained import ENCODER
+
 slow = pytest.mark.slow
 
 # {(part, metric): its least gain in small and base}, about half of that in docs/results.md
@@ -59,8 +61,10 @@ GAINS = {
         *(pytest.param(system, "base", [], marks=slow) for system in GAINS),
     ],
 )
-def test_each_part_of_an_included_model_keeps_its_gain(system, name, samples):
+def test_each_part_of_an_included_model_keeps_its_gain(system, name, samples, fetch):
     """samples: their number, if it is not that of the manual's table."""
+    if name == "base" and system in ("moge", "pi3"):
+        fetch(ENCODER)
     with torch.no_grad():
         rows = ablations.ABLATIONS[system](name, *samples)
     found = {(part, unit): ablations.gains(unit, it) for (part, _, unit), it in rows.items()}
