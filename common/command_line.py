@@ -15,7 +15,6 @@ from .config import Config, Given
 from .files import storage
 from .files.storage import is_class
 from .runtime import shell
-from .sets.mixture import weights_of
 from .weights import matches
 
 Idle = tuple[str, str]  # patterns of options, separated by spaces, and why they have no effect
@@ -188,9 +187,10 @@ def warn_of_idle(cfg: Config, idle: Iterable[Idle], warn: Callable[[str], None])
 
 
 def idle_entries(cfg: Config) -> Iterator[Idle]:
-    """The paths of the unused entries of `data.datasets`."""
-    for number, weight in enumerate(weights_of(cfg.data.datasets or [], (None, "pairs"))):
-        if not weight:
+    """The paths of the unused entries of `data.datasets`, whose weights have been checked."""
+    for number, entry in enumerate(cfg.data.datasets or []):
+        weight = entry.get("weight")
+        if weight not in (None, "pairs") and not float(weight):
             yield f"data.datasets.{number}.path", f"data.datasets.{number}.weight is 0"
 
 
