@@ -135,12 +135,14 @@ def test_a_further_input_lowers_the_validation_error(on_own_data, tmp_path):
     assert after[DEPTH_ERROR] < 0.85 * without[DEPTH_ERROR]
 
 
+@pytest.mark.rule
 def test_every_diff_is_applied_here():
     with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
     others = CHANGE_OF_PLAIN, "A loss term for moge", "A new head on old weights"
     assert with_diffs == {*CHANGES_OF_LBM, *others, FURTHER_LABEL, FURTHER_INPUT}
 
 
+@pytest.mark.rule
 def test_all_edits_apply_in_order_to_one_copy(tmp_path):
     for folder in ("lbm", "stereo", "moge"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*tensors"))
