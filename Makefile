@@ -1,16 +1,17 @@
 # make demo: install, run the five small models, and fine-tune one on RGB-D images.
 # make smoke: a short check. make test: set up and run the tests, except slow ones and repetitions.
 # make quick-lbm: those that concern one folder.
+# make check: this project's rules for its code and manual, which the other targets leave out.
 PYTHON ?= python3
 PY = .venv/bin/python
 
-.PHONY: demo smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm test-official quick quick-common fuzz stress lint bench gpu
+.PHONY: demo check smoke constraints test-versions test test-repetitions test-long test-very-long test-blender test-windows test-slurm test-official quick quick-common fuzz stress lint bench gpu
 
 # For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
 PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal
 
-SMOKE = -m "not slow" $(shell cat tests/smoke.txt)
+SMOKE = -m "not slow and not rule" $(shell cat tests/smoke.txt)
 
 # The tested versions. `make test CONSTRAINTS=` installs the newest ones into a new .venv instead.
 CONSTRAINTS ?= constraints.txt
@@ -52,15 +53,19 @@ constraints: .venv/uv
 demo: $(if $(wildcard .venv/ready),.venv/ready,.venv/demo)
 	$(PY) demo/demo.py
 
+# Only the files that have such tests are collected
+check: .venv/ready
+	$(PYTEST) --durations=3 -m rule $(shell grep -l 'mark\.rule' tests/*/test_*.py)
+
 smoke: .venv/ready
 	$(PYTEST) $(SMOKE)
 
 test: .venv/ready
-	$(PYTEST) -m "not slow and not repetition"
+	$(PYTEST) -m "not slow and not repetition and not rule"
 
 # The same tests with the other trainers, released versions and variants
 test-repetitions: .venv/ready
-	$(PYTEST) -m "not slow and repetition"
+	$(PYTEST) -m "not slow and repetition and not rule"
 
 # The smoke tests on the lower bounds of requirements.txt, and on the newest releases.
 # A Python is a version, which uv finds or downloads, or the path of an interpreter.
@@ -113,12 +118,12 @@ SHARED = $(wildcard tests/all_five/test_*.py tests/manual/test_*.py)
 MENTIONING = $(shell grep -lwE '$*|SYSTEMS' tests/*/test_*.py)
 quick-%: .venv/ready
 	@test -d tests/$* || { echo "no folder tests/$*: make quick lists the choices"; exit 2; }
-	@$(PYTEST) -m "not slow" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" \
+	@$(PYTEST) -m "not slow and not rule" -k "$* or not (lbm or stereo or moge or pi3 or mvdiff)" \
 		$(sort $(wildcard tests/$*/test_*.py) $(SHARED) $(MENTIONING))
 
 # Much of common/ is tested through the five systems, so their shared tests all run
 quick-common: .venv/ready
-	@$(PYTEST) -m "not slow" tests/common $(SHARED)
+	@$(PYTEST) -m "not slow and not rule" tests/common $(SHARED)
 
 fuzz: .venv/ready
 	$(PY) tests/stress/fuzz.py --seconds 600
