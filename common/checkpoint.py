@@ -3,7 +3,7 @@ background.
 
 {step:08d}.pt            weights, the arguments of the model, and its inference settings
 {step:08d}_ema.pt        averaged weights, where there are any
-{step:08d}_optimizer.pt  all else that the run needs to go on exactly, and its record
+{step:08d}_optimizer.pt  all else that the run needs to go on exactly, its record, and `state.extra`
 latest.pt                the last step, and which files belong to each one
 best.pt                  the best validated weights, see validation.py
 start.pt                 the weights that a run began with, if they were trained
@@ -48,11 +48,11 @@ from . import dist, forks  # pyright: ignore - forks.py is in compat/
 from .files.disk import is_full, tell_once
 from .files.mapped import load_torch
 from .optim import load_optimizer, optimizer_state
-from .resume import backups
+from .resume import backups, extra
 from .resume.migrate import migrate
 from .resume.record import FORMAT, Record
 from .resume.saved import Saved
-from .runtime import shell, system, watch
+from .runtime import scope, shell, system, watch
 from .runtime.errors import reason_of
 from .runtime.words import a_type
 from .state import TrainState
@@ -74,6 +74,13 @@ class _Write:
     needs_room: bool = False
 
 
+@dataclass
+class _Copied:
+    """What `snapshot` takes as it is."""
+
+    value: object
+
+
 class Checkpoints:
     """Saves and loads in a folder; keeps the last `keep_last` steps and every `keep_every`th."""
 
@@ -90,10 +97,12 @@ class Checkpoints:
         self.keep_every = keep_every
         self.say = say
         self.writer = ThreadPoolExecutor(1)
+        scope.on_exit(self.writer.shutdown)  # waits for the writes
         self.jobs = []  # writes that `wait` has not seen end
         self.error = None  # of a write that has not succeeded since
         self._unwritten: dict[str, _Write] = {}  # the newest write of each kind, until it succeeds
         self.committed = None  # the step that this object has saved or loaded last
+        self.saved_step = 0  # that of the last `save` or `restore`, on all ranks
         self.run = Record()  # what is saved about the run; set by `Run`
         self.after_next_save: list[Callable[[], None]] = []  # called once, in the background
 
@@ -116,8 +125,11 @@ class Checkpoints:
             parts = {"": weights, "optimizer": run}
             if state.ema is not None:
                 parts["ema"] = weights | {"model": state.ema.state_dict()}
+            if any(dist.gather(bool(state.extra))):
+                run["extra"] = _Copied(extra.collect(state.extra, state.guard.oversights.warn))
             dist.check_drift(state.model, step)
             self.save_parts(step, parts, interim)
+            self.saved_step = step
         if state.guard.stopping:
             self._stop(step, state.guard.error)
 
@@ -125,9 +137,15 @@ class Checkpoints:
         """Complete the save of a run that stops early. Failure on all ranks if one has given up."""
         reasons = [text for text in dist.gather(error and reason_of(error)) if text]
         if not reasons:
+            command = scope.current()
+            is_interrupted = any(dist.gather(bool(command and command.was_interrupted)))
             self.say(f"stop signal: writing the checkpoint of step {step}")
             self.finish()
             self.say(f"stop signal: saved at step {step}; run the same command to resume")
+            if command:
+                command.was_interrupted |= is_interrupted
+            if is_interrupted:
+                dist.gather(None)  # all wait: once a rank exits with 130, torchrun ends the rest
             return
         self.say(f"writing the checkpoint of step {step} before stopping: {reasons[0]}")
         with suppress(dist.Failure):
@@ -138,6 +156,8 @@ class Checkpoints:
 
     def restore(self, saved: dict | None, state: TrainState) -> int:
         """Load what `load` has returned into `state`; returns its step, 0 for a new run."""
+        extra.check(state.extra)
+        state.guard.oversights.restored = set(state.extra)
         if saved is None:
             return 0
         saved = Saved(saved)
@@ -155,9 +175,14 @@ class Checkpoints:
             return 0
         run = {"scaler": None, "skipped": 0, "window": []} | saved.training  # others lack these
         load_optimizer(state.model, state.optimizer, run["optimizer"])
+        warn = state.guard.oversights.warn
+        loaded = extra.load(state.extra, run.get("extra", {}), warn)
+        if any(getattr(part, "optimizer", None) is state.optimizer for part in loaded):
+            extra.follow_scheduler(state.optimizer, run["optimizer"]["param_groups"], warn)
         if state.scaler.is_enabled() and run["scaler"]:
             state.scaler.load_state_dict(run["scaler"])
         state.guard.skipped = run["skipped"]
+        state.guard.step_number = self.saved_step = saved.step
         state.log.load_state_dict(run)
         self.say(f"resumed at step {saved.step}; to start over, choose another workspace")
         return saved.step
@@ -390,6 +415,8 @@ def snapshot(value, name: str = "checkpoint"):
     """A CPU copy of nested tensors and plain types; TypeError names the place of anything else. All
     ranks call it, as split tensors (fully_shard) are put together; the first one gets the tensors.
     """
+    if isinstance(value, _Copied):
+        return value.value
     if isinstance(value, Tensor):
         whole = value.full_tensor() if dist.is_split(value) else value
         # Blocking: another copy would be page-locked, and PyTorch never returns such memory

@@ -8,6 +8,8 @@ import os
 import signal
 import tempfile
 import time
+import weakref
+from bdb import BdbQuit
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,11 +29,12 @@ from . import dist
 from .files import storage
 from .files.disk import tell_once
 from .files.packed import use_cache
-from .runtime import system, watch
-from .runtime.errors import reason_of
+from .runtime import scope, system, watch
+from .runtime.errors import caught, origin_of, reason_of
 from .sets.batches import Loose as Loose, stack, to_device as to_device, with_tensors
 from .sets.user_code import prepare_workers
 
+ENDLESS = 2**32  # a last step for `plan`, so that a loop which skips batches does not run out
 _AHEAD = 2  # steps that all ranks still make after one of them has asked to stop
 _BRIEF_WAIT = 2  # seconds for an unreadable sample that is more likely damaged than briefly missing
 _ATTEMPTS_LIMIT = 240  # seconds for all attempts at a sample: a failing store takes 64 for each
@@ -106,7 +109,7 @@ def plan(cfg, first_step: int, last_step: int) -> Iterator[list[int]]:
 def describe(step: int, micro_batches: list[dict]) -> str:
     """A step and its samples, for messages."""
     names = [name for batch in micro_batches for name in sample_names(batch)]
-    return f"step {step}, samples {', '.join(dict.fromkeys(names))}"
+    return f"step {step}, samples {', '.join(dict.fromkeys(names))}" if names else f"step {step}"
 
 
 def sample_names(batch: dict) -> list[str]:
@@ -114,7 +117,8 @@ def sample_names(batch: dict) -> list[str]:
     for key in ("path", "name", "sequence"):
         if isinstance(batch.get(key), list):
             return [str(name) for name in batch[key]]
-    return [f"at position {position}" for position in batch["position"].tolist()]
+    positions = batch["position"].tolist() if "position" in batch else []
+    return [f"at position {position}" for position in positions]
 
 
 # ------------------------------------------------------------------------------ bad samples
@@ -156,6 +160,9 @@ class Guarded:
             try:
                 return {**self.read(key, len(bad))}, bad
             except Exception as error:  # broken files raise anything; a bug fails everywhere
+                caught(error)
+                if type(origin_of(error)) is NameError:  # no file causes it
+                    raise dist.Failure(reason_of(error)) from error
                 bad.append(reason_of(error)[:500])
                 last_error = error
         reasons = "; ".join(dict.fromkeys(bad))
@@ -184,7 +191,8 @@ def _exceeds(bad: int, good: int, limit: float) -> bool:
 
 class Batches:
     """The data of a training: next(batches) is the list of a step's micro-batches. plan: the keys
-    of each. Seeds torch, names each bad sample once, and waits for data that is briefly missing.
+    of each. Names each bad sample once, and waits for data that is briefly missing. last_step: the
+    plan is read beyond it only if the loop asks for more, because it has skipped batches.
 
     Failure if the data stays unreadable, or above `max_bad_fraction`. Given the run's StepGuard, it
     reads two steps ahead, so that all ranks can stop and save before the step that has no data.
@@ -192,7 +200,14 @@ class Batches:
     """
 
     def __init__(
-        self, read: Callable[..., dict], plan: Iterable[list], step: int, cfg, log, guard=None
+        self,
+        read: Callable[..., dict],
+        plan: Iterable[list],
+        step: int,
+        cfg,
+        log,
+        guard=None,
+        last_step: int | None = None,
     ):
         if cfg.remote_cache:
             use_cache(cfg.remote_cache, cfg.remote_cache_gb)  # before workers are forked
@@ -205,6 +220,10 @@ class Batches:
         self.named = set()
         self._samples = Guarded(read)
         self._plan = iter(plan)
+        self._spare = None  # the plan after the last step
+        if last_step is not None:
+            self._spare = self._plan
+            self._plan = islice(self._spare, max(0, last_step - step) * cfg.accumulation)
         self._overfits = overfits(cfg)
         if self._overfits:
             self._plan = islice(self._plan, cfg.accumulation)
@@ -221,6 +240,8 @@ class Batches:
         self.log.begin_step(self.next_step)
         start = time.perf_counter()
         self._read_ahead()
+        if isinstance(self._end, StopIteration) and not self._ready and self._spare:
+            self._read_spare()
         self.log.waited += time.perf_counter() - start
         if self._end and not self._ready:
             raise self._end
@@ -229,7 +250,7 @@ class Batches:
             self._ready.append([deepcopy(batch) | {"bad": []} for batch in batches])
         self._used_bad += sum(len(batch["bad"]) for batch in batches)
         watch.at(self.next_step, "train step")
-        dist.seed_step(self.cfg.seed, self.next_step, dist.rank())
+        dist.seed_step(self.cfg.seed, self.next_step, dist.rank())  # for train.py up to 0.14
         self.next_step += 1
         return batches
 
@@ -241,11 +262,19 @@ class Batches:
                 watch.at(self.next_step, "data")
         except StopIteration:
             self._end = StopIteration()  # without a traceback, which would keep the model alive
+        except BdbQuit:
+            raise
         except Exception as error:
             if not self._guard or len(self._ready) < ahead:  # the latter: no step was made yet
                 raise
             self._end = error
             self._guard.give_up(error)
+
+    def _read_spare(self) -> None:
+        self._plan = self._spare
+        self._spare = self._end = None
+        self._start_loader()
+        self._read_ahead()
 
     def _start_loader(self) -> None:
         self._plan, rest = tee(self._plan)
@@ -329,7 +358,14 @@ def received(batch: dict) -> dict:
 def loader(dataset, batches, workers: int):
     """Collated batches in the order of `batches`, lists of keys of `dataset`."""
     load = in_processes if system.CAN_FORK else in_threads
-    return load(dataset, batches, workers)
+    loaded = load(dataset, batches, workers)
+    scope.on_exit(_close_if_alive, weakref.ref(loaded))  # a traceback would keep its workers
+    return loaded
+
+
+def _close_if_alive(reference: weakref.ref) -> None:
+    if loaded := reference():
+        loaded.close()
 
 
 def in_threads(dataset, batches, workers: int) -> Iterator[dict]:
@@ -362,10 +398,10 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
         iterator = in_threads(dataset, batches, workers)
     try:
         for batch in iterator:
-            if isinstance(batch, Unreadable):
+            if isinstance(batch, dist.Failure):
                 raise batch
             yield received(batch)
-    except Unreadable:
+    except dist.Failure:
         raise
     # A dead worker is found, or it is gone while a tensor is fetched from it
     except (RuntimeError, OSError, EOFError) as error:
@@ -390,22 +426,22 @@ def in_processes(dataset, batches, workers: int) -> Iterator[dict]:
 
 @dataclass
 class _WholeBatches:
-    """Data set of the batch for a list of keys. It returns an Unreadable instead of raising it, as
+    """Data set of the batch for a list of keys. It returns a Failure instead of raising it, as
     the DataLoader would replace its message by a traceback.
     """
 
     dataset: Any
 
-    def __getitem__(self, keys: list) -> dict | Unreadable:
+    def __getitem__(self, keys: list) -> dict | dist.Failure:
         try:
             if hasattr(self.dataset, "__getitems__"):  # as the DataLoader does
                 return stack(self.dataset.__getitems__(keys))
             return stack([self.dataset[key] for key in keys])
-        except Unreadable as error:
+        except dist.Failure as error:
             return error
 
 
-def _start_processes(dataset, batches, workers: int) -> Iterator[dict | Unreadable]:
+def _start_processes(dataset, batches, workers: int) -> Iterator[dict | dist.Failure]:
     if workers:
         prepare_workers()
     data_loader = DataLoader(
@@ -419,15 +455,17 @@ def _start_processes(dataset, batches, workers: int) -> Iterator[dict | Unreadab
         multiprocessing_context="fork" if workers else None,  # nothing is pickled
         worker_init_fn=partial(start_worker, sockets=_socket_folder()) if workers else None,
     )
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # the workers keep that
+    scope.set_handler(signal.SIGCHLD, signal.SIG_DFL)
+    # The workers keep that
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
     try:
         iterator = iter(data_loader)
     finally:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     for worker in multiprocessing.active_children():  # for which SIGTERM is not enough
         worker._popen.terminate = worker._popen.kill  # type: ignore[attr-defined]
-    # torch's handler raises wherever the trainer is, not here
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    if scope.is_main_thread():  # torch's handler raises wherever the trainer is, not here
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     return iterator
 
 
@@ -451,7 +489,8 @@ def start_worker(_, sockets: str | None = None) -> None:
     cv2.setNumThreads(0)
     torch.set_num_threads(1)
     system.keep_freed_memory()
-    os.setsid()
+    if os.getsid(0) != os.getpid():  # within a training, see runtime/stop_signals.py
+        os.setsid()
 
 
 # ------------------------------------------------------------------------------ released names

@@ -9,9 +9,12 @@ import math
 import os
 import sys
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import wraps
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,13 +24,16 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
+from tqdm import tqdm
 
-from .runtime import system, versions, watch
+from .files.disk import tell_once
+from .runtime import scope, system, versions, watch
 from .runtime.bars import heartbeat
-from .runtime.errors import Failure, reason_of, tell
-from .runtime.gpu import check_gpu, configure_allocator, named_device, set_tf32
+from .runtime.errors import Failure, caught, forget_tracebacks, reason_of, tell
+from .runtime.gpu import check_gpu, configure_allocator, keeping_switches, named_device, set_tf32
 from .runtime.ranks import rank, world_size
 from .runtime.rendezvous import group_options, join
+from .runtime.stop_signals import INTERRUPTED
 
 _OPTIONAL: list[Callable] = []  # an entry for each open `optional` block
 # Variables in which launchers other than torchrun give their number of tasks
@@ -35,9 +41,65 @@ LAUNCHERS = {"SLURM_STEP_NUM_TASKS": "srun", "OMPI_COMM_WORLD_SIZE": "mpirun"}
 
 
 def run(main: Callable[[], None]) -> None:
-    """Run a script's main(). A user's mistake ends it with one line and exit code 2."""
+    """Run a script's main() as a `command`. A user's mistake ends it with one line and exit code 2,
+    and Ctrl-C ends a training with 130.
+    """
     system.print_any_letter()
-    Image.MAX_IMAGE_PIXELS = 100_000_000  # Pillow refuses twice as many; phones take 200 million
+    script = scope.Command(main, _is_the_program(main))
+    try:
+        with _running(script):
+            _run_to_the_end(main)
+    except KeyboardInterrupt:
+        if not script.is_training:
+            raise
+        if not script.was_interrupted:  # otherwise the run has saved, and said so
+            with suppress(OSError):  # the terminal may be closed
+                print(INTERRUPTED, file=sys.stderr, flush=True)
+        sys.exit(130)
+
+
+def command(main: Callable[..., Any]) -> Callable[..., Any]:
+    """A decorator for a script's main(), which a notebook or another program may call. However the
+    call ends, it gives back its threads, signal handlers, locks, PyTorch's switches and its memory.
+    The process group stays for the next call, until `finish`.
+    """
+
+    @wraps(main)
+    def scoped(*arguments: Any, **options: Any) -> Any:
+        outer = scope.current()
+        is_open = outer and outer.main is scoped  # by `run`
+        with nullcontext() if is_open else _running(scope.Command(scoped)):
+            return main(*arguments, **options)
+
+    return scoped
+
+
+def _is_the_program(main: Callable[[], None]) -> bool:
+    """Whether Python was started to run the file that defines main, and ends with it."""
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(2))]
+    modules = {id(it.f_globals) for it in frames if it.f_globals.get("__name__") != "runpy"}
+    is_script = getattr(main, "__module__", "") == "__main__" and len(modules) == 1
+    return is_script and not sys.flags.inspect
+
+
+@contextmanager
+def _running(script: scope.Command) -> Iterator[None]:
+    tell_once.cache_clear()
+    forget_tracebacks()
+    with warnings.catch_warnings(), keeping_switches(), scope.running(script):
+        scope.set_attribute(tqdm, "monitor_interval", 0)  # its thread would never end
+        yield
+
+
+def _free_memory() -> None:
+    gc.collect()
+    if torch.cuda.is_initialized():
+        torch.cuda.empty_cache()
+
+
+def _run_to_the_end(main: Callable[[], None]) -> None:
+    # Pillow refuses twice as many; phones take 200 million
+    scope.set_attribute(Image, "MAX_IMAGE_PIXELS", 100_000_000)
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)
     try:
         if fault := versions.too_old():
@@ -94,20 +156,27 @@ def start(
     fixed order.
     chosen: the device that the user has named, such as cpu, cuda:1 or mps.
     This turns TF32 off; `torch.backends.cudnn.allow_tf32 = True` restores PyTorch's default.
+    Within a `command`, all that it sets lasts until that ends.
     """
+    script = scope.current()
+    is_guest = script and not script.owns_process  # of a notebook or another program
+    if is_guest:
+        scope.on_exit(_free_memory)
     timeout = timeout or 20 * 24 * 3600  # the store waits for at most 2**31 milliseconds
     configure_allocator()
     device = named_device(chosen or ("cuda" if torch.cuda.is_available() else "cpu"))
     if device.type == "cuda":
         if deterministic:  # only then: some versions of PyTorch parse it for every product
-            os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+            scope.set_variable("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
         if device.index is None:
             local_rank = int(os.environ.get("LOCAL_RANK", 0))
             device = torch.device("cuda", local_rank % torch.cuda.device_count())
+        if torch.cuda.is_initialized():
+            scope.on_exit(torch.cuda.set_device, torch.cuda.current_device())
         torch.cuda.set_device(device)
         torch.backends.cuda.enable_cudnn_sdp(False)  # it plans for a second at every new shape
         set_tf32(False)  # only training steps use it, by `allow_tf32`
-    else:
+    elif not is_guest:  # it cannot be undone
         system.keep_freed_memory()
     if not chosen or device.type == "cuda":
         check_gpu(device)
@@ -116,6 +185,8 @@ def start(
     watch.start(timeout)
     if "RANK" in os.environ and not torch.distributed.is_initialized():
         join(timeout)
+    elif script and (store := watch.ranks["store"]):  # the group of an earlier command
+        watch.share(store, rank(), world_size(), timeout)
     if deterministic and device.type == "cuda" and is_main():
         print(
             "WARNING: on a GPU, `deterministic` does not make runs bit-identical: the backward"
@@ -279,6 +350,7 @@ def optional(tell_reason: Callable[[str], None]) -> Iterator[None]:
         except _GivenUp:
             raise
         except Exception as error:
+            caught(error)
             gather(_GivenUp(reason_of(error)))
         gather(None)
     except _GivenUp as given_up:

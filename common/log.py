@@ -29,9 +29,9 @@ from .draw import show_points
 from .files.disk import write_whole
 from .files.images import write_image
 from .files.locks import lock
-from .runtime import shell, system
+from .runtime import scope, shell, system
 from .runtime.bars import is_terminal
-from .runtime.errors import reason_of
+from .runtime.errors import caught, reason_of
 from .runtime.words import plural
 
 _APPENDING = threading.RLock()  # the thread that writes checkpoints logs, too
@@ -96,6 +96,14 @@ class Logger:
         # What a full disk has refused is written later: text by file name, and TensorBoard's points
         self._unwritten: dict[str, str] = {}
         self._unplotted: list[tuple[str, float, int]] = []
+        scope.on_exit(self._release)
+
+    def _release(self) -> None:
+        """Give back the bar, TensorBoard's thread and the workspace."""
+        for held in (self.bar, self.board, self.lock):
+            if hasattr(held, "close"):  # a program may have put its own writer there
+                with suppress(OSError):
+                    held.close()
 
     # ------------------------------------------------------------------------------ files
 
@@ -139,6 +147,7 @@ class Logger:
             with self.writing():
                 yield
         except Exception as error:
+            caught(error)
             self.skip_plot(reason_of(error))
 
     def skip_plot(self, reason: str) -> None:
@@ -169,7 +178,8 @@ class Logger:
             raise OSError(f"{fault}: choose a workspace on another disk") from None
         self.open_board((self.folder / "config.yaml").read_text(encoding="utf-8"), hparams)
         if is_terminal():
-            self.bar = tqdm(total=self.last_step, initial=self.first_step, dynamic_ncols=True)
+            steps = {"total": self.last_step, "initial": self.first_step}
+            self.bar = tqdm(**steps, miniters=1, dynamic_ncols=True)
 
         samples = plural(self.samples, self.unit)
         steps = f"steps {self.first_step} to {self.last_step}, each of {samples}"
@@ -468,8 +478,13 @@ class Logger:
         fields += [f"data wait {min(waited / span, 1):.0%}", f"{_peak_gb():.2f} GB"]
         return "  ".join(fields)
 
-    def step(self, step: int, state, batches) -> None:
-        """Log means, rates, speed and memory. All ranks call it; their weights must agree."""
+    def step(self, step: int, state, batches=None) -> None:
+        """Log means, rates, speed and memory. All ranks call it; their weights must agree.
+        batches: the run's `data.Batches`, for its count of bad samples; any other is ignored.
+        """
+        if isinstance(batches, data.Batches) and batches.next_step > step:
+            fault = "the loop has taken more batches than it has counted steps"
+            state.guard.oversights.warn(f"{fault}, so a resumed run would repeat some samples")
         dist.check_drift(state.model, step)
         means = self.means()
         ranks = dist.gather((self.waited, self._worst))
@@ -481,7 +496,7 @@ class Logger:
         self._spent["training"] += span
         values = {
             "train/skipped": state.guard.skipped,
-            "train/bad_samples": batches.bad_samples(),
+            "train/bad_samples": batches.bad_samples() if hasattr(batches, "bad_samples") else 0,
             "time/step": span / steps,
             "time/data": waited / steps,
             "time/samples_per_s": self.samples * steps / span,

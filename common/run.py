@@ -36,7 +36,7 @@ from .resume.decision import Change, Decision, Source, Start, decide, reasons_to
 from .resume.record import FORMAT, OptionKinds, Record, command_of, training_options
 from .resume.saved import Saved
 from .resume.weights_digest import with_digests
-from .runtime import watch
+from .runtime import scope, watch
 from .runtime.words import plural
 from .scoring.history import is_out_of_patience, read_progress
 from .sets.user_code import source_files
@@ -60,6 +60,8 @@ class Run:
     def __init__(self, cfg: config.Config, kinds: OptionKinds) -> None:
         if cfg.workspace is None:
             raise ValueError("'workspace' is empty: set the run's folder, or remove the key")
+        if script := scope.current():
+            script.is_training = True
         self.cfg = cfg
         self.kinds = kinds
         self._code = source.of_scripts(_scripts())

@@ -1,6 +1,6 @@
 """What a training consists of, beside its data."""
 
-import signal
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from . import dist
 from .log import Logger
 from .resume import backups
-from .runtime import system
+from .resume.oversights import Oversights
+from .runtime import scope, stop_signals, watch
 from .runtime.gpu import name_of, set_tf32
 from .runtime.words import plural
 from .zoo.origins import origins_of
@@ -25,6 +26,8 @@ class StepGuard:
     are finite; the batch statistics are put back, too. That, and whether a process was told to stop
     or has given up, is reduced in one collective, which the host reads a step later, when it has
     long been there. With a `scaler` for fp16, gradients that overflow are no fault of the samples.
+
+    `check` is the only call that a training loop needs for all of this, and for the watchdog.
     """
 
     def __init__(
@@ -42,8 +45,14 @@ class StepGuard:
         self.stopping = False  # some rank was told to stop: the same answer on all
         self.told_to_stop = False
         self.error: Exception | None = None  # why this rank has given up
-        for number in system.stop_signals():
-            signal.signal(number, self.note_signal)
+        self.step_number = 0  # of the step that is checked next
+        self._has_steps = False
+        self._optimizers: set[int] = set()  # that were checked in the last step, by their id
+        self._state: Callable[[], TrainState | None] = lambda: None
+        self.oversights = Oversights(say)
+        stop_signals.listen(self.note_signal, lambda: self._has_steps)
+        if not scope.is_main_thread():
+            say("outside the main thread, Ctrl-C and SIGTERM do not save a checkpoint")
 
         device = next(model.parameters()).device
         self.bad = torch.zeros((), device=device)  # 1 where the last step was skipped
@@ -72,14 +81,22 @@ class StepGuard:
     def check(
         self, optimizer: torch.optim.Optimizer, loss: Tensor, grad_norm: Tensor, where: str
     ) -> None:
-        """Look at a step before the optimizer makes it. `where` names the step and its samples."""
+        """Look at a step before the optimizer makes it. `where` names the step and its samples.
+        A step with several optimizers may call it for each.
+        """
+        if self.pending is None or id(optimizer) in self._optimizers:
+            self._begin_step()
+        self._optimizers.add(id(optimizer))
         device = self.bad.device
-        bad_loss = ~torch.isfinite(loss).to(device)
+        bad_loss = ~torch.isfinite(torch.as_tensor(loss)).to(device)  # 0.0 without any micro-batch
         bad = bad_loss | ~torch.isfinite(grad_norm).to(device)
         told_to_stop = torch.full((), self.told_to_stop, device=device)
         flags = torch.stack([bad, bad_loss, told_to_stop, bad_loss]).float()
         if torch.distributed.is_initialized():  # the last flag stays this rank's own
             torch.distributed.all_reduce(flags[:3], op=torch.distributed.ReduceOp.MAX)
+        if self.pending is not None:  # of another optimizer in this step
+            flags = flags.maximum(self._flags_on_device)
+        self._flags_on_device = flags
         self.bad = flags[0]
         self.flags.copy_(flags, non_blocking=True)
         if self.arrived is not None:
@@ -97,6 +114,15 @@ class StepGuard:
                 _match_strides(optimizer)
         elif self.bad:  # waits for the device
             optimizer.zero_grad()  # what has no gradient is left alone
+
+    def _begin_step(self) -> None:
+        self._has_steps = True
+        self.read_last()
+        self._optimizers.clear()
+        watch.after_step(self.step_number)
+        self.step_number += 1
+        if state := self._state():
+            self.oversights.check(state.model, state.optimizer, state.extra)
 
     def step(
         self, optimizer: torch.optim.Optimizer, loss: Tensor, grad_norm: Tensor, where: str
@@ -173,6 +199,11 @@ class TrainState:
     run_region: Callable | None = None  # runs compiled losses, see a folder's training/compiling.py
     protected: Sequence[str] = ()  # see `Record.protected`
     provenance: dict = field(default_factory=dict)  # of the initial weights, see zoo/provenance.py
+    extra: dict[str, Any] = field(default_factory=dict)  # with a state_dict, see resume/extra.py
+
+    def __post_init__(self) -> None:
+        if isinstance(self.guard, StepGuard):
+            self.guard._state = weakref.ref(self)  # its signal handlers must not keep the model
 
     @property
     def about(self) -> dict:
@@ -249,3 +280,4 @@ class NoValidation:
 # ------------------------------------------------------------------------------ released names
 
 from .resume import backups as aside  # noqa: F401
+from .runtime import system  # noqa: F401

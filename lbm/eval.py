@@ -205,6 +205,7 @@ def _about_left_out(result: dict) -> list[str]:
     return lines
 
 
+@dist.command
 def main() -> None:
     parser = config.parser(__doc__)
     add = parser.add_argument

@@ -52,6 +52,7 @@ _RESULT_BYTES = 13  # of a point in a frame
 _FEWER = "use a smaller --grid or fewer --points"
 
 
+@dist.command
 def main() -> None:
     args = _parse_arguments()
     device = dist.start(chosen=args.device)

@@ -56,11 +56,12 @@ _KINDS = OptionKinds(
 )
 
 
+@dist.command  # gives back threads, signals, the lock and torch's switches when it ends
 def main() -> None:
     # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
-    device = dist.start(cfg.timeout, cfg.deterministic)
+    device = dist.start(cfg.timeout, cfg.deterministic)  # exits after `timeout` s without a step
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
@@ -81,7 +82,8 @@ def main() -> None:
     tell_kernel(cfg.model.msda, device, log.text)
 
     # Optimizer
-    state = build_state(model.to(device), cfg, log)
+    state = build_state(model.to(device), cfg, log)  # also sets TF32, by `allow_tf32`
+    state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, cfg)
     rate = lambda step: rate_at(step, total_steps, cfg.lr)
 
@@ -107,8 +109,10 @@ def main() -> None:
     validation = _build_validation(sets, cfg, state, checkpoints)
     unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
+    # Every rank must make all calls of this loop, except in the block under `dist.is_main()`
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
+        dist.seed_step(cfg.seed, step, dist.rank())  # so a resumed run draws the same numbers
         out = train_step(net, micro_batches, state, cfg, step, total_steps)
         step += 1
         finished = step == last_step
@@ -127,6 +131,8 @@ def main() -> None:
             break
         if due(step, cfg.validate_every) or finished:
             validation.run(step)
+    if step > checkpoints.saved_step:  # as after a `continue` or `break` of yours
+        checkpoints.save(step, state)
     validation.finish(step)
     log.finish()
     checkpoints.finish()
@@ -141,6 +147,7 @@ def train_step(
     device = next(state.model.parameters()).device
     count = len(micro_batches)
     loss = 0.0
+    out = {}
     state.optimizer.zero_grad()
     for i, batch in enumerate(micro_batches):
         batch = data.to_device(batch, device)
@@ -162,6 +169,7 @@ def train_step(
     lr = rate_at(state.guard.done(step), total_steps, cfg.lr)
     for group in state.optimizer.param_groups:
         group["lr"] = lr * group["factor"]
+    # Keep this call: it finds bad steps, hears stop signals and tells the watchdog of the step
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
@@ -323,8 +331,8 @@ def _open_batches(
     read = sets.reader(run.log)
     if cfg.train_visibility is False:
         read = visibility.untrained(read)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+    keys = data.plan(cfg, *run.data_steps(data.ENDLESS))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard, last_step)
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):

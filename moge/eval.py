@@ -39,6 +39,7 @@ from common.images import write_image
 from common.log import Logger
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
+from common.runtime.errors import caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result, mean_over_sets
@@ -340,9 +341,10 @@ def score(
         try:
             sample = storage.read_patiently(location, read_sample, entry, image, rng)
         except (OSError, ValueError) as error:
+            reason = caught(error)
             with suppress(OSError):  # a full disk must not end a training run
-                tqdm.write(f"skipped: {image}: {error}", file=sys.stderr)
-            rows += [about | {"method": name, "left_out": str(error)} for name in methods]
+                tqdm.write(f"skipped: {image}: {reason}", file=sys.stderr)
+            rows += [about | {"method": name, "left_out": reason} for name in methods]
             continue
         gt = data.to_device(sample, device)
         predictions = {}
@@ -606,6 +608,7 @@ def save(
             write_scores(path, content, rows, compared)
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)

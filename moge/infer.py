@@ -99,6 +99,7 @@ class _Work:
         return noting(self.faults, remedy=remedy)
 
 
+@dist.command
 def main() -> None:
     args = _parse_arguments()
     device = dist.start(chosen=args.device)

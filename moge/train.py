@@ -63,11 +63,12 @@ _KINDS = OptionKinds(
 )
 
 
+@dist.command  # gives back threads, signals, the lock and torch's switches when it ends
 def main() -> None:
     # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
-    device = dist.start(cfg.timeout, cfg.deterministic)
+    device = dist.start(cfg.timeout, cfg.deterministic)  # exits after `timeout` s without a step
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
@@ -86,7 +87,8 @@ def main() -> None:
     _initialise(model, cfg, run)
 
     # Optimizer
-    state = build_state(model.to(device), cfg, log)
+    state = build_state(model.to(device), cfg, log)  # also sets TF32, by `allow_tf32`
+    state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, sets, cfg)
     rate = partial(rate_at, cfg)
 
@@ -107,8 +109,10 @@ def main() -> None:
     shown = _samples_to_show(sets, cfg, log)
     unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
+    # Every rank must make all calls of this loop, except in the block under `dist.is_main()`
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
+        dist.seed_step(cfg.seed, step, dist.rank())  # so a resumed run draws the same numbers
         train_step(net, micro_batches, state, cfg, step)
         step += 1
         finished = step == last_step
@@ -128,6 +132,8 @@ def main() -> None:
             break
         if due(step, cfg.validate_every) or finished:
             validation.run(step)
+    if step > checkpoints.saved_step:  # as after a `continue` or `break` of yours
+        checkpoints.save(step, state)
     validation.finish(step)
     log.finish()
     checkpoints.finish()
@@ -167,6 +173,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     done = state.guard.done(step)
     for group in state.optimizer.param_groups:
         group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
+    # Keep this call: it finds bad steps, hears stop signals and tells the watchdog of the step
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
@@ -214,7 +221,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     check_table(cfg.loss, dataset.label_types)
     for source in dataset.sources if check_data else []:
         run.log.text(source.check())
-    held_out = open_held_out(cfg, check_data, published=run.first_format < 7)
+    held_out = open_held_out(cfg, check_data, old_runs.keeps_published_views(run))
     sets = with_held_out(training_data(dataset, cfg), held_out)
     sets.describe(run.log)
     sets.track_training(run)
@@ -266,8 +273,8 @@ def _open_batches(
 ) -> data.Batches:
     """This rank's micro-batches, from `step` on."""
     read = sets.reader(run.log)
-    keys = sets.train.plan(cfg, *run.data_steps(last_step))
-    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+    keys = sets.train.plan(cfg, *run.data_steps(data.ENDLESS))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard, last_step)
 
 
 def _build_validation(sets: RunData, cfg, state: TrainState, checkpoints: Checkpoints):

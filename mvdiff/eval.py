@@ -34,6 +34,7 @@ from common.files.results import check_results
 from common.images import write_image
 from common.runtime import watch
 from common.runtime.bars import progress_bar
+from common.runtime.errors import caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result, standard_error
@@ -106,7 +107,7 @@ def evaluate(
                 loaded = storage.read_patiently(root, load, dataset.names[i])
                 samples.append(loaded | {"index": i, "seed": seed + i})
             except (OSError, ValueError) as error:
-                say(f"WARNING: skipped an object: {error}")
+                say(f"WARNING: skipped an object: {caught(error)}")
         if not samples:
             continue
         batch = data.to_device(data.stack(samples), device)
@@ -374,6 +375,7 @@ def open_lpips(device: torch.device, benchmark: Benchmark | None) -> Distance | 
         return None
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     files = [path for path in (args.out, args.json) if path]

@@ -50,6 +50,7 @@ from .weights import NETWORKS, QUALITY, Networks, folders_of, unet_file
 _NOT_IN_ORIGIN = ("pictures", "unet", "variant", "batch", "mesh")  # paths, and what changes no view
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)

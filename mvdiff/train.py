@@ -85,11 +85,12 @@ _NULLABLE += ("noise.offset", "noise.perturbation", "model.num_views")
 _KINDS = OptionKinds(weights=[*(f"parts.{it}" for it in PARTS), "from_scratch"], locate=folder_of)
 
 
+@dist.command  # gives back threads, signals, the lock and torch's switches when it ends
 def main() -> None:
     # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
-    device = dist.start(cfg.timeout, cfg.deterministic)
+    device = dist.start(cfg.timeout, cfg.deterministic)  # exits after `timeout` s without a step
     torch.backends.cudnn.benchmark = not cfg.deterministic
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
@@ -112,7 +113,8 @@ def main() -> None:
         raise ValueError(f"parts.image_encoder: {fault}: set a matching parts.unet_config")
 
     # Optimizer
-    state = build_state(model.to(device), cfg, log)
+    state = build_state(model.to(device), cfg, log)  # also sets TF32, by `allow_tf32`
+    state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, cfg)
     pipeline_config = _store_settings(state, run, sets, roots, frozen, unet_config)
     rate = lambda step: rate_at(cfg.lr_scheduler, step, cfg.warmup_steps, total_steps)
@@ -137,8 +139,10 @@ def main() -> None:
     show = partial(_show, state, frozen, sets.held_out, others, pictures, cfg)
     unused = UnusedHeads(model, log.text)
     validation.start(step, last_step)
+    # Every rank must make all calls of this loop; only the first one writes
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
+        dist.seed_step(cfg.seed, step, dist.rank())  # so a resumed run draws the same numbers
         train_step(net, micro_batches, state, frozen, cfg, step, total_steps)
         step += 1
         finished = step == last_step
@@ -157,6 +161,8 @@ def main() -> None:
             show(step)
         elif due(step, cfg.vis_every):
             show(step, scores=False)
+    if step > checkpoints.saved_step:  # as after a `continue` or `break` of yours
+        checkpoints.save(step, state)
     validation.finish(step)
     log.finish()
     checkpoints.finish()
@@ -182,10 +188,13 @@ def train_step(
     loss = 0.0
     state.optimizer.zero_grad()
     for i, batch in enumerate(micro_batches):
-        generators = object_generators(cfg.seed, batch["position"], device)
+        positions = batch.get("position")
         batch = data.to_device(batch, device)
         if "mean" not in batch:  # not from the cache
             batch |= frozen.encode(**compose(batch, cfg.data.clean_normals, cfg.data.clip_resize))
+        if positions is None:  # of your own loader
+            positions = torch.randint(2**62, (len(batch["mean"]),))
+        generators = object_generators(cfg.seed, positions, device)
         draws = draw_step(generators, batch["mean"], diffusion.steps, cfg.noise)
         batch |= add_noise(batch, draws, diffusion, cfg.noise)
         with dist.accumulate(net, more=i < count - 1):
@@ -207,6 +216,7 @@ def train_step(
     factor = rate_at(cfg.lr_scheduler, done, cfg.warmup_steps, total_steps, lr)
     for group in state.optimizer.param_groups:
         group["lr"] = factor * group["base_lr"]
+    # Keep this call: it finds bad steps, hears stop signals and tells the watchdog of the step
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
@@ -361,8 +371,8 @@ def _open_batches(
 ) -> data.Batches:
     """This rank's micro-batches, from `step` on."""
     read = sets.reader(run.log)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+    keys = data.plan(cfg, *run.data_steps(data.ENDLESS))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard, last_step)
 
 
 def _keep_pipeline(pipeline: Path, run: Run) -> None:

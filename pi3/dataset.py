@@ -28,6 +28,7 @@ from common.files.disk import tell_once
 from common.files.packed import address_of
 from common.log import Logger, set_of
 from common.options.precedence import yield_to
+from common.runtime.errors import caught
 from common.runtime.words import plural
 from common.sets import extra_keys, user_code
 from common.sets.dataloader import EpochDataset
@@ -369,7 +370,7 @@ def open_data(cfg) -> tuple[Mixture, dict[str, Mixture]]:
             if section.root and cfg.val.samples[name]:
                 held_out[name] = Mixture([open_split(name, section, "test")], [1.0], augment=False)
         except (OSError, ValueError) as error:
-            problems.append(str(error))
+            problems.append(caught(error))
     if problems:
         raise ValueError("; ".join(problems))
     options = (cfg.data.augment, cfg.data.aug_focal, cfg.data.aug_crop)

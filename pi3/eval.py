@@ -46,6 +46,7 @@ from common.images import write_image
 from common.inference import tell_unused
 from common.runtime import watch
 from common.runtime.bars import phase, progress_bar
+from common.runtime.errors import caught
 from common.runtime.gpu import DEVICES
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
@@ -438,7 +439,7 @@ def score_sequence(
                 with phase(f"score {part}"):
                     scores |= scores_of(part, out, truth, args, is_metric)
             except ValueError as error:
-                tqdm.write(f"{reader.name(item)}: cannot evaluate {part}: {error}")
+                tqdm.write(f"{reader.name(item)}: cannot evaluate {part}: {caught(error)}")
         if "trajectory" in parts and "rpe_rot_deg" in scores and "ate" not in scores:
             tqdm.write(f"{reader.name(item)}: the camera only rotates: skipping ate and rpe_trans")
         if "valid_pixels" in scores and scores["valid_pixels"] < truth.get("labels", 0):
@@ -561,6 +562,7 @@ def choose_frames(
     return chosen
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     args.checkpoint = args.checkpoint or included(Path(__file__).parent)

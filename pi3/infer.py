@@ -65,6 +65,7 @@ class _Scene(NamedTuple):
     whole: tuple[int, ...]  # see `whole_shape`
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)

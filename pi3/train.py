@@ -66,11 +66,12 @@ _KINDS = OptionKinds(
 _CLIPPED = "their loss is above clip_loss ({}): raise clip_loss, or lower the weights in `loss`"
 
 
+@dist.command  # gives back threads, signals, the lock and torch's switches when it ends
 def main() -> None:
     # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
-    device = dist.start(cfg.timeout, cfg.deterministic)
+    device = dist.start(cfg.timeout, cfg.deterministic)  # exits after `timeout` s without a step
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
@@ -89,8 +90,9 @@ def main() -> None:
     ready = _batch_preparer(cfg, device)
 
     # Optimizer
-    published = run.first_format < 7  # such a run keeps the measure that it began with
+    published = old_runs.keeps_published_measures(run)
     state, is_sharded = _build_run_state(model, sets, cfg, run, published)
+    state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, cfg)
 
     # Resume
@@ -108,8 +110,10 @@ def main() -> None:
     clipped = _CLIPPED.format(cfg.clip_loss)
     unused = UnusedHeads(model, log.text, [*CONDITIONS, *idle_heads], clipped)
     validation.start(step, last_step)
+    # Every rank must make all calls of this loop, except in the block under `dist.is_main()`
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
+        dist.seed_step(cfg.seed, step, dist.rank())  # so a resumed run draws the same numbers
         out = train_step(net, ready, micro_batches, state, cfg, step, total_steps, state.teacher)
         step += 1
         finished = step == last_step
@@ -128,6 +132,8 @@ def main() -> None:
             break
         if due(step, cfg.validate_every) or finished:
             validation.run(step)
+    if step > checkpoints.saved_step:  # as after a `continue` or `break` of yours
+        checkpoints.save(step, state)
     validation.finish(step)
     log.finish()
     checkpoints.finish()
@@ -154,6 +160,7 @@ def train_step(
     limit = cfg.clip_loss or math.inf
     loss = 0.0
     clipped = 0.0
+    out = {}
     state.optimizer.zero_grad()
     for i, micro_batch in enumerate(micro_batches):
         batch = ready(data.to_device(micro_batch, device))
@@ -182,6 +189,7 @@ def train_step(
         group["lr"] = rate_at(done, total_steps, group["base_lr"])
         if cfg.cycle_momentum:
             group["betas"] = (beta1_at(done, total_steps), cfg.betas[1])
+    # Keep this call: it finds bad steps, hears stop signals and tells the watchdog of the step
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
@@ -352,8 +360,8 @@ def _open_batches(
     read = sets.reader(run.log)
     if cfg.model.network == "pi3x":
         read = with_conditions(read, cfg)
-    keys = plan(cfg, step, last_step)
-    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+    keys = plan(cfg, step, data.ENDLESS)
+    return data.Batches(read, keys, step, cfg, run.log, state.guard, last_step)
 
 
 def _build_validation(

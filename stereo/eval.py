@@ -31,6 +31,7 @@ from common.files.results import check_results
 from common.files.tables import names_as_text
 from common.runtime import shell, watch
 from common.runtime.bars import progress_bar
+from common.runtime.errors import caught
 from common.runtime.words import plural
 from common.scoring.benchmarks import Benchmark, comparison, parse_with_benchmark, write_scores
 from common.scoring.history import Measure, Result, mean_over_sets
@@ -114,7 +115,7 @@ def score(
         try:
             left, right, truth, counts = storage.read_patiently(root, read, pair)
         except (ValueError, OSError) as error:
-            unreadable[pair.name] = str(error)
+            unreadable[pair.name] = caught(error)
             continue
         if not counts.any():
             continue
@@ -269,6 +270,7 @@ def score_benchmark(
     return benchmark.result(columns, scored["images"])
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     check_results([args.out], args.data, file_of(args.checkpoint))

@@ -78,6 +78,7 @@ class _Work:
     scene: Scene | None = None
 
 
+@dist.command
 def main() -> None:
     args = parse_arguments()
     device = dist.start(chosen=args.device)

@@ -25,6 +25,7 @@ import argparse
 import math
 import os
 import sys
+import traceback
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -415,7 +416,7 @@ def get_batch(samples: Samples, recipe: Recipe, rank: int, index: int) -> Batch:
         try:
             batch.append(samples.load(item, rng))
         except (OSError, ValueError) as error:
-            raise ValueError(f"{samples.files[item]}: {error}") from error
+            raise ValueError(f"{samples.files[item]}: {error}{_place_of(error)}") from error
     return default_collate(batch)
 
 
@@ -586,9 +587,27 @@ def one_line_errors() -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
+        if "TRACEBACK" in os.environ:
+            raise
         message = str(error).strip().splitlines()[-1]  # a loader's worker prepends its traceback
         print(f"plain.py: error: {message.removeprefix('ValueError: ')}", file=sys.stderr)
         sys.exit(2)
+
+
+def _place_of(error: Exception) -> str:
+    """The line of this file that has caused an error, if that may be a bug."""
+    calls = traceback.extract_tb(error.__traceback__)
+    call = [it for it in calls if it.filename == calls[0].filename][-1]
+    is_message = isinstance(error, OSError) or (call.line or "").startswith("raise")
+    return "" if is_message else f" (plain.py:{call.lineno})"
+
+
+def _exit_interrupted(path: Path) -> None:
+    """After Ctrl-C. path: of the checkpoint."""
+    saved = torch.load(path, "cpu", weights_only=True, mmap=True) if path.exists() else {}
+    resume = f"step {saved.get('step')} is saved: run the same command to resume"
+    _print(f"plain.py: interrupted; {resume if saved else 'no step is saved yet'}")
+    sys.exit(130)
 
 
 # ------------------------------------------------------------------------ checkpoint and log
@@ -724,4 +743,7 @@ EARLIER: Recipe = {
 
 
 if __name__ == "__main__":
-    model, optimizer = main()  # to look at after `python -i`
+    try:
+        model, optimizer = main()  # to look at after `python -i`
+    except KeyboardInterrupt:
+        _exit_interrupted(parse_args().out / "model.pt")

@@ -63,11 +63,12 @@ _KINDS = OptionKinds(
 )
 
 
+@dist.command  # gives back threads, signals, the lock and torch's switches when it ends
 def main() -> None:
     # Options
     cfg = parse(sys.argv[1:])
     dist.check_launcher()
-    device = dist.start(cfg.timeout, cfg.deterministic)
+    device = dist.start(cfg.timeout, cfg.deterministic)  # exits after `timeout` s without a step
     torch.backends.cudnn.benchmark = not cfg.deterministic and len(cfg.data.image_sizes or []) == 1
     torch.manual_seed(cfg.seed)  # initial weights: the same on all ranks
     run = Run(cfg, _KINDS)
@@ -85,7 +86,8 @@ def main() -> None:
     last_step = run.decide(total_steps, samples)
 
     # Optimizer
-    state = build_state(model.to(device), cfg, log)
+    state = build_state(model.to(device), cfg, log)  # also sets TF32, by `allow_tf32`
+    state.extra = {}  # also saved and resumed: your scheduler, second network or optimizer
     _warn_of_options(state, sets, cfg)
     rate = partial(rate_at, cfg)
 
@@ -105,8 +107,10 @@ def main() -> None:
     validation = _build_validation(sets, cfg, state, checkpoints)
     unused = UnusedHeads(model, log.text, idle_heads)
     validation.start(step, last_step)
+    # Every rank must make all calls of this loop, except in the block under `dist.is_main()`
     while step < last_step and not validation.ended:
         micro_batches = next(batches)
+        dist.seed_step(cfg.seed, step, dist.rank())  # so a resumed run draws the same numbers
         train_step(net, micro_batches, state, cfg, step)
         step += 1
         finished = step == last_step
@@ -126,6 +130,8 @@ def main() -> None:
             break
         if due(step, cfg.validate_every) or finished:
             validation.run(step)
+    if step > checkpoints.saved_step:  # as after a `continue` or `break` of yours
+        checkpoints.save(step, state)
     validation.finish(step)
     log.finish()
     checkpoints.finish()
@@ -160,6 +166,7 @@ def train_step(net, micro_batches: list[dict], state: TrainState, cfg, step: int
     done = state.guard.done(step)
     for group in state.optimizer.param_groups:
         group["lr"] = rate_at(cfg, done, group["base_lr"], group["entry"])
+    # Keep this call: it finds bad steps, hears stop signals and tells the watchdog of the step
     state.guard.check(state.optimizer, loss, grad_norm, data.describe(step, micro_batches))
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
@@ -206,7 +213,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
     log = run.log
     dataset = open_data(cfg, data.samples_a_step(cfg))
     held_out = open_held_out(cfg)
-    limit = dataset.max_disparity if run.first_format < 7 else math.inf  # see `_limit_disparities`
+    limit = dataset.max_disparity if old_runs.trains_to_config_range(run) else math.inf
     for source in [*dataset.sets, *held_out]:
         log.text(str(source))
         if cfg.data.check and run.is_new:
@@ -222,7 +229,7 @@ def _open_run_data(cfg, run: Run) -> RunData:
 
 def _limit_disparities(sets: RunData, cfg, run: Run) -> None:
     """Train on the range that the validation scores, now that the weights have set it."""
-    if run.first_format < 7:  # those runs train up to the config's range, not the weights'
+    if old_runs.trains_to_config_range(run):
         return
     sets.train.max_disparity = limit_of(cfg)
     if run.is_new and (warning := range_warning(sets.train.sets, sets.held_out or [], cfg)):
@@ -243,8 +250,8 @@ def _open_batches(
     """This rank's micro-batches, from `step` on."""
     read = sets.reader(run.log)
     _check_keys(read, cfg, next(state.model.parameters()).device)
-    keys = data.plan(cfg, *run.data_steps(last_step))
-    return data.Batches(read, keys, step, cfg, run.log, state.guard)
+    keys = data.plan(cfg, *run.data_steps(data.ENDLESS))
+    return data.Batches(read, keys, step, cfg, run.log, state.guard, last_step)
 
 
 def _check_keys(read: Callable[..., dict], cfg, device: torch.device) -> None:

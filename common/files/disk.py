@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from ..runtime import system
+from ..runtime.errors import caught
 
 _FULL = [os.strerror(code) for code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)]
 _FULL.append(" requested and ")  # numpy.save: "N requested and M written"
@@ -85,6 +86,7 @@ def blame(path: str | Path, fault: str = "") -> Iterator[None]:
     except (FileNotFoundError, PermissionError):
         raise
     except Exception as error:  # libraries raise any kind where a file is damaged
+        caught(error)
         if not isinstance(error, ValueError):
             fault = fault or "invalid file format"
         reason = repr(error) if isinstance(error, LookupError) else str(error)

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from ..runtime.errors import caught
 from ..runtime.memory import is_exhausted
 from .disk import is_full
 
@@ -17,11 +18,12 @@ def noting(faults: list[str], name: str = "", remedy: str = "") -> Iterator[None
     try:
         yield
     except Exception as error:
-        reason = str(error)
         if remedy and is_exhausted(error):
             reason = f"out of memory: {remedy}"
         elif is_full(error) or not isinstance(error, OSError | ValueError):
             raise
+        else:
+            reason = caught(error)
         faults.append(f"{name}: {reason}" if name else reason)
 
 

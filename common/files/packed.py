@@ -19,7 +19,7 @@ from bisect import bisect_left
 from contextlib import suppress
 from pathlib import Path
 
-from ..runtime import ranks, system
+from ..runtime import ranks, scope, system
 from .disk import write_whole
 from .lines import Lines, home
 
@@ -37,6 +37,7 @@ def address_of(root: str | Path) -> str:
 
 def use_cache(folder: str | None, gigabytes: float) -> None:
     """Keep files of remote data sets in a folder, which may be deleted at any time."""
+    scope.on_exit(CACHE.update, dict(CACHE))
     CACHE.update(folder=folder, bytes=gigabytes * 1e9)
 
 

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from tqdm import tqdm
 
-from . import system, watch
+from . import scope, system, watch
 
 _LOG_EVERY = 30.0  # seconds between two lines of progress, where there is no terminal
 _SILENCE = 30.0  # seconds without such a line, after which the thread prints one
@@ -106,12 +106,12 @@ class _Lines(io.TextIOBase):
 
 def _start_thread() -> None:
     if not _state["thread"]:
-        _state["thread"] = threading.Thread(target=_keep_ticking, daemon=True)
-        _state["thread"].start()
+        _state["thread"] = scope.start_thread(_keep_ticking)
+        scope.on_exit(_state.update, thread=None)
 
 
-def _keep_ticking() -> None:
-    while not threading.Event().wait(_TICK):
+def _keep_ticking(ended: threading.Event) -> None:
+    while not ended.wait(_TICK):
         # The stream may be closed or full, and a bar may open meanwhile
         with _ticking, suppress(OSError, ValueError, RuntimeError):
             _tick()

@@ -1,11 +1,14 @@
 """Error messages for the user."""
 
 import json
+import mmap
 import os
 import re
 import sys
 import time
 import traceback
+import zlib
+from bdb import BdbQuit
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +19,9 @@ from . import watch
 # What gloo and NCCL say in the middle of a step where another process is gone
 LOST = re.compile("(closed|reset) by peer|remote process exited|Broken pipe")
 ROOT = Path(__file__).resolve().parents[2]  # of the repository, or of the installed package
+_STANDARD_LIBRARY = os.path.dirname(os.__file__)
+# A byte for each place whose traceback was printed, in memory that forked workers share
+_shown: list[mmap.mmap] = []
 
 
 class Failure(RuntimeError):
@@ -29,6 +35,8 @@ def tell(error: Exception) -> bool:
     """
     line = None if "TRACEBACK" in os.environ else message_for(error)
     if line is None:
+        if error.__cause__ and not _is_first_showing(error.__cause__):
+            error.__cause__ = None
         report(traceback.format_exc())
         return False
     example = re.search(r"\bdata/tiny/(\w+)", line)  # the data of a configs/tiny.yaml
@@ -64,9 +72,59 @@ def message_for(error: Exception) -> str | None:
 
 def reason_of(error: Exception) -> str:
     """The same, or for a fault of the code its place, for lines that go on."""
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    fault = f"{place.filename}:{place.lineno}: {type(error).__name__}: {error}"
-    return message_for(error) or fault
+    return message_for(error) or f"{_place_of(error)}: {type(error).__name__}: {error}"
+
+
+def caught(error: Exception) -> str:
+    """Call it wherever work goes on after an error. Returns the error's text, with its place if
+    that may be a bug. With TRACEBACK=1 it prints the traceback, once for each place. Quitting a
+    debugger is raised again.
+    """
+    origin = origin_of(error)
+    if isinstance(origin, BdbQuit):
+        raise origin
+    if "TRACEBACK" in os.environ and _is_first_showing(error):
+        with suppress(OSError):
+            traceback.print_exception(error)
+    calls = traceback.extract_tb(error.__traceback__)
+    is_worded = not calls or (_is_users(calls[-1]) and (calls[-1].line or "").startswith("raise"))
+    if is_worded or isinstance(error, OSError):
+        return str(error)
+    return f"{error} ({_place_of(error)})"
+
+
+def origin_of(error: BaseException) -> BaseException:
+    """The first of a chain of errors, each of which was raised `from` the one before."""
+    return origin_of(error.__cause__) if error.__cause__ else error
+
+
+def forget_tracebacks() -> None:
+    """At the start of a command, before it forks."""
+    _shown[:] = [mmap.mmap(-1, 2**16)]
+
+
+def _is_first_showing(error: BaseException) -> bool:
+    if not _shown:
+        forget_tracebacks()
+    index = zlib.crc32(os.fsencode(_place_of(origin_of(error)))) % len(_shown[0])
+    was_shown = _shown[0][index]
+    _shown[0][index] = 1
+    return not was_shown
+
+
+def _place_of(error: BaseException) -> str:
+    """FILE:LINE of the innermost call that is not in a library."""
+    calls = traceback.extract_tb(error.__traceback__)
+    calls = list(filter(_is_users, calls)) or calls
+    return f"{calls[-1].filename}:{calls[-1].lineno}" if calls else "unknown place"
+
+
+def _is_users(call: traceback.FrameSummary) -> bool:
+    """Whether a call is in this project or in the user's own code."""
+    file = call.filename
+    if file.startswith("<") or not file.endswith(".py"):  # such as NumPy's compiled parts
+        return False
+    return is_own(file) or not ("-packages" in file or file.startswith(_STANDARD_LIBRARY))
 
 
 def is_own(file: str) -> bool:

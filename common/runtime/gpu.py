@@ -3,13 +3,13 @@
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from . import system
+from . import scope, system
 
 DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
 DRIVER = "/proc/driver/nvidia/version"
@@ -85,7 +85,7 @@ def configure_allocator() -> None:
     WSL2 that fails, and Windows lacks it.
     """
     if system.IS_NATIVE_LINUX and "PYTORCH_ALLOC_CONF" not in os.environ:
-        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+        scope.set_variable("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
 
 
 def set_tf32(allowed: bool) -> None:
@@ -103,6 +103,30 @@ def _set_cudnn_tf32(allowed: bool) -> None:
     cudnn.allow_tf32 = allowed
     if hasattr(cudnn, "conv") and not allowed:  # else they follow a program's `fp32_precision`
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
+
+
+@contextmanager
+def keeping_switches() -> Iterator[None]:
+    """After the block, PyTorch's switches and random generators are as they were before it."""
+    backends: Any = torch.backends
+    cudnn = backends.cudnn
+    gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else []
+    with torch.random.fork_rng(gpus), ExitStack() as undo:
+        undo.callback(setattr, cudnn, "benchmark", cudnn.benchmark)
+        undo.callback(backends.cuda.enable_cudnn_sdp, backends.cuda.cudnn_sdp_enabled())
+        undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
+        if hasattr(cudnn, "conv"):  # the older switches below set these, so they are restored last
+            for part in (backends.cuda.matmul, backends.mkldnn.matmul, cudnn.conv, cudnn.rnn):
+                undo.callback(setattr, part, "fp32_precision", part.fp32_precision)
+        precision = "highest"
+        allowed = True
+        with suppress(RuntimeError):  # they cannot be read once a program has set the newer ones
+            precision = torch.get_float32_matmul_precision()
+        with suppress(RuntimeError):
+            allowed = cudnn.allow_tf32
+        undo.callback(torch.set_float32_matmul_precision, precision)
+        undo.callback(setattr, cudnn, "allow_tf32", allowed)
+        yield
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 import torch.distributed
 
-from . import watch
+from . import scope, watch
 from .errors import Failure
 
 ROUTES = "/proc/net/route"  # IPv4's; numbers are hexadecimal, with the first byte last
@@ -52,7 +52,7 @@ def join(timeout: float) -> None:
         # Gloo would take the address of this machine's name, which Debian maps to 127.0.1.1
         interface = interface_to(os.environ["MASTER_ADDR"])
         if interface:
-            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+            scope.set_variable("GLOO_SOCKET_IFNAME", interface)
     gpu = _name_of_gpu() if torch.cuda.is_available() else None
     own_gpus = each_has_a_gpu(store, number, world, gpu)  # NCCL wants it
     backend = "cpu:gloo,cuda:nccl" if own_gpus else "gloo"

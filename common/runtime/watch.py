@@ -2,7 +2,8 @@
 
 The training marks its progress with `at`. Work before the first mark has no time limit. Each
 process publishes its progress in the process group's store, and a run stands still only when no
-rank has made any for `timeout` seconds. So a rank waits for as long as another one works.
+rank has made any for `timeout` seconds. So a rank waits for as long as another one works. Time in
+a debugger, or while the process is suspended, does not count.
 """
 
 import atexit
@@ -13,13 +14,17 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
+from . import scope
+
 _COMPILING = 3600  # seconds that torch.compile may take for one graph, beyond the time-out
 _CONNECTING = 15  # seconds more in `waiting`: the first collectives open connections
 _REPORT_EVERY = 60  # seconds between two lines about the rank that this one waits for
+_PROMPTS = ("interaction", "do_wait_suspend")  # where pdb and ipdb, or VS Code and PyCharm, wait
 mark = {"step": -1, "phase": "start", "time": None}  # the last one; time None: not watched
 ranks = {"store": None, "number": 0, "world": 1}
 _progress = {"time": 0.0}  # when any rank was last seen to make some
@@ -29,6 +34,12 @@ _in_store = threading.Lock()
 def at(step: int, phase: str) -> None:
     """Mark progress."""
     mark.update(step=step, phase=phase, time=time.monotonic())
+
+
+def after_step(step: int) -> None:
+    """Mark a training step. Outside a command it starts no time limit, as nothing would end it."""
+    if scope.current() or mark["time"] is not None:
+        at(step, "train step")
 
 
 def note(phase: str) -> None:
@@ -80,6 +91,13 @@ def allow_compiling() -> None:
     if _begin_compiling not in callback_handler.start_callbacks:
         callback_handler.register_start_callback(_begin_compiling)
         callback_handler.register_end_callback(_end_compiling)
+        scope.on_exit(_remove_callbacks, callback_handler)
+
+
+def _remove_callbacks(handler) -> None:
+    with suppress(ValueError):  # torch._dynamo.reset has removed them
+        handler.remove_start_callback(_begin_compiling)
+        handler.remove_end_callback(_end_compiling)
 
 
 def _begin_compiling(*_) -> None:
@@ -94,15 +112,17 @@ def _end_compiling(*_) -> None:
 
 
 def start(timeout: float) -> None:
-    """Watch this process from now on: without a new mark for `timeout` seconds it ends."""
-    threading.Thread(target=watch, args=(timeout,), daemon=True).start()
+    """Watch this process until the command ends: without a mark for `timeout` seconds it exits."""
+    scope.on_exit(mark.update, step=-1, phase="start", time=None)
+    scope.start_thread(watch, timeout)
+    atexit.unregister(stop)
     atexit.register(stop)  # a thread inside the store would abort the end of the interpreter
 
 
 def share(store, number: int, world: int, timeout: float) -> None:
     """From now on, exchange progress with the other ranks through the process group's store."""
     ranks.update(store=store, number=number, world=world)
-    threading.Thread(target=_exchange, args=(timeout,), daemon=True).start()
+    scope.start_thread(_exchange, timeout)
 
 
 def stop() -> None:
@@ -118,18 +138,28 @@ def where() -> str:
     return f"{process} at step {mark['step']} in phase '{mark['phase']}'"
 
 
-def watch(timeout: float) -> None:
+def watch(timeout: float, ended: threading.Event | None = None) -> None:
     """The thread: end this process when no rank makes progress."""
     launcher = os.getppid()
-    while True:
-        time.sleep(min(5.0, timeout / 10))
+    ended = ended or threading.Event()
+    pause = min(5.0, timeout / 10)
+    still = 0.0  # grows by one pause a round, however long the process was suspended in it
+    while not ended.wait(pause):
         if "TORCHELASTIC_RUN_ID" in os.environ and os.getppid() != launcher:
             launcher = os.getppid()
             ranks.update(store=None)  # it was in the launcher
             _say("torchrun has exited: saving a checkpoint and stopping", sys.stdout)
             os.kill(os.getpid(), signal.SIGTERM)
-        if min(_idle(), time.monotonic() - _progress["time"]) > timeout:
+        still = min(still + pause, _idle(), time.monotonic() - _progress["time"])
+        if still >= pause and _is_in_debugger():
+            still = 0.0
+        if still > timeout:
             end(_idle())
+
+
+def _is_in_debugger() -> bool:
+    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    return any(frame.f_code.co_name in _PROMPTS for stack in stacks for frame, _ in stack)
 
 
 def _idle() -> float:
@@ -138,7 +168,7 @@ def _idle() -> float:
     return 0.0 if marked is None else max(0.0, time.monotonic() - marked)
 
 
-def _exchange(timeout: float) -> None:
+def _exchange(timeout: float, ended: threading.Event) -> None:
     """The second thread: ranks that make progress raise a counter, which all of them read. The
     store may hang or be gone with rank 0, and then `watch` must still end this process.
     """
@@ -146,8 +176,7 @@ def _exchange(timeout: float) -> None:
     count = 0
     looked = reported = time.monotonic()
     with suppress(RuntimeError):
-        while True:
-            time.sleep(pause)
+        while not ended.wait(pause):
             with _in_store:
                 store = ranks.get("store")
                 if store is None:

@@ -21,6 +21,7 @@ from ..checkpoint import TRAINED_ON
 from ..files.disk import write_whole
 from ..files.fingerprints import MAX_FILES, id_range
 from ..files.packed import packed_at
+from ..runtime.errors import caught
 from ..state import HELD_OUT
 from .sample_files import Image, ImageId, SampleFiles, id_of, size_of
 
@@ -170,4 +171,4 @@ def _warning(task: str, say: _Say) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        say(f"WARNING: could not {task}: {type(error).__name__}: {error}")
+        say(f"WARNING: could not {task}: {type(error).__name__}: {caught(error)}")

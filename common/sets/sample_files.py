@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ..files.fingerprints import MAX_FILES, content_digest, fingerprints, id_range, image_id
 from ..files.packed import packed_at
+from ..runtime.errors import caught
 
 MAX_LABEL_BYTES = 10**9  # of the files that `LabelDigest` reads
 
@@ -74,7 +75,7 @@ class LabelDigest:
                 return self._skip(f"they exceed {MAX_LABEL_BYTES / 1e9:g} GB")
             self._known = fingerprints(Path(), paths, self._known)
         except Exception as error:  # a user's own reader may raise any kind
-            return self._skip(str(error))
+            return self._skip(caught(error))
         return content_digest(self._known) if self._known else ""
 
     def _skip(self, reason: str) -> str:

@@ -18,6 +18,7 @@ from .. import config
 from ..files.storage import tell_once
 from ..files.tables import names_as_text, read_names
 from ..runtime.bars import progress_bar
+from ..runtime.errors import caught
 from ..runtime.system import CAN_FORK
 from ..runtime.words import plural
 from . import verdict
@@ -80,7 +81,7 @@ def read_all(
         try:
             return read(item), None
         except (OSError, ValueError) as error:
-            return None, str(error)
+            return None, caught(error)
 
     together = min(max(count // (4 * (scope.workers or cores())), 1), 64)
     parts = [list(range(at, min(at + together, count))) for at in range(0, count, together)]

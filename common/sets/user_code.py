@@ -25,7 +25,7 @@ import torch
 from torch.utils.data import get_worker_info
 from tqdm import TMonitor
 
-from ..runtime import ranks, system
+from ..runtime import ranks, scope, system
 from ..runtime.errors import ROOT
 from .generators import generator_states, reseed_generators, state_restorer
 from .user_imports import import_folders, import_package, name_clash, project_root
@@ -189,13 +189,13 @@ def reseed(seed: int) -> None:
     """Seed the global generators of Python, NumPy and PyTorch's CPU. Call it inside `running`."""
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002
-    if _is_main_thread():
+    if _is_training_thread():
         torch.default_generator.manual_seed(seed)
 
 
-def _is_main_thread() -> bool:
+def _is_training_thread() -> bool:
     """Other threads leave PyTorch's generator alone, as the training draws from it meanwhile."""
-    return threading.current_thread() is threading.main_thread()
+    return scope.is_main_thread() or scope.current() is not None
 
 
 @contextmanager
@@ -203,7 +203,7 @@ def _seeded(seed: int) -> Iterator[None]:
     python_state = random.getstate()
     numpy_state = np.random.get_state()  # noqa: NPY002
     try:
-        with torch.random.fork_rng(devices=[], enabled=_is_main_thread()):
+        with torch.random.fork_rng(devices=[], enabled=_is_training_thread()):
             reseed(seed)
             yield
     finally:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..runtime.bars import phase
+from ..runtime.errors import caught
 from ..runtime.words import plural
 
 BAD = 0.5  # labels fit badly if less than this share of the points agrees with them,
@@ -63,7 +64,7 @@ def guard(name: str, examine: Callable[..., Finding], *arguments: object) -> Fin
     try:
         return examine(*arguments)._replace(name=name)
     except Exception as error:
-        return Finding(name, error=str(error).strip().split("\n")[0] or type(error).__name__)
+        return Finding(name, error=caught(error).strip().split("\n")[0] or type(error).__name__)
 
 
 def pooled(whole: Finding, singles: list[Finding]) -> list[Finding]:

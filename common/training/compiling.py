@@ -7,6 +7,8 @@ from typing import Any
 
 import torch
 
+from ..runtime import scope
+
 _LIMIT = "torch._dynamo hit config."  # how Dynamo's warning about too many graphs begins
 
 
@@ -24,21 +26,23 @@ def can_compile(tell: Callable[[str], None]) -> bool:
 
 
 def report_failures(tell: Callable[[str], None]) -> None:
-    """From now on, a region runs eagerly if it fails to compile or needs too many graphs. `tell`
-    gets one line for each reason, in place of Dynamo's warning with its traceback.
+    """For the rest of the command, a region runs eagerly if it fails to compile or needs too many
+    graphs. `tell` gets one line for each reason, in place of Dynamo's warning and traceback.
 
     This does not hold for regions with `fullgraph=True`, which raise an exception.
     """
     import torch._dynamo  # takes a second
     import torch._functorch.config
 
-    torch._dynamo.config.suppress_errors = True
+    scope.set_attribute(torch._dynamo.config, "suppress_errors", True)
     # Otherwise a backward graph is compiled in backward(), which has no fall-back
     if hasattr(torch._functorch.config, "force_non_lazy_backward_lowering"):
-        torch._functorch.config.force_non_lazy_backward_lowering = True
+        scope.set_attribute(torch._functorch.config, "force_non_lazy_backward_lowering", True)
     logger = logging.getLogger("torch._dynamo.convert_frame")
     logger.filters = [other for other in logger.filters if not isinstance(other, _Report)]
-    logger.addFilter(_Report(tell))
+    report = _Report(tell)
+    logger.addFilter(report)
+    scope.on_exit(logger.removeFilter, report)
 
 
 class _Report(logging.Filter):

@@ -96,7 +96,9 @@ class _EmptySteps:
         zero = torch.zeros((), device=next(self._model.parameters()).device)
         found = gradients(self._model)
         size = torch.stack(torch._foreach_norm(found, 1)).sum() if found else zero
-        self._steps.append(torch.stack([size.float(), zero if dropped is None else dropped]))
+        self._steps.append(
+            torch.stack([size.float(), dropped if torch.is_tensor(dropped) else zero])
+        )
 
     def judge(self) -> bool:
         """Warn if most steps so far had no gradient, and return that. Waits for the device."""

@@ -14,6 +14,7 @@ import numpy as np
 from common import dist
 from common.files import storage
 from common.files.disk import tell_once
+from common.runtime.errors import caught
 from common.sets.opened import Opened, RunData
 from common.sets.sample_files import Image, SampleFiles
 from common.sets.user_set import is_class
@@ -130,7 +131,7 @@ def _read(dataset: KubricDataset, numbers: range, query_mode: str, channels: int
         try:
             sample = _sample_of(clips.open(name), query_mode, channels)
         except (OSError, ValueError) as error:  # a training must not end at a validation
-            tell_once(f"WARNING: skipped clip {name}: {error}")
+            tell_once(f"WARNING: skipped clip {name}: {caught(error)}")
             continue
         yield name, sample
 

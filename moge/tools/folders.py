@@ -27,6 +27,7 @@ from common.files.png import TINIEST
 from common.files.storage import list_folders, read_json, tell_once
 from common.files.unfinished import Journal
 from common.runtime.bars import progress_bar
+from common.runtime.errors import caught
 from common.runtime.words import plural
 from common.sets.consistency import other_size, usual_unit
 from common.sets.folders import DEPTH, camera_of, list_pairs, part_of, read_frame, without_skew
@@ -217,7 +218,7 @@ def convert_folder(
                 try:
                     jpeg, metres, K = read(name, image, depth)
                 except (OSError, ValueError) as error:
-                    faults.append(str(error))
+                    faults.append(caught(error))
                     continue
                 if writing and not has_begun:
                     place = stack.enter_context(writing) or out

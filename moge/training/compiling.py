@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from common.config import Config
+from common.runtime import scope
 from common.state import TrainState
 from common.training.compiling import can_compile, report_failures
 
@@ -22,7 +23,7 @@ def compile_regions(state: TrainState, cfg: Config, tell: Callable[[str], None])
         return
     report_failures(tell)
     # A graph for each kind of alignment and setting of a loss: more than torch keeps by default
-    torch._dynamo.config.cache_size_limit = 64
+    scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
     for block in state.model.backbone.blocks:  # type: ignore
         block.compile(dynamic=True)
     state.run_region = _run_compiled  # train_step runs the losses with it

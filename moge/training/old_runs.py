@@ -7,6 +7,7 @@ from torch import nn
 from common import config
 from common.log import Logger
 from common.resume.saved import Saved
+from common.run import Run
 
 _ZOOM = "fov_range_relative"
 _CHANGED = ("MegaDepth", "Waymo")  # entries of v1.json that had no such range up to 6f41629
@@ -42,3 +43,8 @@ def not_in_optimizer(
     held = [name for group in groups for name in group.get("param_names", [])]
     names = {module: name for name, module in model.named_modules()}
     return [part for part in parts if not fnmatch.filter(held, f"{names[part]}.*")]
+
+
+def keeps_published_views(run: Run) -> bool:
+    """Whether the run began before 0.12, and so validates on the benchmarks' views and measures."""
+    return run.first_format < 7

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from common.config import Config
+from common.runtime import scope
 from common.state import TrainState
 from common.training.compiling import can_compile, report_failures
 
@@ -34,6 +35,6 @@ def transformer_blocks(model: nn.Module) -> list[nn.Module]:
 def compile_blocks(model: nn.Module, **options: Any) -> None:
     """Compile the blocks one by one: those of a kind share graphs. options: of torch.compile."""
     # Within views or over them, with gradients or without: more graphs than torch keeps by default
-    torch._dynamo.config.cache_size_limit = 64
+    scope.set_attribute(torch._dynamo.config, "cache_size_limit", 64)
     for block in transformer_blocks(model):
         block.compile(**options)

@@ -5,6 +5,7 @@ from pathlib import Path
 from common import config
 from common.log import Logger
 from common.resume.saved import Saved
+from common.run import Run
 
 _FILE = "ckpts/Pi3/model.safetensors"  # `init` of own.yaml up to 6f41629
 
@@ -28,3 +29,8 @@ def trained_only_confidence(saved: Saved | None) -> bool:
     its initial weights had such a head.
     """
     return bool(saved and saved.resumes and saved.record.options.get("conf_freeze", True))
+
+
+def keeps_published_measures(run: Run) -> bool:
+    """Whether the run began before 0.12, and so validates with the benchmarks' measures."""
+    return run.first_format < 7

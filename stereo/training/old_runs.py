@@ -4,6 +4,7 @@ from common import config
 from common.checkpoint import Checkpoints
 from common.log import Logger
 from common.resume.saved import Saved
+from common.run import Run
 
 from ..weights import fetches_cnn, started_from_weights
 
@@ -47,3 +48,10 @@ def keep_random_cnn(cfg: config.Config, saved: Saved | None, log: Logger) -> Non
     if stored.get("allow_random_cnn", not fetched_both):
         cfg.allow_random_cnn = True
         log.text("this run started with a random EdgeNeXt; a new run would start from ImageNet")
+
+
+def trains_to_config_range(run: Run) -> bool:
+    """Whether the run began before 0.12, and so trains up to the config's disparity range, not
+    that of its weights.
+    """
+    return run.first_format < 7

@@ -1,0 +1,96 @@
+"""What a command takes from its process, and gives back when it ends.
+
+A command is a script's main(), which may run in a notebook or in another program. Code that starts
+a thread, takes a signal or changes a setting registers with `on_exit` how to undo that. Outside a
+command nothing is undone, so a program that calls such code itself keeps what it has set.
+"""
+
+import os
+import signal
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass
+class Command:
+    main: Callable[..., Any]
+    owns_process: bool = False  # it was started as a script, and the process ends with it
+    is_training: bool = False
+    was_interrupted: bool = False  # by a Ctrl-C that is raised only at its end
+    undo: ExitStack = field(default_factory=ExitStack)
+
+
+_current: ContextVar[Command | None] = ContextVar("command", default=None)
+
+
+def current() -> Command | None:
+    """The innermost command that this thread is running."""
+    return _current.get()
+
+
+@contextmanager
+def running(command: Command) -> Iterator[None]:
+    """The block of a command. However it ends, the calls of `on_exit` run, the last one first."""
+    with command.undo:
+        command.undo.callback(_current.reset, _current.set(command))
+        try:
+            yield
+        except (KeyboardInterrupt, SystemExit) as end:
+            _clear_frames(end)
+            raise
+    if command.was_interrupted:
+        raise KeyboardInterrupt
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """A notebook keeps the last traceback, whose variables would keep the network in memory. Those
+    of a bug are left for the debugger.
+    """
+    while error and "TRACEBACK" not in os.environ:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
+
+
+def on_exit(undo: Callable[..., Any], *arguments: Any, **options: Any) -> None:
+    """Call `undo` when the command ends."""
+    if command := current():
+        command.undo.callback(undo, *arguments, **options)
+
+
+def set_attribute(owner: object, name: str, value: object) -> None:
+    """`setattr`, until the command ends."""
+    on_exit(setattr, owner, name, getattr(owner, name))
+    setattr(owner, name, value)
+
+
+def set_variable(name: str, value: str) -> None:
+    """Set an environment variable until the command ends, unless the user has set it."""
+    if name not in os.environ:
+        os.environ[name] = value
+        on_exit(os.environ.pop, name, None)
+
+
+def set_handler(number: int, handler: Any) -> None:
+    """Handle a signal until the command ends. Python allows that only in the main thread."""
+    if is_main_thread():
+        before = signal.signal(number, handler)  # None for a handler that is not Python's
+        on_exit(signal.signal, number, signal.SIG_DFL if before is None else before)
+
+
+def is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def start_thread(work: Callable[..., None], *arguments: Any) -> threading.Thread:
+    """Run work(*arguments, ended) in the background. The event is set when the command ends."""
+    ended = threading.Event()
+    thread = threading.Thread(target=work, args=(*arguments, ended), daemon=True)
+    thread.start()
+    on_exit(thread.join, 1)  # it may be waiting for a machine that is gone
+    on_exit(ended.set)
+    return thread

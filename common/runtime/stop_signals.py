@@ -1,0 +1,69 @@
+"""How a training hears SIGTERM and Ctrl-C, so that it can save before it ends."""
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+
+from . import scope, system
+
+INTERRUPTED = (
+    "interrupted: run the same command to resume from the last checkpoint, if there is one"
+)
+_SAVING = "Ctrl-C: saving within two steps; press it again to stop at once, without saving"
+_listening: list[scope.Command] = []
+
+
+def listen(note: Callable[[int, FrameType | None], None], has_steps: Callable[[], bool]) -> None:
+    """Call `note` on a stop signal. Within a command, the first Ctrl-C is one too if the training
+    `has_steps` to save; its KeyboardInterrupt is then raised when the command ends.
+    """
+    for number in system.stop_signals():
+        scope.set_handler(number, note)
+    command = scope.current()
+    if command is None or not scope.is_main_thread():
+        return
+    command.is_training = True
+    _listening.append(command)
+    scope.on_exit(_listening.pop)
+    trainer = os.getpid()
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        if os.getpid() != trainer:  # the worker of a DataLoader has inherited this handler
+            return
+        if not has_steps():
+            raise KeyboardInterrupt
+        if "TORCHELASTIC_RUN_ID" in os.environ:  # torchrun repeats a signal that all have received
+            note(number, frame)
+        elif not command.was_interrupted:
+            note(number, frame)
+            _say(_SAVING)
+        elif command.owns_process:  # a regular exit would wait for the checkpoint being written
+            _say(INTERRUPTED)
+            os._exit(130)
+        else:
+            command.was_interrupted = False
+            raise KeyboardInterrupt
+        command.was_interrupted = True
+
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not a program's own
+        scope.set_handler(signal.SIGINT, interrupt)
+
+
+def _say(line: str) -> None:
+    """A handler cannot use `print`, which it may have interrupted."""
+    with suppress(OSError):
+        os.write(2, f"\n{line}\n".encode())
+
+
+def _leave_process_group() -> None:
+    """A terminal and torchrun signal a whole process group. The workers of a user's DataLoader must
+    outlive that, as the training makes another step before it saves.
+    """
+    if _listening:
+        os.setsid()
+
+
+if system.CAN_FORK:
+    os.register_at_fork(after_in_child=_leave_process_group)
