@@ -28,6 +28,7 @@ A checkpoint's "format" is a number. Each format adds to the one before:
    `init_section`: its section of own.yaml. Beside the weights, `provenance`: the weights that the
    run started from, and their licences
 8  nothing: `first_format` tells which runs began with the own.yaml of 0.14
+9  in the record, `has_config` and `retention`. Beside the optimizer state, `extra`, if there is any
 """
 
 import errno
@@ -292,8 +293,8 @@ class Checkpoints:
         before = self.record()
         steps = before["steps"] | {step: dict.fromkeys(files)}
         # What an interrupted save has left of this step goes, the weights first
-        for path in sorted(self.folder.glob(f"{step:08d}*.pt")):
-            path.unlink()
+        for path in self._files_of(step, before["steps"]):
+            path.unlink(missing_ok=True)
         try:
             for name, content in files.items():  # the weights last
                 write_file(self.folder / name, content)
@@ -313,9 +314,17 @@ class Checkpoints:
         record = {"format": FORMAT, "step": step, "steps": kept, "interim": interim}
         write_file(self.folder / "latest.pt", record)
         self.committed = step
-        for pattern in (*(f"{old:08d}*.pt" for old in dropped), "*.pt.tmp"):  # of a killed run
-            for path in self.folder.glob(pattern):
+        for old in dropped:
+            for path in self._files_of(old, steps):
                 self._remove(path)
+        for path in self.folder.glob("*.pt.tmp"):  # of a killed run
+            self._remove(path)
+
+    def _files_of(self, step: int, steps: dict) -> list[Path]:
+        """The files that a save may have written, and not a user's, such as STEP_merged.pt."""
+        names = {file_name(step, part) for part in ("", "ema", "optimizer")}
+        names.update(steps.get(step, ()))
+        return sorted(path for path in self.folder.glob(f"{step:08d}*.pt") if path.name in names)
 
     def _remove(self, path: Path) -> None:
         try:

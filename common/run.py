@@ -31,12 +31,13 @@ from .command_line import kept_lines, preset_lines, warnings_of
 from .files import pickled
 from .files.mapped import load_torch
 from .log import Logger
-from .resume import backups
-from .resume.decision import Change, Decision, Source, Start, decide, reasons_to_start_over
+from .resume import backups, retention
+from .resume.decision import Change, Decision, Source, Start, decide, dropped_options
+from .resume.decision import reasons_to_start_over
 from .resume.record import FORMAT, OptionKinds, Record, command_of, training_options
 from .resume.saved import Saved
 from .resume.weights_digest import with_digests
-from .runtime import scope, watch
+from .runtime import scope, shell, watch
 from .runtime.words import plural
 from .scoring.history import is_out_of_patience, read_progress
 from .sets.user_code import source_files
@@ -76,6 +77,7 @@ class Run:
         self._reasons: list[Change] = []  # not to continue from the newest checkpoint
         self._keeps_config = False  # of a finished run, which `cfg` does not describe
         self._restored: str | None = None  # the name of what `restore` has loaded
+        self._omitted_init: str | None = None  # which `keep_init` has filled in
         self._listing = self._read_listing()
         pickled.trust(folder)
         if self._listing and self.command.checkpoint == "latest":
@@ -95,6 +97,7 @@ class Run:
         self._stored = self._record_of(self.saved)
         self._step = self.saved.step if self.saved and self.saved.resumes else 0
         self._requested = self._ask(self.saved)
+        self._keep_recipe()
         self._requested.class_mode = self._stored.class_mode if self.resumed_folder else "fixed"
         # By which a script keeps the earlier behaviour for a run that an earlier version began
         self.first_format = self._stored.first_format if self.resumed_folder else FORMAT
@@ -133,12 +136,57 @@ class Run:
                 return newest, "newest", True
             newest = None
 
-        saved = newest if which == "latest" else checkpoints.load(which)
+        try:
+            saved = newest if which == "latest" else checkpoints.load(which)
+        except FileNotFoundError:
+            if Path(self.kinds.locate(which)) == Path(which):  # not a short name such as `base`
+                raise
+            fault = f"--checkpoint {which}: train.py takes a run to continue here, or a file"
+            raise ValueError(f"{fault}: to start from these weights, pass --init {which}") from None
         if not (saved and saved.resumes):
             return saved, "none", False
         if saved.folder != own_folder:
             return saved, "elsewhere", False
         return saved, "earlier" if saved.step < last_step else "newest", False
+
+    def _keep_recipe(self) -> None:
+        """Omitting an option must not delete checkpoints, nor omitting --config switch recipes."""
+        cfg, then, now = self.cfg, self._stored, self._requested
+        now.has_config = bool(cfg.files)
+        if not self.is_new:
+            retention.inherit(cfg, then, self.log.text)
+            self.checkpoints.keep_last = cfg.keep_last
+            self.checkpoints.keep_every = cfg.keep_every
+            if then.has_config is not None or not cfg.files:
+                now.has_config = then.has_config
+        now.retention = retention.of_run(cfg, None if self.is_new else then)
+        if self.is_new or cfg.files or not then.has_config:
+            return
+        if dropped := dropped_options(then, now, self.command):
+            key, before, after = dropped[0]
+            fault = f"the run in {cfg.workspace} began with a config file"
+            fault += f", and without one would change {plural(len(dropped), 'option')}"
+            fault += f", such as {key} from {before} to {after}"
+            raise ValueError(f"{fault}: resume it with {self._with_own_config()}")
+
+    def _with_own_config(self) -> str:
+        """This command, with the options that the run has stored."""
+        script, *words = sys.argv
+        launcher = "torchrun ..." if "RANK" in os.environ else "python"
+        stored = self.log.folder / "config.yaml"
+        return f"{launcher} {shell.command(script, '--config', stored, *words)}"
+
+    def keep_init(self) -> None:
+        """Give `cfg.init` the value of a resumed run if the command omits it. Those weights have
+        decided its architecture and more.
+        """
+        stored = self._stored.options.get("init")
+        option = self.cfg.last_given("init")
+        is_preset = option and option.file and option.file.name == "own.yaml"
+        is_omitted = option is None or (is_preset and self.cfg.init == "official")
+        if stored and is_omitted and self.cfg.init != stored and not self.is_new:
+            self.log.text(f"init stays {stored}, as when this run started")
+            self._omitted_init = self.cfg.init = stored
 
     def _record_of(self, saved: Saved | None) -> Record:
         if not (saved and saved.resumes):
@@ -261,6 +309,10 @@ class Run:
         decision = self.decision = dist.gather(decide(then, now, self.command, start))[0]
         if decision.action == "refuse":
             raise ValueError(decision.reason)
+        if decision.is_finished and self._omitted_init:  # the command may be meant as a new run
+            fault = f"{cfg.workspace} contains a finished run with init {self._omitted_init}"
+            remedy = "choose another workspace, or increase the number of steps to continue it"
+            raise ValueError(f"{fault}, which this command omits: {remedy}")
 
         is_plain = (
             self._start_kind == "none" and self.command.checkpoint == "latest" and not reasons
@@ -269,6 +321,7 @@ class Run:
         say(f"{decision.action}: {decision.reason}")
         for text in decision.warnings:
             self.log.text(f"WARNING: {text}")
+        self._warn_without_config(decision)
         if cfg.get("steps") not in (None, 0, length):  # as in a copy of 0.10's lbm/train.py
             fault = f"steps has no effect because this script schedules {length} steps"
             self.log.text(f"WARNING: {fault}: set epochs, or let the script read cfg.steps")
@@ -282,6 +335,20 @@ class Run:
             self._keeps_config = not is_same
         self._complete_record(then, now)
         return self._step if decision.is_finished else last_step
+
+    def _warn_without_config(self, decision: Decision) -> None:
+        """Where `_keep_recipe` does not refuse: for a run of 0.14 or earlier, or from elsewhere."""
+        if self.cfg.files or self._stored.has_config is False or not decision.changes_options:
+            return
+        changed = {it.key for it in decision.differences if it.key in self._stored.options}
+        changed -= {*self.command.given, *self._stored.weights}
+        if self.resumed_folder and changed:
+            fault = f"without --config, {plural(len(changed), 'option')} of the run"
+            fault += f" will have the default instead, such as {min(changed)}"
+            stored = self.resumed_folder.with_name(f"config_until_{self._step}.yaml")
+            stored = stored.with_name("config.yaml") if self.is_new else stored
+            remedy = f"stop it, and add {shell.command('--config', stored)}"
+            self.log.text(f"WARNING: {fault}: unless that is intended, {remedy}")
 
     def _complete_record(self, then: Record, now: Record) -> None:
         """Give the record of the checkpoints to come what it inherits."""

@@ -224,6 +224,8 @@ def _complete_options(cfg, run: Run) -> None:
         cfg.val.keep = "off"
     if cfg.validation and _names_other_weights(cfg, run.saved):
         run.saved = None  # `init` is scored
+    else:
+        run.keep_init()
     warn_of_small_factor(cfg, run.log.text)
     old_runs.keep_random_backbone(cfg, run.saved, run.log)
     old_runs.keep_batch_statistics(cfg, run.saved)

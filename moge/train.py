@@ -207,6 +207,7 @@ def parse(words: list[str]) -> config.Config:
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that a resumed run or the initial weights decide."""
+    run.keep_init()
     old_runs.keep_zoom(cfg, run.saved, run.log)
     if cfg.init:
         adopt_arguments(cfg, run.saved)

@@ -8,6 +8,7 @@
 A run writes such a folder, WORKSPACE/pipeline.
 """
 
+import filecmp
 import fnmatch
 import inspect
 import json
@@ -15,6 +16,7 @@ import re
 import shutil
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -25,6 +27,7 @@ from torch import Tensor, nn
 
 from common.files.mapped import load_safetensors, read_metadata, save_safetensors
 from common.files.outputs import Item, replacing
+from common.files.set_aside import rename_unused
 from common.files.storage import read_json
 from common.options.settings import choose
 from common.resume.saved import Saved
@@ -72,6 +75,11 @@ NETWORKS = [
 ]
 PARTS = ("unet", "vae", "image_encoder", "scheduler")
 _FILE_PATTERNS = ("*model.safetensors", "*model.bin", "*.safetensors", "*.bin")  # the best first
+# The file names under which diffusers and transformers look for a part's weights
+_STANDARD_NAMES = {
+    "vae": {".safetensors": WEIGHT_FILES[0], ".bin": WEIGHT_FILES[2]},
+    "image_encoder": {".safetensors": WEIGHT_FILES[1], ".bin": WEIGHT_FILES[3]},
+}
 TRAINED = ("prediction_type", "guidance", "steps", "object_size")  # stored with a UNet's arguments
 
 
@@ -145,6 +153,9 @@ def part_file(root: str | Path, part: str) -> Path:
         return Path(name)
     if hub.is_name(name) and (not files or str(name).endswith(hub.ENDINGS)):
         return _download(name, part, WEIGHT_FILES)
+    if hub.is_name(name) and files[0].name not in WEIGHT_FILES:  # cached by another command
+        with suppress(FileNotFoundError):  # the repository has no other
+            return _download(name, part, WEIGHT_FILES)
     if files:
         return files[0]
     raise FileNotFoundError(f"{folder}: no .safetensors or .bin file with weights")
@@ -158,7 +169,7 @@ def read_config(root: str | Path, part: str) -> dict:
     """A part's config.json, which may also be named itself; or that in a file of weights."""
     if Path(root).suffix == ".json":
         return read_json(root)
-    if Path(root).suffix == ".safetensors" and not Path(root).is_dir():
+    if Path(root).suffix == ".safetensors" and Path(root).is_file():
         about = read_metadata(root)
         if "config" in about:
             return json.loads(about["config"])
@@ -360,11 +371,7 @@ def weights_folders(
         roots |= dict.fromkeys(gone, str(pipeline))
         if gone:
             warn(f"`init` no longer provides {', '.join(gone)}: using {pipeline}")
-        for part in PARTS[1:]:
-            # Up to 0.13, the file of an earlier run could stay beside the run's own
-            files = _weight_files(pipeline / part)
-            if _holds(pipeline / part, part) and (part == "scheduler" or len(files) == 1):
-                roots[part] = str(pipeline)
+        roots |= dict.fromkeys(parts_in(pipeline), str(pipeline))
     for part, root in roots.items():
         if root is None:
             remedy = f"pass --init with a folder that contains {'/ '.join(PARTS)}/"
@@ -373,6 +380,16 @@ def weights_folders(
         if roots[part] == cfg.parts[part]:
             _check_named_file(Path(roots[part]), part)
     return roots
+
+
+def parts_in(pipeline: Path) -> list[str]:
+    """The frozen parts that a resumed run takes from its pipeline/. Not those with several files:
+    up to 0.13, that of an earlier run could stay beside the run's own.
+    """
+    held = [part for part in PARTS[1:] if _holds(pipeline / part, part)]
+    return [
+        part for part in held if part == "scheduler" or len(_weight_files(pipeline / part)) == 1
+    ]
 
 
 def _check_named_file(path: Path, part: str) -> None:
@@ -493,16 +510,21 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         source = part_folder(roots[part], part)
         file = part_file(roots[part], part)
         write_json(out / part / "config.json", without_paths(read_json(source / "config.json")))
-        target = out / part / file.name
-        present = _weight_files(out / part)  # the first one would be loaded
-        if source.samefile(out / part):  # a run may start from itself: these files are inputs
-            for other in present[: present.index(target)]:
-                other.replace(f"{other}.unused")
-                print(f"renamed {other} to {other.name}.unused, so that {file.name} is loaded")
-        else:
-            _copy(file, out / part)
-            for other in set(present) - {target}:
-                other.unlink()
+        is_own = source.samefile(out / part)  # a run may start from itself
+        target = (
+            out
+            / part
+            / (file.name if is_own else _STANDARD_NAMES[part].get(file.suffix, file.name))
+        )
+        if target.exists() and not is_own and not has_same_weights(file, target):
+            print(f"renamed {target} to {rename_unused(target).name}: the run uses {file}")
+        if not target.exists():
+            _copy(file, target)
+        present = _weight_files(out / part)  # the first one is loaded
+        for other in present[: present.index(target)]:
+            print(
+                f"renamed {other} to {rename_unused(other).name}, so that {target.name} is loaded"
+            )
         _mend_metadata(target)
     write_json(out / "vae" / "config.json", _complete_vae(read_json(out / "vae" / "config.json")))
     ours = {"clip_sample": False, "set_alpha_to_one": False, "steps_offset": 1}
@@ -526,12 +548,22 @@ def start_pipeline(out: Path, roots: dict[str, str | Path], frozen: Frozen, conf
         "image_std": STD,
     }
     write_json(out / "feature_extractor" / "preprocessor_config.json", preprocessor)
-    _copy(HERE / "configs" / "model_index.json", out)
+    _copy(HERE / "configs" / "model_index.json", out / "model_index.json")
 
 
-def _copy(file: Path, folder: Path) -> None:
+def has_same_weights(file: Path, other: Path) -> bool:
+    """Whether two files have the same tensors, whatever their metadata."""
+    with suppress(ValueError):  # one is damaged
+        if filecmp.cmp(file, other, shallow=False):
+            return True
+        ours, theirs = (rename(read_weights(path)[0]) for path in (file, other))
+        return ours.keys() == theirs.keys() and all(ours[key].equal(theirs[key]) for key in ours)
+    return False
+
+
+def _copy(file: Path, target: Path) -> None:
     """Copy a file without its mode, also over a write-protected copy of an earlier version."""
-    with replacing(folder / file.name) as new:
+    with replacing(target) as new:
         shutil.copyfile(file, new)
 
 

@@ -275,6 +275,7 @@ def parse(words: list[str]) -> config.Config:
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that a resumed run decides."""
     old_runs.keep_init(cfg, run.saved, run.log)
+    run.keep_init()
 
 
 def _open_run_data(cfg, run: Run) -> RunData:

@@ -93,6 +93,16 @@ def idle_options(cfg: Config, sources: Iterable[Any]) -> Iterator[Idle]:
         yield "optimizer.no_decay_1d", "weight_decay is 0"
 
 
+def warn_of_unused_iterations(cfg: Config, warn: Callable[[str], None]) -> None:
+    """If `train_iters` is raised above `val.iters`, which the weights are stored with."""
+    trained, validated = cfg.last_given("train_iters"), cfg.last_given("val.iters")
+    is_deliberate = validated and (validated.typed or (trained and trained.file == validated.file))
+    if trained and cfg.train_iters > cfg.val.iters and not is_deliberate:
+        fault = f"train_iters is {cfg.train_iters}, but validation and the saved weights will run"
+        fault += f" only {cfg.val.iters}"
+        warn(f"WARNING: {fault}: to use them all, pass --val.iters {cfg.train_iters}")
+
+
 def warn_of_sparse_sets(cfg: Config, sources: Iterable[Any], warn: Callable[[str], None]) -> None:
     """The published loss is a mean over a batch's labelled pixels, for each label type."""
     sources = list(sources)

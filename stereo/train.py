@@ -39,7 +39,7 @@ from common.validation import Validation, check_outcome
 from common.zoo.origins import Parts
 
 from .baselines import sgbm
-from .command_line import SHARED, idle_options, warn_of_sparse_sets
+from .command_line import SHARED, idle_options, warn_of_sparse_sets, warn_of_unused_iterations
 from .dataset import StereoDataset, open_data, open_held_out, training_data, with_held_out
 from .draw import ERROR_LIMIT, points_of, write_sample
 from .eval import MEASURES, predictor, validate, validation_note, with_further
@@ -204,6 +204,7 @@ def parse(words: list[str]) -> config.Config:
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that a resumed run decides."""
+    run.keep_init()
     old_runs.keep_augmentation(cfg, run.saved, run.log)
     old_runs.keep_random_cnn(cfg, run.saved, run.log)
 
@@ -241,6 +242,7 @@ def _warn_of_options(state: TrainState, sets: RunData, cfg) -> None:
     model, say = state.model, state.log.text
     warn_of_idle(cfg, idle_options(cfg, sets.train.sets), say)
     warn_if_frozen(cfg, model.feature.stages, say)
+    warn_of_unused_iterations(cfg, say)
     warn_of_sparse_sets(cfg, sets.train.sets, say)
 
 

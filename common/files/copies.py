@@ -49,7 +49,8 @@ def snapshot(copy: Path, source: str | Path, pattern: str, words: Sequence[objec
             earlier |= (old["files"] or {}) if _has_same_source(old, new) else {}
     try:
         stamps = _stamps(Path(source), pattern)
-        new["files"] = None if stamps is None else fingerprints(Path(source), stamps, earlier)
+        if stamps is not None:
+            new["files"] = fingerprints(Path(source), stamps, earlier, portable=True)
     except OSError as error:
         tell(f"WARNING: {copy} will not be checked against {source}: {error}")
         new["files"] = {}
@@ -167,13 +168,15 @@ def _changed(source: Path, stamps: dict[str, list], recorded: dict[str, list]) -
     once: their checksums are kept in the user's cache folder.
     """
     differing = [name for name in stamps if recorded.get(name, stamps[name])[:2] != stamps[name]]
+    # 0.14 recorded the other kind of stamp
+    differing = [name for name in differing if recorded[name][:2] != stamp(source / name)]
     touched = [name for name in differing if recorded[name][0] == stamps[name][0]]
     key = hashlib.sha256(os.fsencode(source.resolve())).hexdigest()[:16]
     path = home() / "checksums" / f"{key}.json"
     known = {}
     with suppress(OSError, ValueError):
         known = json.loads(path.read_bytes())
-    now = fingerprints(source, touched, known)
+    now = fingerprints(source, touched, known, portable=True)
     if known | now != known:
         try:
             write_whole(path, [json.dumps(known | now).encode()])
@@ -200,7 +203,7 @@ def _stamps(source: Path, pattern: str) -> dict[str, list] | None:
             if name in LEFTOVERS or name.startswith("._"):
                 continue
             if entry.is_file() and is_wanted(below + name):
-                stamps[below + name] = stamp(entry)
+                stamps[below + name] = stamp(entry, portable=True)
                 if len(stamps) > MAX_FILES:
                     return None
             elif entry.is_dir() and not name.startswith("."):

@@ -24,26 +24,29 @@ def checksum(path: str | Path) -> int:
     return value
 
 
-def stamp(path: str | os.PathLike) -> list[int]:
+def stamp(path: str | os.PathLike, portable: bool = False) -> list[int]:
     """[size, time]. Unpacked files can agree in size and modification time, so the time includes
-    the inode and its change time, which also tell renamed files apart.
+    the inode and its change time, which also tell renamed files apart. portable: it does not, and
+    so survives `cp -a` and mounts whose inodes change.
     """
     status = os.stat(path)
+    if portable:
+        return [status.st_size, status.st_mtime_ns]
     return [status.st_size, status.st_mtime_ns + status.st_ctime_ns + status.st_ino]
 
 
-def fingerprint(path: str | Path, earlier: list | None = None) -> list:
+def fingerprint(path: str | Path, earlier: list | None = None, portable: bool = False) -> list:
     """[size, time, checksum]. The checksum is `earlier`'s if the `stamp` is the same."""
-    now = stamp(path)
+    now = stamp(path, portable)
     return earlier if earlier and earlier[:2] == now else [*now, checksum(path)]
 
 
 def fingerprints(
-    folder: Path, names: Iterable[str], earlier: Fingerprints | None = None
+    folder: Path, names: Iterable[str], earlier: Fingerprints | None = None, portable: bool = False
 ) -> dict[str, list]:
     """The fingerprints of files in a folder. earlier: recorded ones, which save reading."""
     earlier = earlier or {}
-    return {name: fingerprint(folder / name, earlier.get(name)) for name in names}
+    return {name: fingerprint(folder / name, earlier.get(name), portable) for name in names}
 
 
 def content_digest(files: Fingerprints) -> str:

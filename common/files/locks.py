@@ -21,8 +21,10 @@ def lock(folder: Path, refusal: str = "") -> IO[str]:
     try:
         system.lock_file(file)
     except (BlockingIOError, PermissionError):
-        file.seek(0)
-        holder = f"{folder} is in use by another run ({file.read()})"
+        holder = f"{folder} is in use by another run"
+        with file, suppress(OSError):  # SMB does not let others read a locked file
+            file.seek(0)
+            holder += f" ({file.read()})"
         raise ValueError(refusal or f"{holder}: stop it or choose another workspace") from None
     except OSError as error:
         print(f"WARNING: {folder} is not locked: {error}", file=sys.stderr)  # by its file system

@@ -46,6 +46,7 @@ from tqdm import tqdm
 from ..runtime import system
 from .disk import DiskFull, is_full, safe_join, write_whole
 from .fingerprints import checksum, image_id, is_unchanged
+from .set_aside import SetAside
 from .unfinished import Journal
 
 RECORDS = ".written"
@@ -77,6 +78,8 @@ class Item(NamedTuple):
     # is not written again stays if its recorded digest starts with this one; with "", always.
     origins: Mapping[str, str] = {}
     content: str = ""  # recognises `source` under another path: see `content_of`
+    former_content: str = ""  # as an earlier version recorded it; counts if that path is gone
+    sample_of: Callable[[str], str] = os.path.dirname  # equal for the files of a sample
 
 
 class Outputs:
@@ -100,6 +103,9 @@ class Outputs:
         self.overwrite = overwrite
         self.former_jobs: list[str] = []  # the digests that earlier versions gave the same job
         self.has_written = False  # whether this command has begun to change any item's files
+        # The items whose earlier files may be the only copy: these go to `aside`, if they change
+        self.irreplaceable: set[str] = set()
+        self.aside = SetAside(self.folder)
         self._say = say
         self._option = option
         self._inputs = inputs
@@ -204,7 +210,8 @@ class Outputs:
         it survive an interruption, for the same `Item.job`. wanted: the samples, if these may vary.
         """
         earlier = self._replaced(item)
-        is_staged = bool(earlier) and self._read(item).get("done", True)
+        is_finished = self._read(item).get("done", True)
+        is_staged = bool(earlier) and (is_finished or item.name in self.irreplaceable)
         record = self._record_of(item)
         folder = record.with_suffix(".new") if is_staged else self.folder
         journal = Journal(record.with_suffix(".log"), folder, f"{item.job} {is_staged}", wanted)
@@ -277,6 +284,8 @@ class Outputs:
         stale = self._stale(item._replace(origins=optional), set(earlier).difference(new))
         if stale and len(faults) > record.get("faults", 0) and not self.overwrite:
             raise ValueError(f"{faults[0]}: repair it, or skip it with --overwrite")
+        if item.name in self.irreplaceable:
+            self.aside.keep_changed(earlier, stale, stage, item.sample_of)
         origins = {key: origin for key, origin in item.origins.items() if key in renewed}
         removed = set(stale)
         staying = {key: it for key, it in record.get("origins", {}).items() if key not in removed}
@@ -382,6 +391,8 @@ class Outputs:
         record = self._read(item)
         before = record.get("source") if own or not record.get("files") else None
         contents = record.get("content", ""), item.content
+        if before and item.former_content == contents[0] != "" and not os.path.exists(before[0]):
+            before = None
         is_other = before and not _is_same_source(before, self._source_of(item), *contents)
         if before and is_other and not self.overwrite:
             path = self.folder / min(own, key=lambda it: (it[0] == ".", it), default=item.name)
@@ -479,10 +490,11 @@ def add_overwrite(parser: ArgumentParser) -> None:
     parser.add_argument("--overwrite", action="store_true", help=words)
 
 
-def content_of(path: str | Path, *more: str | Path) -> str:
+def content_of(path: str | Path, *more: str | Path, middle_only: bool = False) -> str:
     """For `Item.content`: the `image_id` of a file, or the sum of several; "" if unreadable."""
     with suppress(OSError):
-        sizes, checksums = zip(*map(image_id, (path, *more)), strict=True)
+        ids = [image_id(file, middle_only) for file in (path, *more)]
+        sizes, checksums = zip(*ids, strict=True)
         return f"{sum(sizes)} {sum(checksums)}"
     return ""
 

@@ -79,6 +79,15 @@ def reasons_to_start_over(then: Record, now: Record, command: Command, step: int
     return [change for change in changes if not _is_same_training(change)]
 
 
+def dropped_options(then: Record, now: Record, command: Command) -> list[Change]:
+    """The training options that the run's commands have set, and that this one leaves at another
+    default. Those for initial weights do not count: a resume does not need them.
+    """
+    keys = [key for key in (then.command or {}) | then.replaced if key in then.options]
+    keys = [key for key in keys if key not in command.given and key not in then.weights]
+    return [it for it in _differences(then, now) if it.key in keys]
+
+
 def decide(then: Record, now: Record, command: Command, start: Start) -> Decision:
     """Compare the run that a checkpoint belongs to, `then`, with the one that is asked for."""
     workspace = start.workspace

@@ -10,7 +10,7 @@ from typing import Any
 from .. import config, dist
 from ..weights import matches
 
-FORMAT = 8  # of checkpoints; common/checkpoint.py says what the earlier ones lack
+FORMAT = 9  # of checkpoints; common/checkpoint.py says what the earlier ones lack
 # Options of all five trainers that do not change the trained weights
 FREE = ("val", "validate_every", "patience", "vis_every", "keep_last", "keep_every", "max_bad_*")
 FREE += ("timeout", "remote_cache*", "data.check", "compile", "checkpointing", *config.NO_SETTINGS)
@@ -73,6 +73,9 @@ class Record:
     protected: list[str] = field(default_factory=list)
     first_format: int = 6  # of the run's first checkpoint; 6 also stands for all earlier ones
     init_section: str | None = None  # of its config files, see options/presets.py
+    has_config: bool | None = None  # whether it began with a config file
+    # {keep_last or keep_every: [its value, and that of the config files if they had one]}
+    retention: dict[str, list] = field(default_factory=dict)
 
 
 def training_options(cfg: dict, free: Sequence[str] = ()) -> dict[str, Any]:

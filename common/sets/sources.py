@@ -8,6 +8,9 @@
 
 The record, OUT/.written/sources.jsonl, gets a line whenever a source changes. The last line of a
 name is its state.
+
+Recognising a source is a guess, so it must not lose anything. If a source lacks images that the
+stored samples were made from, the samples that it replaces are set aside: see files/set_aside.py.
 """
 
 import hashlib
@@ -59,6 +62,8 @@ class Entry:
     is_missing: bool = False
     notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
     listed: list[str] | None = None  # moge: its frames that have been put into the lists
+    lacks_images: bool = False  # of the stored samples, until it has been converted
+    lists_skipped: bool = False  # in 0.13, `images` also had those that --stride skips
 
     def contents(self) -> set[tuple[int, int]]:
         return {(size, value) for size, _, value in self.files.values()}
@@ -80,6 +85,7 @@ class Source:
     others: Mapping[str, Path | str]  # labels, cameras: all other files that affect the result
     options: Any = None  # whatever else affects the result
     recording: str = ""  # if it is only a part of one
+    skipped: Mapping[str, Path] = field(default_factory=dict)  # by --stride, if keys are no paths
     entry: Entry = field(init=False)
     earlier: Entry | None = field(init=False, default=None)
 
@@ -137,7 +143,7 @@ def read_entries(out: Path) -> Iterator[Entry]:
     """The lines of a set's record, except damaged ones."""
     for line in read_lines(out / _RECORD):
         try:
-            entry = Entry(**line)
+            entry = Entry(**{"lists_skipped": "listed" not in line} | line)
         except TypeError:
             continue
         yield entry
@@ -184,6 +190,7 @@ class Sources:
         self._before = dict(self.entries)
         self.absent = dict(self.entries)  # those that are not among the sources
         self._recognise()
+        self._protect()
         self.missing = [entry for entry in self.absent.values() if self._is_gone(entry)]
         # --overwrite converts everything again, but continues if that was interrupted
         is_continued = unfinished_in(outputs.folder).issuperset(it.name for it in sources)
@@ -223,11 +230,24 @@ class Sources:
             source.entry.name = source.name or self._name(source)
             self.entries[source.name] = source.entry
 
+    def _protect(self) -> None:
+        """Note the sources that lack images of the samples which they will replace."""
+        for source in self.all:
+            before = self._before.get(source.name)
+            if before and not self.outputs.overwrite:
+                is_known = before.files or source.name not in self.stored
+                has_all = is_known and _share_left(source, before) == 1
+                source.entry.lacks_images = before.lacks_images or not has_all
+            if source.entry.lacks_images:
+                self.outputs.irreplaceable.add(source.name)
+
     def _may_replace(self, source: Source, entry: Entry) -> bool:
         """Under another name and in another folder, the same images may have labels of another
         kind, as may images outside the source. The entry's samples may be all that is left.
         """
         if entry.name not in self.absent:
+            return False
+        if entry.given != source.given and _share_left(source, entry) <= 0.5:  # an excerpt
             return False
         are_own = not any(key.startswith("../") for key in source.images)
         if are_own and (self.is_in_root(entry) or entry.given == source.given):
@@ -299,7 +319,7 @@ class Sources:
         moves = defaultdict(list)
         for source in self.all:
             before = source.earlier or source.entry
-            is_cut_again = before.side == BOTH and before.images not in ([], source.entry.images)
+            is_cut_again = before.side == BOTH and not _has_same_frames(source, before)
             if before.side and (before.side != source.side or is_cut_again):
                 moves[before.side, source.side].append(source.name)
         return moves
@@ -351,6 +371,7 @@ class Sources:
     def finish(self, source: Source, item: Item, **notes: Any) -> None:
         """Record that a source is converted, and need not be converted again."""
         source.entry.notes = {"job": item.job, **notes}
+        source.entry.lacks_images = False
         self.save(source)
 
     @contextmanager
@@ -376,6 +397,8 @@ class Sources:
             if size_planned and not has_begun and size_planned == self._record.stat().st_size:
                 self._undo(size_before)
             raise
+        finally:
+            self.outputs.aside.report()
         if self.unchanged < len(self.all):  # an index does not watch every scene
             for part in ("", "train", "val", "kubric"):
                 index.forget(folder / part)
@@ -450,7 +473,29 @@ def _share(source: Source, entry: Entry) -> float:
     known = {size << 32 | value for size, value in entry.contents()}.union(entry.images)
     same_names = len(source.images.keys() & entry.files.keys())
     possible = min(len(images), len(set(entry.images)), same_names or len(images))
-    return min(len(images & known) / possible, 1.0) if possible else float(not entry.images)
+    share = min(len(images & known) / possible, 1.0) if possible else float(not entry.images)
+    return share if share > 0.5 else _share_left(source, entry)
+
+
+def _share_left(source: Source, entry: Entry) -> float:
+    """The share of an entry's images that a source still has, perhaps among files that it does not
+    convert now. Of those, only the files with the name of a missing image are read.
+    """
+    images = set(entry.images)
+    missing = images.difference(source.image_id(key) for key in source.images)
+    for key, earlier in entry.files.items() if missing else ():
+        image = earlier[0] << 32 | earlier[2]
+        path = source.skipped.get(key) or source.path / key
+        if image in missing and storage.is_file(path):
+            size, _, value = _fingerprint(path, earlier)
+            missing.discard(size << 32 | value)
+    return 1 - len(missing) / len(images) if images else 1.0
+
+
+def _has_same_frames(source: Source, before: Entry) -> bool:
+    if before.lists_skipped and set(before.images).issuperset(source.entry.images):
+        return _share_left(source, before) == 1
+    return before.images in ([], source.entry.images)
 
 
 def _most_similar(source: Source, entries: Iterable[Entry]) -> Entry | None:

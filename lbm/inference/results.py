@@ -234,7 +234,8 @@ def _labels_item(video: Video) -> Item:
     name = video.path.resolve().stem
     frames = [f"{name}/frames/{number:06d}.jpg" for number in range(video.length)]
     content = content_of(*video.files())
-    return Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
+    item = Item(name, [f"{name}/tracks.npz", *frames], source=video.path, content=content)
+    return item._replace(former_content=content_of(video.files()[0], middle_only=True))  # 0.13
 
 
 def _unrecorded(out: Path) -> list[str]:

@@ -89,6 +89,9 @@ class Converted:
 
     def _remove_copies(self, video: Path) -> None:
         for item in self._copies(video):
+            has_frames = storage.list_files(self.root / item.name / "frames")
+            if self.name_of(video) in self.outputs.irreplaceable and not has_frames:
+                self.outputs.aside.keep(f"kubric/{name}" for name in self.copies.files_of(item))
             self.copies.remove(item)
 
     def _item(self, video: Path, moved: Sequence[int] = ()) -> Item:
@@ -102,7 +105,8 @@ class Converted:
         files = [file for clip in clips for file in _files_of(clip, names)]
         there = self._files_there(video)
         unrecorded = partial(self._unrecorded, video, there)
-        return self.job_of(video)._replace(files=files + there, unrecorded=unrecorded)
+        item = self.job_of(video)._replace(files=files + there, unrecorded=unrecorded)
+        return item._replace(sample_of=lambda file: file.split("/")[1])
 
     def _files_there(self, video: Path) -> list[str]:
         clips = self.earlier.get(self.name_of(video), [])
@@ -172,6 +176,11 @@ def other_videos(
         raise InTheWay(f"{path} was not written by convert: {remedy}")
     replaced = {converted.name_of(video) + end for video in videos for end in ("", "_end")}
     return {name: name in converted.earlier for name in names if name not in replaced}
+
+
+def names_in(path: Path) -> set[str]:
+    """The videos of a TAP-Vid file, if it exists."""
+    return set(_read_names(path)[0]) if path.exists() else set()
 
 
 def _read_names(path: Path) -> tuple[list[str], bool]:

@@ -223,6 +223,13 @@ def _convert_videos(
     reused = {source: name for source, name in reused.items() if name in entries}
     results = {source: source.entry.notes for source in current}
     failed, stored = {}, {}
+    earlier_names = _clips.names_in(path)
+
+    def set_aside(name: str) -> None:
+        """Keep a video of the TAP-Vid file, in a file of its own."""
+        for key in earlier_names.intersection([name, f"{name}_end"]):
+            place = converted.outputs.aside.place(f"tapvid_{key}.pkl")
+            video_file.write(place, kept(path, earlier_names - {key}))
 
     def videos() -> Iterator[bytes]:
         """Write the clips of each video, and yield what the TAP-Vid file has of it."""
@@ -244,6 +251,8 @@ def _convert_videos(
                 continue
             trained = {VAL: 0, BOTH: len(video) * 2 // 3}.get(source.side or "", len(video))
             starts = _starts(visible[:trained].any(1), converted.frames, converted.stride)
+            if source.entry.lacks_images:
+                set_aside(source.name)
             if source not in current:
                 try:
                     results[source] = _write_video(converted, folder, whole, trained, starts, proof)
@@ -276,6 +285,9 @@ def _convert_videos(
     if not (is_unchanged and entries and dropped.intersection(entries) == set(reused.values())):
         parts = videos()
         first = next(parts, b"")  # an error now leaves nothing behind
+        for entry in [] if converted.outputs.overwrite else sources.missing:
+            if entry.name in dropped:  # its clips stay, but may not cover all of its frames
+                set_aside(entry.name)
         video_file.write(path, chain(kept(path, dropped), [first], parts, of_failed()))
     for source, name in stored.items():
         source.entry.notes["entry"] = name

@@ -77,6 +77,7 @@ def split_sources(sources: Sources, names: list[str], sequences: list[str], val:
         source.entry.listed = storage.list_folders(out / source.name)
     sources.report_sides({move: moved for move, moved in moves.items() if moved})
     sources.report_missing()
+    _warn_of_unused(out, removed.intersection(names))
     report_split(out, len(after[_TRAIN]), len(after[_VAL]), val, "instance")
 
 
@@ -184,8 +185,11 @@ def renew_split(root: Path, names: list[str], before: Lists) -> None:
             print(f"{root / file}: {len(added)} added, {len(before[file]) - len(kept)} removed")
     if away := [it for it in before[_VAL] if not (root / it).exists()]:
         print(f"WARNING: {root / _VAL}: {some_of(away)} not found: restore or unlist them")
-    unused = sorted(found.difference(new, before[_TRAIN], before[_VAL]))
-    if unused:
+    _warn_of_unused(root, found.difference(new, before[_TRAIN], before[_VAL]))
+
+
+def _warn_of_unused(root: Path, names: set[str]) -> None:
+    if unused := sorted(names):
         print(f"WARNING: {root}: in neither {_TRAIN} nor {_VAL}, so not used: {some_of(unused)}")
 
 

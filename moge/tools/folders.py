@@ -63,18 +63,20 @@ def convert_folders(
     is this source's, also if it fails now. options: see `convert_folder`.
     """
     faults: list[str] = []
-    found = {}
+    every = {}
     proof = Proof("frames")
     folders = [source, *in_order(source / name for name in list_folders(source))]
     for folder in folders:
         with noting(faults):
-            found[folder] = find_frames(folder)[::stride]
-    found = {folder: frames for folder, frames in found.items() if frames}
+            every[folder] = find_frames(folder)
+    found = {folder: frames[::stride] for folder, frames in every.items() if frames}
     inputs = (file for frames in found.values() for _, *files in frames for file in files)
     outputs = Outputs(out, "convert", inputs, overwrite, "folder")
     if not found:
         raise ValueError(faults[0] if faults else f"{source}: {_NO_FRAMES}")
     given = {folder: _as_source(folder, frames, options) for folder, frames in found.items()}
+    for folder, it in given.items():
+        it.skipped = {name: image for name, image, _ in every[folder] if name not in it.images}
     sources = open_sources(outputs, source, list(given.values()))
     items = {it: _item(it.path, found[it.path], out, it.name) for it in sources.all}
     items = {source: item._replace(job=source.job()) for source, item in items.items()}

@@ -288,6 +288,9 @@ def prepare(dataset: MultiViewDataset, out: str | Path, overwrite: bool = False)
         follow_move(outputs, item, images, load_ids(out))
         outputs.check([item])
         origin = copies.snapshot(out, source.root, pattern_of(source.root), words)
+        if not overwrite:  # the objects whose renderings are gone
+            outputs.aside.keep(outputs.files_of(item).difference(files))
+            outputs.aside.report()
         with outputs.converting(item, bad) as folder:
             write_whole(folder / RECORD, [json.dumps(source.record()).encode()])
             for name in progress_bar(dataset.names, "prepare", unit="object"):

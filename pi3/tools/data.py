@@ -375,7 +375,8 @@ def _sequence_item(capture: Source) -> Item:
     files = ("color/*", "depth/*", "pose/*", "intrinsics/*", "intrinsics.txt", "scene.json")
     name = glob.escape(capture.name)
     patterns = [f"{part}{name}/{file}" for part in ("", "val/") for file in files]
-    return Item(capture.name, patterns=patterns, source=capture.path, job=capture.job(capture.side))
+    item = Item(capture.name, patterns=patterns, source=capture.path, job=capture.job(capture.side))
+    return item._replace(sample_of=lambda file: Path(file).stem)
 
 
 def _open_capture(folder: Path, options: dict) -> Capture:

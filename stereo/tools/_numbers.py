@@ -33,6 +33,7 @@ def open_sources(pairs: Sequence[Pair], outputs: Outputs, item: Item, val: int) 
         sources.entries[name].notes[side] = number
     _check(sources, pairs, item)
     sources.missing = list(sources.absent.values())
+    _protect(sources, item)
     sources.split(val, lambda some: _sides(some, val))
     _number_new_pairs(sources)
     return sources
@@ -87,6 +88,20 @@ def _check(sources: Sources, pairs: Sequence[Pair], item: Item) -> None:
         outputs.relocate(item)
     sources.check({})
     outputs.check([item])
+
+
+def _protect(sources: Sources, item: Item) -> None:
+    """The whole set is one item: set aside what changes in it if any pair has lost an image."""
+    outputs = sources.outputs
+    if outputs.overwrite:
+        return
+    for source in sources.all:
+        right = source.earlier.files.get("right") if source.earlier else None
+        if right and right[::2] != source.entry.files.get("right", [])[::2]:  # size and checksum
+            source.entry.lacks_images = True
+    is_any_gone = any(entry.name in sources.stored for entry in sources.missing)
+    if is_any_gone or any(source.entry.lacks_images for source in sources.all):
+        outputs.irreplaceable.add(item.name)
 
 
 def _is_stored(sources: Sources, source: Source, pair: Pair) -> bool:

@@ -23,6 +23,7 @@ import yaml
 from common import config, dist
 from common.files.mapped import save_safetensors
 from common.files.outputs import replacing
+from common.files.set_aside import rename_unused
 from common.zoo import card, convert
 from common.zoo.find import find_weights
 from common.zoo.private_paths import without_paths
@@ -122,6 +123,8 @@ def main() -> None:
     with convert.writing(args, "model_best_bp2.pth", "cfg.yaml") as path:
         _write(path, weights, stored, progress)
         if cfg != existing:
+            if existing and b"#" in beside.read_bytes():
+                print(f"{beside} gets new keys; its comments are kept in {rename_unused(beside)}")
             path.with_name("cfg.yaml").write_text(yaml.safe_dump(cfg), encoding="utf-8")
     place = "in" if args.to_folder else "next to"
     print(f"{args.output}: {len(weights)} tensors, no optimizer state; cfg.yaml is {place} it")

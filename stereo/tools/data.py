@@ -112,7 +112,13 @@ def pairs_item(source: str | Path | None = None) -> Item:
     """A data set in FSD's layout, for `Outputs`. Any other pair there would be mixed in."""
     files = ("left/rgb/*", "right/rgb/*", "left/disparity/*", "right/disparity/*", "names.txt")
     patterns = [part + file for part in ("", "train/", "val/") for file in files]
-    return Item("pairs", patterns=patterns, source=source)
+    return Item("pairs", patterns=patterns, source=source, sample_of=_pair_of)
+
+
+def _pair_of(file: str) -> str:
+    """Such as val/000003 for val/left/rgb/000003.png."""
+    *folders, name = file.split("/")
+    return "/".join([*folders[:-2], Path(name).stem])
 
 
 def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = False) -> list[str]:
@@ -129,6 +135,8 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
         sources = open_sources(pairs, outputs, item, val)
         with sources.converting():
             counts, bad = _write_pairs(pairs, sources, item, val, proof)
+            for source in sources.all:
+                source.entry.lacks_images = False
     sources.report_missing("removed from the set")
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])

@@ -1,0 +1,58 @@
+"""Where a command keeps the files that it replaces, if they may be the only copy."""
+
+import filecmp
+import os
+import shutil
+from collections.abc import Callable, Iterable
+from itertools import count
+from pathlib import Path
+
+SET_ASIDE = ".set_aside"  # hidden, so that no reader, index or pack sees it
+
+
+class SetAside:
+    """The files that one command takes out of a data set, in SET/.set_aside/NUMBER."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._folder: Path | None = None
+
+    def place(self, name: str) -> Path:
+        """Where to keep a file of the set. name: relative to the set."""
+        if self._folder is None:
+            folders = (self.root / SET_ASIDE / str(number) for number in count(1))
+            self._folder = next(folder for folder in folders if not folder.exists())
+        (self._folder / name).parent.mkdir(parents=True, exist_ok=True)
+        return self._folder / name
+
+    def keep(self, names: Iterable[str]) -> None:
+        """Call it before these files are removed or replaced, which must not be done in place."""
+        for name in names:
+            try:
+                os.link((self.root / name).resolve(), self.place(name))
+            except OSError:  # some file systems have no hard links
+                shutil.copyfile(self.root / name, self.place(name))
+
+    def keep_changed(
+        self, old: list[str], stale: Iterable[str], stage: Path, sample_of: Callable[[str], str]
+    ) -> None:
+        """`keep` all `old` files of each sample that has a stale one, or another one in `stage`."""
+        replaced = [name for name in old if (stage / name).is_file()]
+        _, different, unread = filecmp.cmpfiles(self.root, stage, replaced, shallow=False)
+        changed = set(map(sample_of, [*stale, *different, *unread]))
+        self.keep(name for name in old if sample_of(name) in changed)
+
+    def report(self) -> None:
+        if self._folder is None:
+            return
+        size = sum(path.stat().st_size for path in self._folder.rglob("*") if path.is_file())
+        amount = f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{size / 1e6:.3g} MB"
+        what = "replaced samples whose images may no longer be in the source"
+        print(f"moved {what} to {self._folder} ({amount}): delete it if you do not need them")
+
+
+def rename_unused(path: Path) -> Path:
+    """Rename a file to NAME.unused, with a number if that is taken. Returns the new path."""
+    endings = (f".unused{number or ''}" for number in count())
+    free = next(it for it in endings if not os.path.lexists(f"{path}{it}"))
+    return path.rename(f"{path}{free}")
