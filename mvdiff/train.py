@@ -222,7 +222,7 @@ def train_step(
     state.optimizer.step()  # changes nothing where the loss or gradient of any rank is not finite
     state.scaler.update()
     if state.ema is not None:
-        decay = optim.ema_decay(done, cfg.ema_decay, warmup=True)
+        decay = optim.ema_decay(step - state.guard.skipped, cfg.ema_decay, warmup=True)
         optim.update_ema(state.ema, state.model, decay, state.guard.bad)
 
 

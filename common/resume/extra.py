@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import dist
+from ..runtime.errors import caught, reason_of
 from ..runtime.words import a_type
 
 _Warn = Callable[[str], None]
@@ -34,8 +35,9 @@ def collect(extra: Mapping[str, Any], warn: _Warn) -> dict[str, list[dict[Any, A
     for name, part in extra.items():
         try:
             states[name] = _state_of(name, part)
-        except ValueError as error:
-            faults.append(str(error))
+        except Exception as error:  # the user's state_dict may raise any kind
+            caught(error)
+            faults.append(f"state.extra[{name!r}] cannot be saved: {reason_of(error)}")
     digests = {}
     for name, state in states.items():
         digests[name] = {key: repr(_mapped(value, _digest)) for key, value in state.items()}

@@ -53,7 +53,7 @@ class Oversights:
         trained = set()
         for each in optimizers:
             kind = type(each).__name__
-            if each not in saved_optimizers and each not in scheduled:
+            if each not in saved_optimizers:
                 yield f"the state of a second optimizer ({kind}) is not saved: {_REMEDY}"
             if "initial_lr" in each.param_groups[0] and each not in scheduled:
                 yield f"the scheduler of an optimizer ({kind}) is not saved: {_REMEDY}"
