@@ -21,6 +21,7 @@ import yaml
 
 from .files.disk import decode_text, read_file, write_whole
 from .options import hints, names, presets
+from .options.usual import Usual, warnings_of
 from .runtime.words import a_type
 
 
@@ -48,6 +49,7 @@ class Config(dict):
     free_sections: tuple[str, ...] = ()  # `free` of `parse`
     given: tuple[Given, ...] = ()  # in the order in which they override each other
     kept: tuple[str, ...] = ()  # keys of own.yaml for which a resumed run has its own values
+    ignored: dict[str, Any] = {}  # options of the official trainers that mean nothing here
     parse_as_new: "Callable[[], Config] | None" = None  # set if `parse` has assumed a resume
     as_parsed: "Config | None" = None  # a copy from before the program changed any option
     defaults: "Config"
@@ -263,6 +265,9 @@ class Shared(NamedTuple):
     ancestor_of: Callable[[str], str] | None = None  # of weights, see zoo/ancestry.py
     # Keys other than numbers that must not be null, given the other options
     required: Callable[[Config], Iterable[str]] = lambda config: ()
+    usual: Callable[[Config], Usual] = lambda config: {}  # of the ignored options
+    # (name, value) of a config file in our form, where the official one is another
+    convert: Callable[[str, Any], tuple[str, Any]] = lambda name, value: (name, value)
 
 
 class _UnknownKey(ValueError):
@@ -319,7 +324,7 @@ def parse(
         without_run = [*argv, f"workspace={os.devnull}"]
         again = partial(parse, without_run, doc, defaults_file, free, nullable, counts, shared)
         object.__setattr__(config, "parse_as_new", again)
-    ignored = []  # options that mean nothing here
+    ignored = {}
     for path, tree in files.items():
         if path.resolve() == defaults_file.with_name("own.yaml").resolve():
             recipe, kept = _own_recipe(tree, section or "none", resumed, defaults_file, free)
@@ -327,26 +332,30 @@ def parse(
         else:
             recipe = _recipe(tree, section or "none", free)
         for key, value in recipe.items():
-            if key in aliases and aliases[key] is None:
-                ignored.append(key)
+            key, value = shared.convert(key, value) if shared else (key, value)
+            if _is_ignored(key, aliases):
+                ignored[key] = value
             elif value is not None or key not in optional:
                 try:
                     _take(config, aliases.get(key, key), value, path, aliases, shared)
                 except ValueError as error:
                     raise ValueError(f"config file {path}: {error}") from None
     for key, value in typed:
-        if key in aliases and aliases[key] is None:
-            ignored.append(key)
+        if _is_ignored(key, aliases):
+            ignored[key] = value
         else:
             _take(config, key, value, None, aliases, shared)
     if section and "init_section" in config:
         config.init_section = section
+    object.__setattr__(config, "ignored", ignored)
     if shared:
         shared.translate(config)
     if shared and config.get("overfit") and "patience" not in config.typed:
         config.patience = 0  # held-out scores are expected to get worse
     if ignored and os.environ.get("RANK", "0") == "0":
         print(f"ignored options: {', '.join(ignored)}")
+        for line in warnings_of(flatten(ignored), shared.usual(config) if shared else {}):
+            print(line)
     values = flatten(config, free)
     for key, default in flatten(defaults, free).items():
         if type(default) in (int, float) and values.get(key) is None and not _allows(nullable, key):
@@ -362,6 +371,12 @@ def parse(
             raise ValueError(f"{key} must be at least 1, not {value}")
     object.__setattr__(config, "as_parsed", Config(config))
     return config
+
+
+def _is_ignored(key: str, aliases: dict) -> bool:
+    """Whether aliases.yaml has null for a key, or for `*` in its section."""
+    name = key if key in aliases else f"{key.partition('.')[0]}.*"
+    return name in aliases and aliases[name] is None
 
 
 def _option_of(defaults: Config, aliases: dict, key: str) -> str:

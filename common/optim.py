@@ -142,6 +142,11 @@ def load_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer, saved: di
         for key, value in moments.items():
             if isinstance(value, Tensor):
                 value = split_like(value, parameters[name]) if value.ndim else value
-                state[numbers[name]][key] = value.clone()  # of a part of a file
+                state[numbers[name]][key] = _own_copy(value, parameters[name])
     groups = optimizer.state_dict()["param_groups"]
     optimizer.load_state_dict({"state": state, "param_groups": groups})
+
+
+def _own_copy(value: Tensor, parameter: Tensor) -> Tensor:
+    """A copy of a part of a file, made on the parameter's device. PyTorch places step counts."""
+    return value.to(parameter.device, copy=True) if value.ndim else value.clone()

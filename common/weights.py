@@ -12,7 +12,10 @@ Of a checkpoint with averaged weights ({step}_ema.pt) those are taken. LoRA fact
 """
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import accumulate
@@ -25,7 +28,8 @@ from torch.overrides import TorchFunctionMode
 
 from .dist import split_like
 from .files import pickled
-from .files.mapped import load_safetensors, read_metadata, save_safetensors
+from .files.mapped import load_safetensors, load_torch, read_metadata, save_safetensors
+from .runtime import scope
 from .runtime.errors import misfit
 from .runtime.words import plural
 from .zoo import hub, lora, pretrained
@@ -35,6 +39,19 @@ from .zoo.hub import Network, source_of
 # What DistributedDataParallel, torch.compile and Lightning put before every name
 PREFIXES = ("module", "_orig_mod", "model")
 _AS_JSON = ("config", "inference")  # in the metadata of a .safetensors file
+_MAPS = ContextVar("maps_files", default=False)
+
+
+@contextmanager
+def mapping_files() -> Iterator[None]:
+    """For code that only copies weights into a network: .pt files are mapped instead of read, as
+    in a training. Elsewhere they are not, because the caller may overwrite the file.
+    """
+    before = _MAPS.set(True)
+    try:
+        yield
+    finally:
+        _MAPS.reset(before)
 
 
 def read_weights(name: str | Path) -> tuple[dict[str, Tensor], dict]:
@@ -80,7 +97,8 @@ def read_tensors(path: Path) -> tuple[dict[str, Tensor], dict]:
             if "encoder" in metadata:
                 about["encoder"] = metadata["encoder"]
             return without_prefixes(weights), about
-        content = pickled.load(path)
+        is_mapped = (_MAPS.get() or scope.training()) and zipfile.is_zipfile(path)
+        content = load_torch(path) if is_mapped else pickled.load(path)
     except PermissionError:
         raise PermissionError(f"{path}: permission denied: ask its owner for read access") from None
     except Exception as error:  # damaged files raise anything

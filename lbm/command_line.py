@@ -8,6 +8,7 @@ from common.command_line import beside, check_steps, inside, is_overridden, numb
 from common.command_line import Idle, put_default
 from common.config import Config, Given
 from common.options import presets
+from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
 _CLIPS = ("kubric", "movi_f")  # as `tools/data.py convert` and `synth` name their folders
@@ -137,4 +138,17 @@ def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent)
 
 
-SHARED = config.Shared(("encoder_lr", "freeze_encoder"), _translate, _HINTS, _ancestor, _required)
+def _usual(cfg: Config) -> Usual:
+    memory = cfg.val.memory_size, "set val.memory_size"
+    threshold = cfg.model.visibility_threshold, "set model.visibility_threshold"
+    return {
+        "stride": (4, "the network's stride is always 4"),
+        "num_levels": (4, "the network always has 4 levels"),
+        "val_vis_delta": threshold,
+        f"dataset_settings.{cfg.val.dataset}.val_memory_size": memory,
+        f"dataset_settings.{cfg.val.dataset}.val_vis_delta": threshold,
+    }
+
+
+_KEYS = ("encoder_lr", "freeze_encoder")
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from common.resume.saved import Saved
 from common.weights import NoRandomInit, fit_weights, read_named, read_weights, round_layers
-from common.weights import unused_weights
+from common.weights import mapping_files, unused_weights
 from common.zoo import hub
 from common.zoo.hub import Network, source_of
 from common.zoo.messages import describe
@@ -50,6 +50,7 @@ file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
 
+@mapping_files()
 def load_model(name: str | Path, device: torch.device | str = "cpu", **changes) -> LBM:
     """The network of a checkpoint, in eval mode. changes: arguments in place of its own."""
     with NoRandomInit():

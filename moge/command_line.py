@@ -187,14 +187,14 @@ def warn_of_single_rate(cfg: Config, model: Any, warn: Callable[[str], None]) ->
 def warn_of_low_resolution(
     cfg: Config, model: Any, last_step: int, warn: Callable[[str], None]
 ) -> None:
-    """Warn if the run ends before it trains at the resolution that it is validated at."""
+    """Warn if the schedule ends before it trains at the resolution that it is validated at."""
     fewest, most = model.num_tokens_range
     steps = cfg.low_resolution_training_steps
     lengths = [it.value for it in cfg.given if it.key == "steps" and not it.typed]
     is_intended = steps in lengths  # a recipe that sets both to the same number, as for `base`
-    if fewest < most and steps and last_step <= steps + 1 and not is_intended:
+    if fewest < most and steps and cfg.steps <= steps + 1 and not is_intended:
         fault = f"all steps use {fewest} tokens, but validation and infer.py use {most}"
-        warn(f"WARNING: {fault}: set low_resolution_training_steps ({steps}) below {last_step}")
+        warn(f"WARNING: {fault}: set low_resolution_training_steps ({steps}) below {cfg.steps}")
 
 
 def idle_options(cfg: Config, model: Any, sets: RunData) -> Iterator[Idle]:

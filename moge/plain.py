@@ -607,6 +607,8 @@ def initial_model(recipe: Recipe) -> tuple[MoGe, Recipe]:
         model = build_model(recipe)
         load_weights(model, weights, recipe["init"])
         recipe = recipe | {"num_tokens": model.num_tokens_range}
+        if recipe["steps"] <= recipe["encoder_wait"]:  # the head is trained: no need to wait for it
+            recipe = recipe | {"encoder_wait": 0}
         if model.version == "v2" and not recipe["tiny"]:
             recipe = recipe | VERSION_2
         return model, recipe

@@ -12,6 +12,7 @@ resume         rerun the same command
 
 import math
 import sys
+from contextlib import nullcontext
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -36,6 +37,7 @@ from common.state import NoValidation, TrainState, new_state
 from common.training.result import log_result
 from common.training.unused_heads import UnusedHeads
 from common.validation import Validation, check_outcome
+from common.weights import NoRandomInit
 from common.zoo.lora import frozen_layers
 from common.zoo.origins import Parts, start_lora
 
@@ -55,6 +57,7 @@ from .training.compiling import compile_regions
 from .training.loss_table import losses_for
 from .training.preserve import has_output
 from .weights import PARTS, adopt_arguments, adopt_encoder, build_model, file_of, initial_weights
+from .weights import is_loaded_whole
 
 DEFAULTS = Path(__file__).parent / "configs" / "default.yaml"
 FREE = ("data.datasets", "val.datasets", "model", "loss", "optimizer", "lr_scheduler")
@@ -73,7 +76,8 @@ def main() -> None:
     run = Run(cfg, _KINDS)
     log, checkpoints = run.log, run.checkpoints
     _complete_options(cfg, run)
-    model = build_model(cfg)  # its heads decide the losses, and those the labels to read
+    with NoRandomInit() if is_loaded_whole(cfg, bool(run.resumed_folder)) else nullcontext():
+        model = build_model(cfg)  # its heads decide the losses, and those the labels to read
     cfg.loss = losses_for(model, cfg)
 
     # Data

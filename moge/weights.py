@@ -13,6 +13,7 @@ from common import config, dist
 from common.options import settings
 from common.resume.saved import Saved
 from common.weights import NoRandomInit, fit_weights, read_named, round_layers, unused_weights
+from common.weights import mapping_files
 from common.zoo import hub
 from common.zoo.encoders import dinov2_sizes, load_encoder, timm_name
 from common.zoo.hub import Network, source_of
@@ -86,6 +87,11 @@ def build_model(cfg) -> MoGe:
     return model
 
 
+def is_loaded_whole(cfg, resumes: bool) -> bool:
+    """Whether a run loads every tensor, and draws no other from the seed afterwards."""
+    return resumes or bool(cfg.init and not cfg.init_allow and not cfg.lora)
+
+
 def has_refiner(names: Iterable[str]) -> bool:
     """Whether these names of arguments or tensors include MoGe-3's refiner."""
     if "refiner" in inspect.signature(MoGeV2).parameters:  # added in a fork
@@ -108,6 +114,7 @@ def _read_supported(name: str | Path, allow: Iterable[str] = ()) -> tuple[dict[s
     return weights, about
 
 
+@mapping_files()
 def load_model(
     name: str | Path, device: torch.device | str = "cpu", version: str | None = None
 ) -> MoGe:

@@ -7,6 +7,8 @@ from typing import Any
 from common import config
 from common.command_line import Idle, put
 from common.config import Config
+from common.options import presets
+from common.options.usual import Usual
 from common.resume.saved import Saved
 from common.sets.user_set import is_class
 from common.zoo.ancestry import ancestor_of
@@ -14,6 +16,7 @@ from common.zoo.ancestry import ancestor_of
 from .readers import lacks_normals
 from .weights import folder_of, unet_file
 
+_IMAGE_SIZE = "train_dataset.img_wh"
 _CROSS_DOMAIN = "*joint*"  # the layers between colours and normals
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --steps null",
@@ -30,11 +33,46 @@ _HINTS = {
 
 
 def _translate(cfg: Config) -> None:
+    _take_image_size(cfg)
     val = cfg.last_given("val.root")
     if val and val.name == "val" and val.value is None:
         put(cfg, val, "val.objects", 0)
     elif val and val.name == "val" and cfg.val.objects == 0:
         put(cfg, val, "val.objects", cfg.defaults.val.objects)
+
+
+def _take_image_size(cfg: Config) -> None:
+    """Wonder3D's `img_wh` sets the resolution, except in a run that began while it was ignored."""
+    size = cfg.ignored.get(_IMAGE_SIZE)
+    is_square = isinstance(size, list) and len(size) == 2 and size[0] == size[1]
+    if not is_square or size[0] == cfg.data.resolution or cfg.last_given("data.resolution"):
+        return
+    run = presets.resumed_run(cfg, config.read)
+    if run is None or run.first_format >= 9:
+        config.assign(cfg, "data.resolution", size[0], cfg.free_sections)
+        del cfg.ignored[_IMAGE_SIZE]
+
+
+def _usual(cfg: Config) -> Usual:
+    masks = "mask files are used where they exist, and otherwise the alpha channel"
+    revision = None, "pass --init OWNER/NAME@REVISION"
+    usual = {
+        _IMAGE_SIZE: ([cfg.data.resolution] * 2, "images are square: set data.resolution"),
+        "scale_input_latents": (True, "the input's latent is always scaled"),
+        "use_8bit_adam": (False, "the optimizer is AdamW; to save memory, set lora"),
+        "revision": revision,
+        "non_ema_revision": revision,
+        "variant": (None, "name the variant's files in parts.unet, parts.vae and so on"),
+        "random_flip": (False, "flipping the views would break their geometry"),
+        "read_mask": (True, masks),
+        "train_dataset.read_mask": (True, masks),
+        "train_dataset.mix_color_normal": (cfg.data.pred_type == "mix", "set data.pred_type"),
+        "validation_dataset.root_dir": (cfg.val.root or cfg.data.root, "set val.root"),
+    }
+    if not cfg.trainable_modules:  # the second stage adds no input channels
+        zero = "new input channels always start at zero"
+        usual["unet_from_pretrained_kwargs.zero_init_conv_in"] = True, zero
+    return usual
 
 
 def fit_to_colours(cfg: Config, saved: Saved | None, warn: Callable[[str], None]) -> None:
@@ -86,4 +124,4 @@ def _ancestor(name: str) -> str:
     return ancestor_of(name, Path(__file__).parent, unet_file)
 
 
-SHARED = config.Shared((), _translate, _HINTS, _ancestor, _required)
+SHARED = config.Shared((), _translate, _HINTS, _ancestor, _required, _usual)

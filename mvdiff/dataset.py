@@ -244,8 +244,9 @@ class MultiViewDataset(EpochDataset):
     def __getitem__(self, position: int) -> dict[str, Tensor]:
         """A sample for training loops like Wonder3D's: nine tensors, the condition picture, colours
         and normals, as they are (uint8) and prepared for each network (float32). Where `pred_type`
-        gives one domain, the other one's are absent. `noise.noisy_batch` takes batches of them.
-        The further keys of a user's item are there too.
+        gives one domain, the other one's are absent; with "mix" that differs between samples, so
+        a DataLoader needs a batch size of 1. `noise.noisy_batch` takes batches of them. The further
+        keys of a user's item are there too.
         """
         position = self.checked(position)
         self.check_epoch()

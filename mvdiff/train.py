@@ -48,7 +48,7 @@ from .inference import settings
 from .loss import group_errors, sample_losses, total_loss
 from .model import Frozen, UNet
 from .readers import count_objects
-from .training import frozen_parts
+from .training import frozen_parts, old_runs
 from .training.compiling import compile_regions
 from .training.final_evaluation import final_evaluation
 from .training.noise import add_noise, draw_step, object_generators
@@ -284,6 +284,7 @@ def parse(words: list[str]) -> config.Config:
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that the data or a resumed run decide."""
+    old_runs.keep_init(cfg, run)
     frozen_parts.keep_options(cfg, run)
     fit_to_colours(cfg, run.saved, run.log.text)
 

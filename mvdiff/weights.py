@@ -33,6 +33,7 @@ from common.options.settings import choose
 from common.resume.saved import Saved
 from common.runtime.words import plural
 from common.weights import NoRandomInit, fit_weights, matches, read_weights, round_layers
+from common.weights import mapping_files
 from common.zoo import hub
 from common.zoo.find import find_best, find_checkpoint, find_weights
 from common.zoo.hub import Network, source_of
@@ -301,6 +302,7 @@ class Networks(NamedTuple):
         return dict(zip(domains, pixels if is_tensor else pixels.cpu().numpy(), strict=True))
 
 
+@mapping_files()
 def load_model(name: str | Path, unet: str | Path | None = None, device="cpu") -> Networks:
     """The networks of a weights folder or run, see common/weights.py. unet: take that one.
 

@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from common import config
 from common.command_line import check_steps, inside, is_overridden, path_of, put, put_default
 from common.command_line import Idle, refuse_mixture
 from common.config import Config, Given
+from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
 _SAMPLES = 20  # to validate on if the config has none, as in own.yaml
@@ -114,4 +116,24 @@ def _required(cfg: Config) -> list[str]:
     return keys + (["model.conv_widths"] if cfg.model.network == "pi3x" else [])
 
 
-SHARED = config.Shared(("data.root", "val.root"), _translate, _HINTS, _ancestor, _required)
+def _usual(cfg: Config) -> Usual:
+    rope = f"rope{cfg.model.rope_base or 0:g}"
+    return {
+        "model.pos_type": (rope, "set model.rope_base"),
+        "model.decoder_size": ("large", "set model.dec_dim, model.dec_depth and model.dec_heads"),
+        "train.patch_size": (14, "patches always have 14 pixels"),
+    }
+
+
+def _convert(name: str, value: Any) -> tuple[str, Any]:
+    """Official files have a list of image sizes, and a switch for sampling them."""
+    is_one_of_many = isinstance(value, list) and len(value) == 1 and isinstance(value[0], list)
+    if name.endswith(".resolution") and is_one_of_many:
+        return name, value[0]
+    if name in ("train.random_reslution", "train.random_resolution") and isinstance(value, bool):
+        return ("data.resolution", None) if value else ("data", None)  # the latter sets nothing
+    return name, value
+
+
+_KEYS = ("data.root", "val.root")
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual, _convert)

@@ -17,7 +17,7 @@ from torch import nn
 
 from common.resume.saved import Saved
 from common.weights import fit_weights, matches, read_named, read_weights, round_layers
-from common.weights import NoRandomInit, unused_weights
+from common.weights import NoRandomInit, mapping_files, unused_weights
 from common.zoo import hub
 from common.zoo.encoders import WIDTHS, dinov2_sizes, load_encoder, timm_name
 from common.zoo.find import find_checkpoint, find_weights
@@ -82,6 +82,7 @@ _TRANSFORMERS = (
 )  # fmt: skip
 
 
+@mapping_files()
 def load_model(name: str | Path, device="cpu") -> Pi3:
     """The network of a checkpoint, in eval mode. name: see common/weights.py. Weights without
     stored arguments are taken for the published Pi3 or Pi3X. Pi3X's part for known cameras and

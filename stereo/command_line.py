@@ -9,6 +9,7 @@ from common.command_line import add_group, beside, check_loss_rows, follows_data
 from common.command_line import Idle, idle_entries, inside, is_overridden, number_of, only_entry
 from common.command_line import inherited, path_of, put
 from common.config import Config, Given
+from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
 _ENCODER = ("feature.stem", "feature.stages")  # the EdgeNeXt
@@ -130,5 +131,16 @@ def _required(cfg: Config) -> list[str]:
     return inherited(cfg, ["image_augmentation"]) + sizes
 
 
+def _usual(cfg: Config) -> Usual:
+    usual = {
+        "model.feature_type": ("dinov2", "model.vit_size chooses the monocular branch"),
+        "model.n_downsample": (2, "the iterations always run at a quarter of the size"),
+        "model.slow_fast_gru": (False, "every iteration updates all of model.n_gru_layers"),
+    }
+    if cfg.amp not in ("off", False):
+        usual["model.mixed_precision"] = True, "set amp=off"
+    return usual
+
+
 _KEYS = ("data.root", "val.root", "encoder_lr")
-SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required)
+SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual)

@@ -159,6 +159,11 @@ def foundation_stereo_loss(
     return loss
 
 
+def initial_disparity_loss(out: dict, truth: Tensor, mask: Tensor) -> Tensor:
+    """The first term of `foundation_stereo_loss`, for losses that read only the iterations."""
+    return foundation_stereo_loss(out | {"preds": []}, truth, mask)
+
+
 def sequence_weights(count: int, gamma: float, mode: str = "plain") -> list[float]:
     """Weights growing by 1 / gamma up to 1; mode adjusted: from gamma^15, as in RAFT-Stereo."""
     if mode == "adjusted" and count > 1:
@@ -173,6 +178,7 @@ FUNCTIONS = {
     "multi_scale_loss": multi_scale_loss,
     "gradient_loss": gradient_loss,
     "foundation_stereo_loss": foundation_stereo_loss,
+    "initial_disparity_loss": initial_disparity_loss,
 }
 
 

@@ -48,7 +48,7 @@ from .loss import check_losses, total_loss
 from .metrics import training_metrics
 from .nets.inputs import further_inputs
 from .readers import further_keys
-from .training import old_runs
+from .training import initial_term, old_runs
 from .training.compiling import compile_regions
 from .training.refinement_ablation import refinement_of
 from .weights import DEFAULTS, PARTS, build_model, file_of, stored_settings
@@ -203,10 +203,11 @@ def parse(words: list[str]) -> config.Config:
 
 
 def _complete_options(cfg, run: Run) -> None:
-    """Fill in the options that a resumed run decides."""
+    """Fill in the options that a resumed run decides, and a missing loss term."""
     run.keep_init()
     old_runs.keep_augmentation(cfg, run.saved, run.log)
     old_runs.keep_random_cnn(cfg, run.saved, run.log)
+    initial_term.add_if_missing(cfg, run)
 
 
 def _open_run_data(cfg, run: Run) -> RunData:

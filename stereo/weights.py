@@ -14,7 +14,7 @@ from common import config, dist
 from common.files.mapped import load_torch, read_metadata
 from common.resume.saved import Saved
 from common.weights import NoRandomInit, fit_weights, read_named, read_weights, round_layers
-from common.weights import unused_weights
+from common.weights import mapping_files, unused_weights
 from common.zoo import hub
 from common.zoo.find import find_weights
 from common.zoo.hub import Network, source_of
@@ -66,6 +66,7 @@ file_of = partial(source_of, small=SMALL, networks=NETWORKS)
 read_network = partial(read_named, small=SMALL, networks=NETWORKS)
 
 
+@mapping_files()
 def load_model(name: str | Path, device: torch.device | str = "cpu", **changes) -> FoundationStereo:
     """The network of a checkpoint, in eval mode. name: see common/weights.py; beside a published
     file lies a cfg.yaml with the model's arguments. changes: arguments in their place.

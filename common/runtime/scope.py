@@ -33,6 +33,12 @@ def current() -> Command | None:
     return _current.get()
 
 
+def training() -> Command | None:
+    """That command, if it is a training."""
+    command = current()
+    return command if command and command.is_training else None
+
+
 @contextmanager
 def running(command: Command) -> Iterator[None]:
     """The block of a command. However it ends, the calls of `on_exit` run, the last one first."""

@@ -71,7 +71,8 @@ class UnusedHeads:
             if not self._empty.judge():  # which would be the reason
                 self.say(
                     f"WARNING: {', '.join(self.parts)} received no gradient so far: add a term to "
-                    "`loss`, give it a weight above 0, or use data with ground truth for it"
+                    "`loss`, give it a weight above 0, or use data with ground truth for it. If it "
+                    "has all that and trains from scratch, try another `seed`"
                 )
             self.parts = {}
 

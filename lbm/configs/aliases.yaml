@@ -6,12 +6,17 @@ train_root: data.root
 T: data.frames
 N: data.points
 augment: data.augment
+augmentation: data.augment
 aug_scale: data.aug_scale
 min_points: data.min_points
 tapvid_root: val.root
 val_root: val.root
 eval_dataset: val.dataset
 eval_memory_size: val.memory_size
+val_memory_size: val.memory_size
+val_vis_delta: null
+vis_save_path: null
+dataset_settings: {"*": null}
 validate_videos: val.videos
 input_size: model.input_size
 embed_dim: model.embed_dim

@@ -10,7 +10,8 @@ $rooms_python -m synth rooms data/base/streets --for moge --places street land -
 
 python -m synth moge data/base/toys --scenes 100 --size 168x224
 
-# The decoder; then the last two blocks of the encoder as well, with finer patches; then the decoder alone
+# The decoder; then the last two blocks of the encoder as well, with finer patches; then the decoder alone.
+# The stages change the model's options on purpose, so the warnings that the checkpoint's model differs are expected.
 train="python moge/train.py --config moge/configs/base.yaml"
 $train
 $train --config moge/configs/base_encoder.yaml \

@@ -1,5 +1,6 @@
 # The last stage of `base`, on top of base.yaml, see base.sh: LoRA adapters in the encoder, and random
-# camera roll. 5 to 7 s of CPU time per step.
+# camera roll. 5 to 7 s of CPU time per step. The encoder is frozen on purpose, so the warning that
+# lora_layers matches only frozen layers is expected.
 init: workspace/moge_last
 workspace: workspace/moge_lora
 data:

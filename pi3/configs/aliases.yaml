@@ -10,7 +10,7 @@ model:
   conf_freeze: conf_freeze
   conf_init: conf_init
   conf_target: conf_target
-  pos_type: null                     # always rope100
+  pos_type: null                     # model.rope_base sets it
   decoder_size: null                 # always large
 train:
   max_img_per_gpu: batch_size

@@ -1,0 +1,49 @@
+"""The head for the initial disparity learns only from a loss on it, as the iterations start from a
+detached copy. The losses of stereo_v1.json read only the iterations.
+"""
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from common import config
+from common.run import Run
+
+from ..loss import FUNCTIONS
+
+_NAME = "initial"
+_TERM = {"function": "initial_disparity_loss", "weight": 1.0}
+
+
+def add_if_missing(cfg: config.Config, run: Run) -> None:
+    """Add such a term to a new run from scratch. Other runs keep their loss, with a warning."""
+    rows = {label: row for label, row in cfg.loss.items() if any(map(_counts, row.values()))}
+    terms = [term for row in rows.values() for term in row.values()]
+    if any(_NAME in row for row in rows.values()) or any(_reads_it(it, cfg) for it in terms):
+        return
+    stored = run.saved.record.options if run.saved and run.saved.resumes else {}
+    is_from_scratch = not (cfg.init or run.saved)
+    for label, row in rows.items():
+        key = f"loss.{label}.{_NAME}"
+        if is_from_scratch or f"{key}.function" in stored:
+            row[_NAME] = config.Config(_TERM)
+            run.log.text(f"added {key}, because no other term trains the initial disparity")
+        else:
+            remedy = f"to train it, pass --{key}.function {_TERM['function']}"
+            run.log.text(f"WARNING: no loss term trains the initial disparity: {remedy}")
+
+
+def _counts(term: dict[str, Any]) -> bool:
+    return bool(term.get("weight", 1.0))
+
+
+def _reads_it(term: dict[str, Any], cfg: config.Config) -> bool:
+    """Whether a term has a gradient for the initial disparity, which is tried on a small map."""
+    truth = torch.ones(1, 16, 16)
+    out: dict[str, Any] = {"init": torch.ones(1, 1, 4, 4, requires_grad=True)}
+    out |= {"preds": [truth[:, None]] * cfg.train_iters, "batch": {}}
+    with suppress(KeyError), torch.enable_grad():  # it reads an added head, or a key of the data
+        loss = FUNCTIONS[term["function"]](out, truth, truth > 0, **term.get("params", {}))
+        return _counts(term) and loss.requires_grad
+    return False
