@@ -2,11 +2,14 @@
 from OpenCV. `refine` uses the latter to place a small network's points more exactly.
 """
 
+import warnings
 from collections.abc import Iterable
 from itertools import pairwise
 
 import cv2
 import numpy as np
+
+from .nets.host import as_array
 
 REACH = 24  # pixels to each side of a point in which `refine` looks for it
 
@@ -60,8 +63,9 @@ def refine(
     alone = np.zeros(len(queries), bool)  # the other points: each has a part of its frame
     parts = np.empty((len(queries), 2 * REACH, 2 * REACH), np.uint8)
     corners = np.empty((len(queries), 2), int)
+    time = -1
     for time, frame in enumerate(video):
-        grey = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)
+        grey = cv2.cvtColor(as_array(frame), cv2.COLOR_RGB2GRAY)
         for image, ids in whole:
             places, kept = find(image, grey, queries[ids, 1:], tracks[time, ids], window, levels)
             tracks[time, ids[kept]] = places[kept]
@@ -83,6 +87,9 @@ def refine(
         else:
             alone[new] = True
             parts[new], corners[new] = surroundings(grey, queries[new, 1:])
+    if time + 1 < len(tracks):
+        fault = f"the video has {time + 1} of the {len(tracks)} frames, so the rest is not refined"
+        warnings.warn(f"{fault}: an iterator can be read only once", stacklevel=2)
     return tracks
 
 

@@ -44,7 +44,7 @@ from .export import OnnxLBM
 from .inference.network import add_model_options, choose_settings, open_model
 from .inference.results import Results
 from .inference.video import Backwards, Video
-from .model import LBM, MEMORY, Tracks, at_frame, check_points, point_grid
+from .model import LBM, MEMORY, Tracks, at_frame, check_points, frame_fault, point_grid
 from .model import track, track_backward, track_frames
 from .weights import NETWORKS, QUALITY, file_of
 
@@ -168,10 +168,8 @@ def read_points(path: Path, video: Video) -> np.ndarray:
     points = load_npy(path) if path.suffix == ".npy" else read_table(path, 3, columns)
     with blame(path):
         check_points(points, *video.size)
-    times = points[:, 0]
-    for number in (times.min(initial=0), times.max(initial=0)):
-        if number < 0 or not video.has_frame(int(number)):
-            raise ValueError(f"{path}: frame {number:.0f} is outside the video")
+    if fault := frame_fault(points, video.has_frame):
+        raise ValueError(f"{path}: {fault}")
     return points.astype(np.float32)
 
 

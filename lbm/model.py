@@ -28,7 +28,7 @@ from torch.func import functional_call
 
 from .nets.backbone import Backbone, pyramid, sample_tokens
 from .nets.cells import STRIDE, cell_center, cell_index, rescale
-from .nets.host import eval_mode, image_tensor
+from .nets.host import as_array, eval_mode, image_tensor
 from .nets.recompute import recompute
 from .nets.transformer import Attention, Layer, Memory, Transformer, empty_memory
 
@@ -40,6 +40,8 @@ _BLOCK = 64  # frames whose results are copied from the device together
 
 class _Unset(int):
     """An argument's released default, which the weights' own setting replaces."""
+
+    __slots__ = ()  # or %autoreload could not update it
 
 
 _UNSET_MEMORY = _Unset(MEMORY)
@@ -192,9 +194,11 @@ class LBM(nn.Module):
         ValueError unless x is between -0.5 and the width, and y between -0.5 and the height.
         """
         frames = iter(frames)
-        first = next(frames)
-        frames = chain([first], frames)
+        first = next(frames, None)
+        if first is None:
+            raise ValueError("there are no frames: an iterator can be read only once")
         size = image_tensor(first, self.device).shape[1:]
+        frames = _of_one_size(chain([first], frames))
         if isinstance(points, int | np.integer):
             points = at_frame(0, point_grid(points, *size))[0].numpy()
         queries = points.detach().float().cpu().numpy() if isinstance(points, Tensor) else points
@@ -208,6 +212,8 @@ class LBM(nn.Module):
             follow = partial(_track_both_ways, follow)
         with eval_mode(model):
             found = follow(frames, queries)
+        if fault := frame_fault(queries, lambda number: number < len(found["tracks"])):
+            warnings.warn(f"{fault}, so its points have no usable tracks", stacklevel=3)
         if isinstance(first, Tensor):
             found["queries"] = queries
             return {name: torch.from_numpy(value).to(self.device) for name, value in found.items()}
@@ -292,7 +298,8 @@ class LBM(nn.Module):
         shared = {}
         if _SHARES_WEIGHTS.get():
             for weight in self.parameters():
-                shared[id(weight)] = nn.Parameter(weight.detach(), weight.requires_grad)
+                trains = weight.requires_grad and not weight.is_inference()
+                shared[id(weight)] = nn.Parameter(weight.detach(), trains)
         model = copy.deepcopy(self, shared).eval()
         for layer in model.transformer.layers:
             layer.collision_time_emb = resize_time_embedding(layer.collision_time_emb, memory_size)
@@ -444,7 +451,20 @@ def _frame_array(frame: np.ndarray | Tensor) -> np.ndarray:
     """A frame as an array (H, W, 3) in 0..255, without rounding."""
     if isinstance(frame, Tensor):
         return image_tensor(frame, torch.device("cpu")).permute(1, 2, 0).numpy()
-    return frame
+    return as_array(frame)
+
+
+def _of_one_size(frames: Iterable[np.ndarray | Tensor]) -> Iterator[np.ndarray | Tensor]:
+    """The frames, with a warning if their size changes."""
+    sizes = []
+    for frame in map(as_array, frames):
+        size = tuple(frame.shape[-2:] if isinstance(frame, Tensor) else np.shape(frame)[:2])
+        if sizes and size not in sizes:
+            fault = f"a frame is {size}, but earlier frames have another size, {sizes[0]}"
+            warnings.warn(f"{fault}: queries and tracks are in each frame's pixels", stacklevel=2)
+        if size not in sizes:
+            sizes.append(size)
+        yield frame
 
 
 class Tracker:
@@ -490,7 +510,12 @@ class Tracker:
         """Points in the frame seen last, (1, N, 2) in the network's pixels, and their tokens."""
         size = self.model.input_size
         points = _as_tensor(points, self.features.device)
-        points = rescale(points.reshape(1, len(points), 2), self.size, size)
+        points = points.reshape(1, len(points), 2)
+        try:
+            check_points(at_frame(0, points[0].detach().float().cpu()).numpy(), *self.size)
+        except ValueError as fault:
+            warnings.warn(str(fault), stacklevel=2)
+        points = rescale(points, self.size, size)
         return points, sample_tokens(self.features[:, None], at_frame(0, points), size)
 
     @torch.no_grad()
@@ -514,12 +539,13 @@ class Tracker:
         return {name: value[0].cpu().numpy() for name, value in found.items()}
 
     @torch.no_grad()
-    def update(self, remove: ArrayLike | Tensor, points: ArrayLike | Tensor) -> None:
-        """Drop the points where `remove` (N,) bool is set, and follow new ones (N', 2) of the frame
-        seen last, which come behind those that stay. To give a point a new look, do both.
+    def update(self, remove: ArrayLike | Tensor | None, points: ArrayLike | Tensor | None) -> None:
+        """Drop the points where the mask `remove` (N,) bool is set, and follow new ones (N', 2) of
+        the frame seen last, which come behind those that stay. To give a point a new look, do both.
+        Either may be empty or None.
         """
-        remove = _as_tensor(remove, self.features.device).bool()
-        last, token = self.look(points)
+        remove = _as_mask(remove, self.last.shape[1], self.features.device)
+        last, token = self.look([] if points is None else points)
         memory = empty_memory(token, self.model.memory_size, self.memory.collision.dtype)
         self.last = torch.cat((self.last[:, ~remove], last), 1)
         self.token = torch.cat((self.token[:, ~remove], token), 1)
@@ -543,6 +569,20 @@ class Tracker:
             return image_tensor(frame, device)
         checked = image_tensor(frame / 255, device)  # its values are rounded differently
         return frame.to(device).expand_as(checked)
+
+
+def _as_mask(remove: ArrayLike | Tensor | None, count: int, device: torch.device) -> Tensor:
+    """(count,) bool for `Tracker.update`. Indices are refused, or warned of if they fit."""
+    values = np.asarray(remove.detach().cpu().tolist() if isinstance(remove, Tensor) else remove)
+    if remove is None or not values.size:
+        return torch.zeros(count, dtype=torch.bool, device=device)
+    remedy = f"pass a bool mask, such as np.isin(np.arange({count}), indices)"
+    if values.shape != (count,):
+        raise ValueError(f"remove has shape {values.shape}, but there are {count} points: {remedy}")
+    may_be_indices = values.max() > 1 or len(np.unique(values)) == count
+    if values.dtype != bool and may_be_indices:
+        warnings.warn(f"remove is read as a mask, not as indices: {remedy}", stacklevel=4)
+    return torch.from_numpy(values.astype(bool)).to(device)
 
 
 def _as_tensor(values: ArrayLike | Tensor, device: torch.device) -> Tensor:
@@ -663,6 +703,15 @@ def check_points(points: ArrayLike, height: int, width: int) -> None:
     places = points[:, 1:]
     if len(points) and places.max() <= 1 and (places % 1).any():
         raise ValueError("the coordinates are normalised, expected pixels")
+
+
+def frame_fault(points: np.ndarray, has_frame: Callable[[int], bool]) -> str:
+    """What is wrong if one of the points (N, 3) is queried outside its video; else ""."""
+    times = points[:, 0]
+    for number in (times.min(initial=0), times.max(initial=0)):
+        if number < 0 or not has_frame(int(number)):
+            return f"frame {number:.0f} is outside the video"
+    return ""
 
 
 def point_grid(count: int, height: int, width: int) -> Tensor:

@@ -63,8 +63,8 @@ from .inference.pseudo_labels import consistent, write_labels
 from .inference.results import FRAMES, frames_item, item_of, keep_other_fov, labels_item
 from .inference.results import write_geometry, write_panorama
 from .inference.video import write_video
-from .model import MoGe
-from .nets.panorama import infer_panorama
+from .model import FOV_RANGE, MoGe
+from .nets.panorama import aspect_fault, infer_panorama
 from .weights import NETWORKS, QUALITY, file_of, tell_tokens
 
 SHOWN = 8  # images in TensorBoard's 3-D view
@@ -147,7 +147,7 @@ def _parse_arguments() -> argparse.Namespace:
     words = "also save the confident depth to this folder as training data"
     add("--labels", type=Path, metavar="FOLDER", help=words)
     add("--panorama", action="store_true", help="treat the images as 2:1 equirectangular panoramas")
-    fov = config.number(float, 1, 179)
+    fov = config.number(float, *FOV_RANGE)
     add("--fov_x", type=fov, help="horizontal field of view in degrees, if known")
     words = "maximum length of the longer side; 0: no limit; default: at most 1920 x 1080 pixels"
     add("--resize", type=config.number(int, 0), help=words)
@@ -334,8 +334,8 @@ def _read(args: argparse.Namespace, most: float, work: _Work) -> _Work:
     with work.noting():
         photo, visible = read_visible(work.path)
         image = shrink(photo, args.resize, most)
-        if args.panorama and abs(image.shape[1] / image.shape[0] - 2) > 0.02:
-            raise ValueError(f"{work.path}: a panorama must have a 2:1 aspect ratio")
+        if args.panorama and (fault := aspect_fault(image)):
+            raise ValueError(f"{work.path}: {fault}")
         work.arrays = {"image": image, "visible": fit_depth(visible, image.shape)}
         if image is not photo:
             sizes = [f"{width} x {height}" for height, width, _ in (image.shape, photo.shape)]

@@ -9,6 +9,7 @@ are named as in the published weights.
 """
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
@@ -26,6 +27,7 @@ from .nets.host import eval_mode, image_tensor, warn_of_cast
 from .nets.timm_vit import PREFIX, TimmViT
 
 PATCH = 14  # pixels, the side of a token
+FOV_RANGE = (1, 179)  # degrees
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 
@@ -470,6 +472,9 @@ def postprocess(
         degrees = np.ravel(fov_x.tolist() if isinstance(fov_x, Tensor) else fov_x)
         if len(degrees) not in (1, len(points)):
             raise ValueError(f"fov_x has {len(degrees)} values for {len(points)} images")
+        low, high = FOV_RANGE
+        if not ((low <= degrees) & (degrees <= high)).all():
+            warnings.warn(f"fov_x must be in degrees, from {low} to {high}", stacklevel=2)
         focal = aspect / math.hypot(aspect, 1) / np.tan(np.radians(degrees, dtype=float) / 2)
         focal = torch.from_numpy(focal).float().expand(len(points))
     focal, shift = recover_focal_shift(points, mask, focal)

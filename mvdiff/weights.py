@@ -52,7 +52,7 @@ from .model import Frozen, UNet, sampler
 from .nets.camera import camera_angles, camera_vectors, view_names
 from .nets.clip import MEAN, STD, CLIPVision
 from .nets.diffusion import Diffusion
-from .nets.host import eval_mode, image_array
+from .nets.host import as_array, eval_mode, image_array
 from .nets.published import NEW_PARTS, WEIGHT_FILES, arguments_of, config_name, part_of, rename
 from .nets.vae import AutoencoderKL
 
@@ -256,6 +256,12 @@ class Networks(NamedTuple):
         """How the weights are to be sampled: see inference/settings.py."""
         return self.unet.inference_settings
 
+    def to(self, device: torch.device | str) -> "Networks":
+        """Move both networks to a device, in place."""
+        self.unet.to(device)
+        self.frozen.to(device)
+        return self
+
     @torch.no_grad()
     def infer(
         self,
@@ -266,8 +272,9 @@ class Networks(NamedTuple):
         domain: str | None = None,
         eta: float | None = None,
     ) -> dict:
-        """Views of an object, "normal" and "color" (V, R, R, 3) uint8: arrays for a file or an RGBA
-        array (H, W, 4) in 0..255, tensors for a tensor (4, H, W), uint8 or float in 0..1.
+        """Views of an object, "normal" and "color" (V, R, R, 3) uint8: arrays for a file, a PIL
+        image or an RGBA array (H, W, 4) in 0..255; tensors for a tensor (4, H, W), uint8 or float
+        in 0..1.
 
         domain: "joint", or only "normal" or "color". Arguments that are None come from the weights.
         """
@@ -283,6 +290,7 @@ class Networks(NamedTuple):
         domains = PRED_TYPES[asked["domain"]]
 
         is_tensor = isinstance(picture, Tensor)
+        picture = as_array(picture, "RGBA")
         if isinstance(picture, np.ndarray):
             picture = np.atleast_3d(picture)  # a grey image
         if isinstance(picture, np.ndarray | Tensor):
@@ -290,7 +298,7 @@ class Networks(NamedTuple):
         size = unet.sample_size * frozen.vae.stride
         crop = unet.object_size or round(0.75 * size)
         framing = {"crop_size": crop, "size_range": settings.size_range(stored)}
-        sample = read_input(picture, size, frozen.image_encoder.image_size, **framing)
+        sample = read_input(picture, size, frozen.image_encoder.image_size, **framing, warn=True)
         angles = camera_angles(asked["condition_view"], view_names(unet.num_views))
         sample |= {"camera": camera_vectors(angles, domains), "seed": seed}
         device = next(unet.parameters()).device

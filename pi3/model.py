@@ -9,7 +9,7 @@ B scenes, N views, L tokens of a view, h x w of them patches, C width.
 """
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import numpy as np
@@ -159,6 +159,7 @@ class Pi3(nn.Module):
         axis, and "images" (N, h, w, 3) uint8, resized as the network saw them. Arrays (H, W, 3) RGB
         in 0..255 give arrays; tensors (3, H, W), uint8 or float in 0..1, give tensors.
         """
+        images = _in_memory(images)
         views, batch = self.views_of(_image_arrays(images))
         with eval_mode(self):
             return _scene_result(images, views, self(batch))
@@ -319,6 +320,7 @@ class Pi3X(Pi3):
         entry, None where it is unknown. given_unit: lengths then have the unit of the given depth
         or poses; False: they are metres, as the network sees them.
         """
+        images = _in_memory(images)
         arrays = _image_arrays(images)
         views, batch = self.views_of(arrays)
         shapes = [image.shape for image in arrays]
@@ -383,6 +385,14 @@ class Pi3X(Pi3):
             "rays": F.normalize(rays, dim=-1),
             "metric": metres,
         }
+
+
+def _in_memory(images: _Scene | Iterable[np.ndarray]) -> _Scene:
+    """The images of a scene, which an iterator such as a video may yield."""
+    images = images if hasattr(images, "__getitem__") else list(images)
+    if not len(images):
+        raise ValueError("there are no images: an iterator can be read only once")
+    return images
 
 
 def _image_arrays(images: _Scene) -> list[np.ndarray]:

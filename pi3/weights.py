@@ -1,8 +1,12 @@
 """Weights of Pi3: ours, published ones, official training folders; those of VGGT and SegFormer."""
 
+import copy
+import hashlib
 import runpy
 import sys
+import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -80,6 +84,7 @@ _TRANSFORMERS = (
     "encoder", "decoder", "point_decoder", "camera_decoder", "conf_decoder",
     "global_points_decoder", "metric_decoder", "depth_encoder", "pose_inject_blk",
 )  # fmt: skip
+_LOADING = threading.RLock()  # not of a model, which could then not be copied or pickled
 
 
 @mapping_files()
@@ -101,7 +106,9 @@ def load_model(name: str | Path, device="cpu") -> Pi3:
         model = new_network(options)
     fit_weights(model, weights, allow=CONDITIONS, origin=name)
     if isinstance(model, Pi3X):
-        model.load_conditions = partial(load_conditions, model, name)
+        source = file_of(name)
+        source = name if hub.is_name(source) else find_weights(source).absolute()
+        model.load_conditions = partial(load_conditions, model, source, _fingerprint(weights))
         model.register_load_state_dict_pre_hook(_add_stored_conditions)
     if stored:
         if "resolution" not in stored:  # runs of earlier versions have it in their config.yaml
@@ -136,27 +143,65 @@ def new_network(options: dict) -> Pi3:
     return Pi3(**options)
 
 
-def load_conditions(model: Pi3X, name: str | Path) -> None:
-    """Add what `load_model` has left out, in the model's mode, and frozen if all of it is."""
+@mapping_files()
+def load_conditions(model: Pi3X, name: str | Path, fingerprint: str = "") -> None:
+    """Add what `load_model` has left out, in the model's mode, and frozen if all of it is. After
+    an error the model is as before. fingerprint: of the weights that it was loaded from.
+    """
     if model.depth_encoder is not None:
         return
-    is_frozen = not any(parameter.requires_grad for parameter in model.parameters())
-    own = list(model.state_dict())
-    weights = {key: value for key, value in read_network(name)[0].items() if key not in own}
+    with _LOADING:
+        if model.depth_encoder is not None:  # another thread was first
+            return
+        weights, _ = read_network(name)
+        if fingerprint not in ("", _fingerprint(weights)):
+            fault = f"{name} has changed since this Pi3X was loaded without its conditioning layers"
+            remedy = "load it again; model.load_conditions() reads those layers at once"
+            raise ValueError(f"{fault}: {remedy}")
+        if "depth_emb" not in weights:
+            fault = f"{name} lacks Pi3X's layers for poses, intrinsics and depth"
+            raise ValueError(f"{fault}: call model.load_conditions() before saving a model's state")
+        _add_conditions(model, weights, name)
+
+
+def _add_conditions(model: Pi3X, weights: dict[str, torch.Tensor], origin: str | Path) -> None:
+    """Build and load the layers beside the model, as other threads may be running it."""
+    twin = copy.copy(model)
+    parts = {name: dict(vars(model)[name]) for name in ("_modules", "_parameters", "_buffers")}
+    vars(twin).update(parts)
+    late = nn.Module()
     with torch.inference_mode(False), torch.random.fork_rng(devices=[]):
         with NoRandomInit():
-            model.add_conditions()
-        fit_weights(model, weights, allow=own, origin=name)
-        model.to(model.register_token)
-    for part in (model.depth_encoder, model.ray_embed, model.pose_inject_blk):
-        part.train(model.training)
-    if is_frozen:
-        model.requires_grad_(False)
+            twin.add_conditions()
+        for kind, entries in parts.items():
+            new = [name for name in entries if name not in vars(model)[kind]]
+            vars(late)[kind].update({name: entries[name] for name in new})
+        own = model.state_dict()
+        fit_weights(late, {key: it for key, it in weights.items() if key not in own}, origin=origin)
+        late.to(model.register_token).train(model.training)
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        late.requires_grad_(False)
+    vars(model).update(parts)
+    del vars(model)["depth_encoder"]  # None, which has hidden the new layers until now
+
+
+def _fingerprint(weights: dict[str, torch.Tensor]) -> str:
+    """Tells checkpoints apart by both ends of each tensor, so that little of the file is read."""
+    digest = hashlib.sha256()
+    for name in sorted(weights):
+        values = weights[name].detach().reshape(-1)
+        digest.update(torch.cat([values[:256], values[-256:]]).float().numpy().tobytes())
+    return digest.hexdigest()
 
 
 def _add_stored_conditions(model: Pi3X, state: dict, prefix: str, *_: object) -> None:
-    if f"{prefix}depth_emb" in state:
-        model.load_conditions()
+    if f"{prefix}depth_emb" not in state or model.depth_encoder is not None:
+        return
+    given = {key.removeprefix(prefix): it for key, it in state.items() if key.startswith(prefix)}
+    with _LOADING, suppress(ValueError):  # it has only a part of them: the file has the rest
+        if model.depth_encoder is None:
+            _add_conditions(model, given, "the state dict")
+    model.load_conditions()
 
 
 def stored_config(cfg) -> dict:

@@ -46,15 +46,16 @@ from common.zoo.messages import INFER_NAMES, advise
 
 from . import baselines
 from .export import OnnxStereo
-from .formats.agreement import find_points
 from .formats.calibration import read_camera
 from .formats.layouts import Pair
 from .formats.views import read_views, spread
+from .inference.checks import check_matches
 from .inference.network import add_network_options, add_switch, choose_scale, choose_settings
 from .inference.network import load_with_range, predictor
 from .inference.pseudo_labels import write_labels
 from .inference.results import Scene, check_outputs, write_pair
 from .model import FoundationStereo
+from .nets.inputs import same_view_fault
 from .weights import NETWORKS, QUALITY, file_of, round_weights, stored_settings
 
 _SHOWN = 8  # pairs in TensorBoard's 3-D view
@@ -269,37 +270,16 @@ def _read(args: argparse.Namespace, work: _Work) -> _Work:
     warnings = []
     with noting(work.faults, pair.name, "make the images smaller"):
         left, right = read_views(pair)
-        if np.array_equal(left, right):
-            warnings.append("both views are the same image: all disparities are 0")
+        if fault := same_view_fault(left, right):
+            warnings.append(fault)
         if read_alpha(pair.left) is not None:
             warnings.append("alpha is ignored: transparent regions are matched too")
         work.camera = _camera_of(args, pair, (left.shape[1], left.shape[0]))
         if work.is_matched:
-            work.farthest = _check_matches(left, right, pair.x_offset, warnings)
+            work.farthest = check_matches(left, right, pair.x_offset, warnings)
         work.views = left, right
     work.lines += [f"WARNING: {pair.name}: {warning}" for warning in warnings]
     return work
-
-
-def _check_matches(
-    left: np.ndarray, right: np.ndarray, x_offset: int, warnings: list[str]
-) -> float:
-    """How many pixels apart SIFT's matches lie at most. warnings: gets what they speak against."""
-    points = find_points(left, right)
-    if turn := points.turn_needed(x_offset):
-        warnings.append(f"the disparities will be wrong: {turn}")
-        return 0.0
-    lowest, farthest = points.reach()
-    if not points.are_rectified():
-        wrong = "the disparities will be wrong: rectify the pair first"
-        warnings.append(f"feature matches are {points.rows:.1f} rows apart, so {wrong}")
-    if farthest < 0:
-        warnings.append("feature matches have negative disparity: left and right may be swapped")
-    elif lowest < -1:
-        offset = x_offset + 2 + int(-1.2 * lowest)
-        where = f"negative disparities of up to {-lowest:.0f} px"
-        warnings.append(f"feature matches show {where}: use --x_offset {offset}")
-    return farthest
 
 
 def _predict(
@@ -370,10 +350,12 @@ def write_results(
 
 from common.runtime.patches import forward_patches
 from common.zoo.messages import NAMES  # noqa: F401
+from .formats.agreement import find_points  # noqa: F401
+from .inference import checks as _checks
 from .inference import network as _network
 from .weights import load_model  # noqa: F401
 
-forward_patches(__name__, _network)
+forward_patches(__name__, _network, _checks)
 
 
 if __name__ == "__main__":

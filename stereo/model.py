@@ -9,6 +9,7 @@ Images are RGB 0..255, (B, 3, H, W). Left pixel x matches right pixel x - dispar
 quarter of the size, disparities are in pixels of that size.
 """
 
+import warnings
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -24,7 +25,7 @@ from .nets.features import DetailStem, FeatureNet
 from .nets.gru import UpdateBlock
 from .nets.host import eval_mode, image_tensor
 from .nets.hourglass import FeatureGate, Hourglass
-from .nets.inputs import Inputs, pad_maps, resize_maps
+from .nets.inputs import Inputs, pad_maps, resize_maps, same_view_fault
 from .nets.layers import ConvBlock, DisparityConv, Residual3d, VolumeNorm, WideConv
 from .nets.recompute import recompute
 
@@ -132,6 +133,8 @@ class FoundationStereo(nn.Module):
         """
         if options.get("iters") is None:
             options["iters"] = self.inference_settings.get("iters", 32)
+        if fault := same_view_fault(left, right):
+            warnings.warn(fault, stacklevel=2)
         return match(self, left, right, **options)
 
     def train(self, mode: bool = True):

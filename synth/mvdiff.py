@@ -18,12 +18,13 @@ import json
 import zlib
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from itertools import product
 from pathlib import Path
 
 import numpy as np
 
+from common.files.cached import until_changed
 from common.files.disk import tell_once, write_whole
 from synth import output, raster, shapes
 from synth.meshes import fit
@@ -158,7 +159,7 @@ def write_object(folder: Path, seen: dict) -> None:
         np.savetxt(folder / f"000_{view}_RT.txt", v["RT"], fmt="%.9g")
 
 
-@lru_cache(maxsize=1)  # all poses of a mesh come in a row
+@partial(until_changed, size=1)  # all poses of a mesh come in a row
 def read_fitted(file: Path, up: str) -> raster.Mesh:
     """A mesh as `meshes.fit` places it. ValueError or OSError names the file."""
     mesh = raster.read_mesh(file, up)
@@ -254,7 +255,6 @@ def write(out: Path, args) -> None:
     """Write the whole data set (module docstring); finished objects are kept, unless the materials
     or textures of their mesh have changed.
     """
-    read_fitted.cache_clear()
     if args.size[0] != args.size[1]:
         raise SystemExit("mvdiff: the views are square, e.g. --size 128x128")
     meshes = list(dict.fromkeys(args.mesh))

@@ -1,39 +1,83 @@
-"""Caching what is parsed from a file or listed in a folder, until that changes."""
+"""Caching what is parsed from a file or listed in a folder, until that changes.
+
+Every cache that is keyed by a path uses `until_changed`. It checks the file at each call, except
+in a training, which checks it once: a sample must cost no further file calls.
+"""
 
 import os
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from ..runtime import scope
 from .packed import packed_at
 
 _T = TypeVar("_T")
 _SETTLED = 2.0  # seconds: within this time, a file can change again and keep its time stamp
 
 
-def until_changed(read: Callable[..., _T]) -> Callable[..., _T]:
-    """Cache the latest results of `read(path, *arguments)`. Callers must not modify them."""
-    cached = lru_cache(maxsize=64)(lambda version, *arguments: read(*arguments))
+class _Stamp(NamedTuple):
+    version: Hashable  # None: there is no such file
+    changed: float = 0.0  # the time of its last change
+
+
+class _Entry(NamedTuple):
+    value: Any
+    stamps: list[_Stamp]
+    contents: list[int | None] | None  # hashes, if the stamps were too recent to tell
+    checked_by: object  # the training that need not check it again
+
+
+def until_changed(
+    read: Callable[..., _T],
+    files: Callable[..., Iterable[str | Path]] = lambda path, *_: [path],
+    size: int | None = 64,
+) -> Callable[..., _T]:
+    """Cache the latest `size` results of `read(path, *arguments)`. Callers must not modify them.
+    files(path, *arguments): the files and folders that a result depends on.
+    """
+    slot_of = lru_cache(maxsize=size)(lambda *arguments: [None])
 
     @wraps(read)
     def read_once(path: str | Path, *arguments: Any) -> _T:
-        try:
-            version = _version_of(path)
-        except OSError:  # `read` reports it in its own words
-            return read(path, *arguments)
-        return cached(version, path, *arguments)
+        slot: list[Any] = slot_of(path, *arguments)
+        entry: _Entry | None = slot[0]
+        training = scope.training()
+        if entry and training and entry.checked_by is training.token:
+            return entry.value
 
+        paths = list(files(path, *arguments))
+        stamps = [_stamp_of(it) for it in paths]
+        is_recent = any(abs(time.time() - stamp.changed) <= _SETTLED for stamp in stamps)
+        needs_contents = is_recent or (entry and entry.contents)
+        contents = [_hash_of(it) for it in paths] if needs_contents else None
+        is_current = entry and (entry.stamps, entry.contents) == (stamps, contents)
+        value = entry.value if entry and is_current else read(path, *arguments)
+        if any(stamp.version for stamp in stamps):  # else the disk may be gone only for a moment
+            token = training.token if training else None
+            slot[0] = _Entry(value, stamps, contents if is_recent else None, token)
+        return value
+
+    vars(read_once).update(cache_clear=slot_of.cache_clear, cache_info=slot_of.cache_info)
     return read_once
 
 
-def _version_of(path: str | Path) -> Hashable:
+def _stamp_of(path: str | Path) -> _Stamp:
     packed, _ = packed_at(path)
     if packed:
-        return packed.version
-    status = os.stat(path)
-    stamp = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-    if abs(time.time() - status.st_mtime) > _SETTLED:
-        return stamp
-    return stamp, tuple(os.listdir(path)) if os.path.isdir(path) else Path(path).read_bytes()
+        return _Stamp(packed.version)
+    try:
+        status = os.stat(path)
+    except OSError:  # `read` reports it in its own words
+        return _Stamp(None)
+    version = status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return _Stamp(version, status.st_mtime)
+
+
+def _hash_of(path: str | Path) -> int | None:
+    with suppress(OSError):
+        return hash(tuple(os.listdir(path)) if os.path.isdir(path) else Path(path).read_bytes())
+    return None

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ..runtime import ranks, watch
+from ..runtime import ranks, scope, watch
 from ..runtime.shell import command
 from .disk import LEFTOVERS, blame, write_whole
 from .fingerprints import MAX_FILES, fingerprints, stamp
@@ -29,7 +29,7 @@ _PROJECT = Path(__file__).resolve().parents[2]
 
 Snapshot = dict[str, Any]
 
-checked: set[str] = set()  # the copies that this process does not check (again)
+checked: set[str] = set()  # the copies that are not checked (again)
 printed: list[str] = []  # the lines that a run has yet to add to its log.txt
 
 
@@ -93,7 +93,7 @@ def check(path: Path, source: Path | None = None) -> None:
     is_main = ranks.rank() == 0 and os.environ.get("RANK", "0") == "0"  # also before dist.start
     if key in checked or not is_main:
         return
-    checked.add(key)
+    skip(path)
     packed, inner = packed_at(path)
     if packed and packed.is_remote:
         return
@@ -109,8 +109,9 @@ def check(path: Path, source: Path | None = None) -> None:
 
 
 def skip(copy: Path) -> None:
-    """Do not check a copy that this process is about to renew."""
+    """Do not check a copy for the rest of the command, such as one that it is about to renew."""
     checked.add(os.path.abspath(copy))
+    scope.on_exit(checked.discard, os.path.abspath(copy))
 
 
 def sources_of(copy: Path) -> list[Path]:
@@ -256,4 +257,5 @@ def tell(line: str) -> None:
     """Print a line once, and keep it for log.txt."""
     if line not in printed:
         printed.append(line)
+        scope.on_exit(printed.clear)
         print(line, flush=True)

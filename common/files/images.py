@@ -5,7 +5,7 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import partial
 from pathlib import Path
 
 import cv2
@@ -15,6 +15,7 @@ from PIL import ExifTags, Image, ImageOps, TiffImagePlugin, UnidentifiedImageErr
 from ..runtime.shell import command
 from ..runtime.versions import is_older
 from . import storage
+from .cached import until_changed
 from .disk import tell_once, write_bytes
 
 # Endings of files: those that can be read, others of pictures, and what to do about these
@@ -255,7 +256,7 @@ def series_of(path: str | Path) -> tuple[Path, str]:
     return Path(path).parent, re.sub(r"\d+", "#", Path(path).name)
 
 
-@lru_cache(maxsize=16)
+@partial(until_changed, size=16)
 def _series_in(folder: Path) -> dict[str, list[str]]:
     """{pattern: names} of a folder's files. Listed once: each may be a series of its own."""
     series = {}
@@ -264,28 +265,33 @@ def _series_in(folder: Path) -> dict[str, list[str]]:
     return series
 
 
+def _sampled_files(folder: Path, pattern: str) -> list[Path]:
+    """Eight files spread over a series."""
+    names = _series_in(folder).get(pattern)
+    if names is None:  # a training lists a folder only once, and these files are newer
+        names = [name for name in storage.list_files(folder) if series_of(name)[1] == pattern]
+    return [folder / name for name in names[:: -(-len(names) // 8) or 1]]
+
+
 def samples_of(folder: Path, pattern: str) -> Iterator[np.ndarray]:
     """Eight images spread over a series, as they are stored; not those of 8 bits."""
-    if pattern not in _series_in(folder):  # its files are newer than the list
-        _series_in.cache_clear()
-    names = _series_in(folder).get(pattern, [])
-    for name in names[:: -(-len(names) // 8) or 1]:
+    for path in _sampled_files(folder, pattern):
         with suppress(OSError, ValueError):
-            image, _ = decode(folder / name, cv2.IMREAD_UNCHANGED)
+            image, _ = decode(path, cv2.IMREAD_UNCHANGED)
             if image.dtype != np.uint8:
                 yield image
     if not storage.is_dir(folder):  # its disk is gone for now: the callers must not cache this
         raise FileNotFoundError(f"{folder}: no such folder")
 
 
-@cache
+@partial(until_changed, files=_sampled_files, size=None)
 def bits_of_series(folder: Path, pattern: str) -> int:
     """The most that `bits_of` says of the 16-bit samples of a series."""
     samples = samples_of(folder, pattern)
     return max((bits_of(image) for image in samples if image.dtype == np.uint16), default=8)
 
 
-@cache
+@partial(until_changed, files=_sampled_files, size=None)
 def ranges_of_series(folder: Path, pattern: str) -> list[tuple[float, float]]:
     """The least and the largest value of each sample of a series, without dead and hot pixels."""
     ranges = []

@@ -60,6 +60,27 @@ def open_packed(path: Path) -> None:
             return
 
 
+def close_if_changed(path: Path) -> None:
+    """Forget the packed data set around a path if it has been replaced since it was opened. A
+    command looks only once.
+    """
+    packed, _ = packed_at(path)
+    command = scope.current()
+    if packed is None or (command and packed.checked_by is command.token):
+        return
+    packed.checked_by = command and command.token
+    try:
+        is_changed = _version_of(packed.load(RECORD)) != packed.version
+    except OSError as error:  # unless it is gone, reading a sample reports that
+        is_changed = isinstance(error, FileNotFoundError)
+    for root in [root for root in PACKED if PACKED[root] is packed] if is_changed else []:
+        del PACKED[root]
+
+
+def _version_of(record: bytes) -> str:
+    return hashlib.sha256(record).hexdigest()[:16]
+
+
 def packed_at(path: str | Path) -> "tuple[Packed | None, str]":
     """(the packed data set that holds a path, the path inside it), or (None, "")."""
     text = system.with_slashes(path)
@@ -80,7 +101,9 @@ class Packed:
         record = self.load(RECORD)
         if self.is_remote:
             self.load(RECORD, 0, 1)  # an error now where the server cannot send parts of files
-        self.version = hashlib.sha256(record).hexdigest()[:16]
+        self.version = _version_of(record)
+        command = scope.current()
+        self.checked_by = command and command.token  # see `close_if_changed`
         self.bytes = json.loads(record)["bytes"]
         files = Path(self.address, FILES)
         if self.is_remote:  # a copy of the list, made by one process of each machine

@@ -19,14 +19,14 @@ from typing import TypeVar
 
 import numpy as np
 
-from ..runtime import watch
+from ..runtime import scope, watch
 from ..runtime.bars import progress_bar
 from . import copies
 from .disk import LEFTOVERS, blame, decode_text, read_file, tell_once
 from .locks import locked
 from .mapping import load_numpy
 from .outputs import Item, Outputs, add_overwrite
-from .packed import FILES, RECORD, address_of, open_packed, packed_at
+from .packed import FILES, RECORD, address_of, close_if_changed, open_packed, packed_at
 from .unfinished import warn_if_unfinished
 
 _T = TypeVar("_T")
@@ -47,6 +47,7 @@ def open_root(root: str | Path) -> Path:
     outdated copy, or an unfinished conversion.
     """
     path = Path(root)
+    close_if_changed(path)
     is_address = "://" in address_of(path)
     if is_address or any(os.path.isfile(place / RECORD) for place in (path, *path.parents)):
         open_packed(path)
@@ -68,6 +69,7 @@ def wait_for(root: str | Path) -> None:
             return
         tell_once(f"WARNING: {root} has disappeared: waiting for up to {PATIENCE} s")
     _gone.add(root)
+    scope.on_exit(_gone.discard, root)
 
 
 def _is_there(path: str | Path) -> bool:

@@ -16,6 +16,8 @@ from itertools import islice, repeat
 from threading import Event
 from typing import TypeVar
 
+from . import scope
+
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -29,6 +31,7 @@ def in_threads(
     function in order. When the generator ends or is closed, no call is running any more.
     """
     pool = ThreadPoolExecutor(workers)
+    scope.on_exit(pool.shutdown, cancel_futures=True)  # a traceback may keep this generator open
     waiting: deque[Future[R]] = deque()
     items = iter(items)
     try:

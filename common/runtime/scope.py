@@ -22,6 +22,7 @@ class Command:
     owns_process: bool = False  # it was started as a script, and the process ends with it
     is_training: bool = False
     was_interrupted: bool = False  # by a Ctrl-C that is raised only at its end
+    token: object = field(default_factory=object)  # a key for caches, which keeps nothing alive
     undo: ExitStack = field(default_factory=ExitStack)
 
 
@@ -47,18 +48,22 @@ def running(command: Command) -> Iterator[None]:
         try:
             yield
         except (KeyboardInterrupt, SystemExit) as end:
-            _clear_frames(end)
+            if not command.owns_process and "TRACEBACK" not in os.environ:
+                _drop_frames(end)
             raise
     if command.was_interrupted:
         raise KeyboardInterrupt
 
 
-def _clear_frames(error: BaseException | None) -> None:
-    """A notebook keeps the last traceback, whose variables would keep the network in memory. Those
-    of a bug are left for the debugger.
+def _drop_frames(error: BaseException | None) -> None:
+    """A notebook keeps the last traceback, whose variables and closures would keep the network in
+    memory. The frames of a bug are left for the debugger.
     """
-    while error and "TRACEBACK" not in os.environ:
-        traceback.clear_frames(error.__traceback__)
+    while error:
+        entry = error.__traceback__
+        traceback.clear_frames(entry)
+        while entry:
+            entry.tb_next, entry = None, entry.tb_next
         error = error.__context__
 
 

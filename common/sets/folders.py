@@ -7,13 +7,14 @@ The folders may have other names, see COLOUR and DEPTH.
 """
 
 from contextlib import suppress
-from functools import lru_cache
+from functools import partial
 from pathlib import Path
 
 import cv2
 import numpy as np
 
 from ..files import storage
+from ..files.cached import until_changed
 from ..files.cameras import Camera, read_camera, scale_camera
 from ..files.depth import DEPTHS, fit_depth, is_known, list_depths, map_matrix, read_depth
 from ..files.disk import tell_once
@@ -161,7 +162,7 @@ def _remap(
 # ------------------------------------------------------------------------------ released names
 
 
-@lru_cache(maxsize=4096)
+@partial(until_changed, files=lambda folder: [folder, *list_frames(folder)[:1]], size=4096)
 def has_cut_outs(folder: Path) -> bool:
     """Whether the first image of a folder has transparent parts. Kept for released programs."""
     with suppress(OSError, ValueError):  # it is named when it is read

@@ -2,13 +2,14 @@
 
 import json
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from ..files import storage
+from ..files.cached import until_changed
 from ..files.depth import in_metres
 from ..files.index import InScenes, Listing, listed
 from ..runtime import watch
@@ -151,6 +152,6 @@ def is_metric(folder: Path) -> bool:
     return _says_metric(note) if storage.is_file(note) else True
 
 
-@cache  # a request for each sequence, where it is far away
+@partial(until_changed, size=None)  # a request for each sequence, where it is far away
 def _says_metric(note: Path) -> bool:
     return storage.read_json(note).get("metric", True)

@@ -7,7 +7,7 @@ VGGT-Omega   SCENE/{image_names.json, cam_from_worlds.npy, intrinsics.npy, image
 
 import os
 import pickletools
-from functools import lru_cache
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ import cv2
 import numpy as np
 
 from ..files import storage, tables
+from ..files.cached import until_changed
 from ..files.cameras import pinhole, scale_camera
 from ..files.depth import read_exr
 from ..files.disk import blame, safe_join
@@ -90,7 +91,6 @@ class WAI(Scenes):
         self.depths = [depth] if depth else DEPTHS
         self.masks = masks
         self.half_pixel = half_pixel
-        read_wai.cache_clear()  # a new reader sees the files as they are now
         super().__init__(root, scenes, f"wai_{depth or 'depth'}".replace("/", "_"))
 
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
@@ -158,7 +158,7 @@ class WAI(Scenes):
         return Frame(image, depth, K, pose, sky=sky, file=file)
 
 
-@lru_cache(maxsize=4)
+@partial(until_changed, files=lambda folder: [folder / "scene_meta.json"], size=4)
 def read_wai(folder: Path) -> dict:
     """The content of a scene_meta.json."""
     path = folder / "scene_meta.json"
@@ -212,7 +212,6 @@ class VGGTOmega(Scenes):
         self, root: str | Path, scenes: str | Path | None = None, masks: str | None = None
     ):
         self.masks = masks
-        read_omega.cache_clear()
         super().__init__(root, scenes, "vggt_omega")
 
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
@@ -236,7 +235,15 @@ class VGGTOmega(Scenes):
         return Frame(image, depth, scene.intrinsics[number], scene.poses[number], file=path)
 
 
-@lru_cache(maxsize=4)
+def _omega_files(folder: Path) -> list[Path]:
+    files = [folder / "image_names.json"]
+    for kind in ("cam_from_worlds", "intrinsics"):  # in one file, or in one for each frame
+        files.append(folder / f"{kind}.npy")
+        files += [folder / kind / name for name in storage.list_files(folder / kind)]
+    return files
+
+
+@partial(until_changed, files=_omega_files, size=4)
 def read_omega(folder: Path) -> OmegaScene:
     """The names and cameras of a scene."""
     path = folder / "image_names.json"

@@ -1,12 +1,13 @@
 """TartanAir: flights through rendered scenes, with depth and poses."""
 
-from functools import lru_cache
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 from scipy.spatial.transform import Rotation
 
 from ..files import storage
+from ..files.cached import until_changed
 from ..files.depth import map_matrix
 from ..files.images import read_image
 from ..files.index import Listing
@@ -56,7 +57,7 @@ class TartanAir(Reader):
         return Frame(image, depth, intrinsics, poses[number])
 
 
-@lru_cache(maxsize=512)
+@partial(until_changed, size=512)
 def load_tartanair_poses(path: Path) -> np.ndarray:
     try:
         rows = np.loadtxt(storage.read_text(path).split("\n"), usecols=range(7), ndmin=2)

@@ -12,6 +12,8 @@ import random
 import sys
 import threading
 import traceback
+import uuid
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -40,14 +42,16 @@ class _File:
     root: Path  # of its project
     module: ModuleType | None = None
     neighbours: dict[str, Path] = field(default_factory=dict)  # that it has imported, by name
-    built: dict[str, Any] = field(default_factory=dict)  # in this process, by NAME
-    builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # by NAME
+    built: dict[str, Any] = field(default_factory=dict)  # in this process, by `new_key`
+    builders: dict[str, Callable[[], object]] = field(default_factory=dict)  # likewise
     handles: set[object] = field(default_factory=set)  # that its code has opened, see `_handles`
     opens_when_built: bool = False  # and not just when an item is read
     generators: dict[int, str] = field(default_factory=dict)  # their states after the last build
     restorers: dict[str, Callable[[], None]] = field(default_factory=dict)  # see `rewind`
     has_drawn: bool = False  # from one of those, see `draws_from_own_generator`
     was_released: bool = False
+    opened_by: object = None  # the token of the last command that has used it
+    handed_out: set[str] = field(default_factory=set)  # NAMEs of `module` that have been used
     reads_until_reseed: int = 0  # in a worker, see `_start_child`
 
 
@@ -73,6 +77,35 @@ def open_file(path: Path) -> None:
             _drop_module(_files[path])
         root = project_root(path, source)
         _files[path] = _File(path, source, f"_user_data_{number}", import_folders(path), root)
+
+
+def new_key(path: Path, name: str, owner: object) -> str:
+    """What a NAME of an opened file is built under. A command runs the file and builds each NAME
+    once. Outside a command each `owner` gets its own data set, for as long as it lives.
+    """
+    command = scope.current()
+    with _lock:
+        file = _files[path]
+        is_instance = file.module and not callable(getattr(file.module, name, print))
+        is_used = is_instance and name in file.handed_out and not command
+        if is_used or (command and file.opened_by is not command.token):
+            _drop_module(file)
+        file.opened_by = command and command.token
+        file.handed_out.add(name)
+    if command:
+        key = f"{name} {id(command.token)}"
+        scope.on_exit(_forget, path, key)
+    else:
+        key = f"{name} {uuid.uuid4().hex}"
+        weakref.finalize(owner, _forget, path, key).atexit = False
+    return key
+
+
+def _forget(path: Path, key: str) -> None:
+    if file := _files.get(path):
+        file.builders = {other: it for other, it in file.builders.items() if other != key}
+        file.built.pop(key, None)
+        file.built.pop(f"{key}[]", None)
 
 
 def module_of(path: Path) -> ModuleType:
@@ -118,6 +151,7 @@ def _drop_module(file: _File) -> None:
         delattr(sys.modules[package], name)
     file.module = None
     file.restorers.clear()
+    file.handed_out.clear()
 
 
 def rewind(path: Path, name: str) -> None:
@@ -134,7 +168,7 @@ def rewind(path: Path, name: str) -> None:
 
 
 def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
-    """The result of `builder` for a NAME of an opened file, which is kept until it is released."""
+    """The result of `builder` for a key of an opened file, which is kept until it is released."""
     with _lock:
         file = _files[path]
         if name not in file.built:
@@ -154,7 +188,7 @@ def build(path: Path, name: str, builder: Callable[[], Any]) -> Any:
 
 
 def built_of(path: Path) -> dict[str, Any]:
-    """Where this process keeps the data sets of an opened file, by NAME."""
+    """Where this process keeps the data sets of an opened file, by their keys."""
     return _files[path].built
 
 
@@ -277,7 +311,8 @@ def _holds_handles(file: _File) -> bool:
 
 
 def _datasets_of(file: _File) -> list[Any]:
-    return [file.built[name] for name in file.builders if name in file.built]
+    built = dict(file.built)  # `_forget` may run at any time
+    return [built[name] for name in file.builders if name in built]
 
 
 def _generators_of(file: _File) -> dict[int, str]:
@@ -318,7 +353,7 @@ def prepare_workers() -> None:
 def _release_file(file: _File) -> bool:
     """Drop as much of a file's objects as it takes to close its handles. False: it has none."""
     for name in file.built.keys() - file.builders.keys():  # the last item may have opened them
-        del file.built[name]
+        file.built.pop(name, None)
     draws_from_own_generator(file.path)  # sets `has_drawn` while the data sets are there
     if not _holds_handles(file):
         return False

@@ -75,6 +75,7 @@ class UserSet:
         if not self.file.is_file():
             raise FileNotFoundError(f"{path}: no such file: correct the path before the colon")
         user_code.open_file(self.file)
+        self._key = user_code.new_key(self.file, self.name, self)
         self._count = self._build()[1]
         self.names = Numbers(self._count)
         self.further: dict[str, Form] = {}  # the further keys that `probe` has seen
@@ -93,6 +94,7 @@ class UserSet:
 
     def __setstate__(self, state: dict[str, Any]) -> None:  # in a spawned worker
         vars(self).update(understood=set(), added=set(), warnings=[], mode="fixed")  # not in 0.10
+        self._key = state["name"]  # not up to 0.14
         vars(self).update(state)
         user_code.open_file(self.file)
 
@@ -128,7 +130,7 @@ class UserSet:
 
     def peek(self, index: int, frames: int = 1) -> list[Item]:
         """An item, read afresh, or so many of its frames; [] if it cannot be read."""
-        user_code.built_of(self.file).pop(f"{self.name}[]", None)
+        user_code.built_of(self.file).pop(f"{self._key}[]", None)
         try:
             with self._reading(index) as raw:
                 count = len(raw) if _is_sequence(raw) else None
@@ -192,12 +194,12 @@ class UserSet:
         with user_code.running(self.file, self.where(index), seed):
             # The last sequence is kept, as its frames are asked for one by one; not after an error
             built = user_code.built_of(self.file)
-            last, raw = built.pop(f"{self.name}[]", (None, None))
+            last, raw = built.pop(f"{self._key}[]", (None, None))
             if last != (index, seed):
                 raw = dataset[int(index)]
             yield raw
             if _is_sequence(raw):
-                built[f"{self.name}[]"] = (index, seed), raw
+                built[f"{self._key}[]"] = (index, seed), raw
 
     def _as_item(self, values: Any, where: str) -> Item:
         if not isinstance(values, dict):
@@ -216,7 +218,9 @@ class UserSet:
 
     def _build(self) -> tuple[Any, int]:
         """The user's data set in this process, and its length."""
-        return user_code.build(self.file, self.name, self._create)
+        builder = object.__new__(UserSet)  # not this object, whose end releases the data set
+        vars(builder).update(path=self.path, file=self.file, name=self.name)
+        return user_code.build(self.file, self._key, builder._create)
 
     def _create(self) -> tuple[Any, int]:
         dataset = self._find()

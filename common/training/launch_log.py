@@ -3,7 +3,6 @@
 import platform
 import subprocess
 import sys
-from functools import cache
 from pathlib import Path
 from subprocess import DEVNULL
 
@@ -28,7 +27,6 @@ def describe(hosts: list[str]) -> list[str]:
     return [f"launch: {', '.join(parts)}", f"command: {command}"]
 
 
-@cache
 def _commit(folder: Path) -> str:
     """The commit of the repository around a folder, and whether tracked files differ from it."""
     if is_library(folder):  # a repository around the environment is not this code's

@@ -124,6 +124,13 @@ def image_array(image: Tensor | np.ndarray, alpha: bool = False) -> np.ndarray:
     return pixels.permute(1, 2, 0).cpu().numpy()
 
 
+def as_array(image: Any, mode: str = "RGB") -> Any:
+    """A PIL image of 8 bits as an array, in that mode; anything else as it is."""
+    if not hasattr(image, "getbands"):
+        return image
+    return np.array(image if image.mode.startswith(("I", "F")) else image.convert(mode))
+
+
 def _checked(
     image: Tensor | np.ndarray, channels: tuple[int, ...], batches: bool
 ) -> tuple[Tensor, int]:
@@ -136,6 +143,7 @@ def _checked(
         pixels = image.detach()
         white = 1 if image.is_floating_point() else 255
     else:
+        image = as_array(image, "RGBA" if 4 in channels else "RGB")
         array = np.require(image, requirements=["C", "W"])  # contiguous and writable, for torch
         if array.ndim != 3 or array.shape[-1] not in channels:
             layout = f"(H, W, {channels[0]})"

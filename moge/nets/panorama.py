@@ -4,10 +4,14 @@ u runs once around and v from the top: theta = (1 - u) 2 pi, phi = v pi, and the
 phi cos theta, sin phi sin theta, cos phi), with z up.
 """
 
+import warnings
+
 import cv2
 import numpy as np
 from scipy import sparse
 from scipy.sparse.linalg import lsmr
+
+from .host import as_array
 
 MERGE_WIDTH = 1920  # the merge is solved at this width at most
 
@@ -19,12 +23,21 @@ STENCILS = (
 )
 
 
+def aspect_fault(image: np.ndarray) -> str:
+    """What is wrong if an image (H, W, 3) cannot be a whole panorama; else ""."""
+    is_whole = abs(image.shape[1] / image.shape[0] - 2) <= 0.02
+    return "" if is_whole else "a panorama must have a 2:1 aspect ratio"
+
+
 def infer_panorama(model, image: np.ndarray, view_size: int = 512, **options) -> dict:
     """Geometry of a panorama (H, W, 3) uint8: that of its views, whose camera is known, merged.
 
     options: further arguments of `MoGe.infer`. Returns "distance" (H, W) along the rays and
     "points" (H, W, 3) with z up, in metres if the model has them, and "mask" (H, W) bool.
     """
+    image = as_array(image)
+    if fault := aspect_fault(image):
+        warnings.warn(fault, stacklevel=2)
     height, width = image.shape[:2]
     cameras, K = panorama_cameras()
     distances, masks = [], []

@@ -1,5 +1,6 @@
 """The input of infer.py: an image of an object, framed as the training's renderings are."""
 
+import warnings
 from collections import Counter
 from pathlib import Path
 
@@ -82,18 +83,23 @@ def read_input(
     published: bool = False,
     crop_inclusive: bool = False,
     size_range: tuple[float, float] = SIZE_RANGE,
+    warn: bool = False,
 ) -> dict[str, np.ndarray]:
     """An input picture, a file or (H, W, 4) uint8 RGBA, as "condition" and "clip" of `compose`.
 
-    assume_foreground: without alpha all of it is the object. crop_inclusive: keep the object's last
-    row and column even if `published`. For the others see `frame_object`.
+    assume_foreground: without alpha all of it is the object; warn: with a warning. crop_inclusive:
+    keep the object's last row and column even if `published`. For the others see `frame_object`.
     ValueError or OSError names the file.
     """
     image = Image.fromarray(path if isinstance(path, np.ndarray) else read_cut_out(path))
     name = "the input array" if isinstance(path, np.ndarray) else path
-    if not has_alpha(image) and not assume_foreground:
+    fault = "" if has_alpha(image) else f"{name}: the image has no alpha channel"
+    if fault and not assume_foreground:
         remedy = "remove the background, add NAME_mask.png, or use --assume_foreground"
-        raise ValueError(f"{name}: the image has no alpha channel: {remedy}")
+        raise ValueError(f"{fault}: {remedy}")
+    if fault and warn:
+        remedy = "pass the file or an RGBA image of a cut-out object; read_image drops alpha"
+        warnings.warn(f"{fault}, so all of it counts as the object: {remedy}", stacklevel=4)
     with storage.blame(name):
         rgba = frame_object(image, size, crop_size, published and not crop_inclusive, size_range)
     alpha = rgba[3:]

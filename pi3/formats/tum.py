@@ -2,12 +2,13 @@
 rgb.txt, groundtruth.txt}. To train on them with depth, use `tools/data.py convert`.
 """
 
-from functools import lru_cache
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from common.files import storage
+from common.files.cached import until_changed
 from common.files.cameras import pinhole
 from common.files.disk import blame, safe_join
 from common.files.frames import list_frames
@@ -33,7 +34,6 @@ class TUM(ListedFrames):
     sought = "TUM sequence rgbd_dataset_freiburg3_NAME with groundtruth.txt"
 
     def __init__(self, root: str | Path, split: str = "train", fewest: int = 2):
-        posed_images.cache_clear()  # a new reader sees the files as they are now
         super().__init__(root, split, fewest)
 
     def folders(self) -> list[Path]:
@@ -49,7 +49,11 @@ class TUM(ListedFrames):
         return without_depth(read_image(image, oriented=False), pinhole(*FREIBURG["3"][0]), pose)
 
 
-@lru_cache(maxsize=16)
+def _listings(folder: Path) -> list[Path]:
+    return [folder / name for name in ("groundtruth.txt", "rgb.txt", "rgb")]
+
+
+@partial(until_changed, files=_listings, size=16)
 def posed_images(folder: Path) -> list[tuple[Path, np.ndarray]]:
     """(image, its row of groundtruth.txt: time, tx ty tz, qx qy qz qw), in the order of time."""
     rows = read_table(folder / "groundtruth.txt", 8)

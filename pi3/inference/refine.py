@@ -21,6 +21,7 @@ from common.runtime.bars import progress_bar
 
 from ..baselines import essential_matrix, matched, sift
 from ..nets.geometry import Window, intrinsics_from_points, window
+from ..nets.host import as_array
 from . import camera_model
 from .bundle import Cameras, Sights, errors_of, join_views, parallax
 from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
@@ -64,10 +65,13 @@ def refine(
     grid = (points.shape[2], points.shape[1])
     features, sizes, shapes = [], [], []
     for image in progress_bar(images, "find features", views, **BAR):
+        image = as_array(image)
         shapes.append(image.shape)
         found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
         features.append(found)
         sizes.append(size)
+    if not shapes:
+        raise ValueError("there are no images to refine with: an iterator can be read only once")
     size = np.array(sizes)
     if camera_ids is None:
         camera_ids = [tuple(sorted(shape[:2])) for shape in shapes]

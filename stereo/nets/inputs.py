@@ -7,6 +7,7 @@ and validation then pass it as the batch has it, (B, H, W, ...) if it is a map o
 from inspect import signature
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -48,3 +49,12 @@ def pad_maps(inputs: Inputs, size: Size, pads: tuple[int, int, int, int]) -> Inp
 def _maps(inputs: Inputs, size: Size) -> list[str]:
     tensors = {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
     return [name for name, value in tensors.items() if value.shape[1:3] == tuple(size)]
+
+
+def same_view_fault(left: np.ndarray | Tensor, right: np.ndarray | Tensor) -> str:
+    """What to warn of if a pair is one image twice; else ""."""
+    if isinstance(left, Tensor) and isinstance(right, Tensor):
+        is_same = left.device == right.device and torch.equal(left, right)
+    else:
+        is_same = type(left) is type(right) and np.array_equal(left, right)
+    return "both views are the same image: all disparities are 0" if is_same else ""
