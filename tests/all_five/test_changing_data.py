@@ -13,6 +13,7 @@ import os
 import random
 import re
 import shutil
+import sys
 from collections import Counter
 from contextlib import redirect_stdout
 from importlib import import_module
@@ -38,6 +39,9 @@ from lbm.dataset import clips_of
 from lbm.readers import elements
 from moge.readers import read_instance
 from stereo.readers import read_truth, read_views
+
+sys.path.append(str(ROOT / "tests" / "released"))
+from archives import VERSIONS, find_archive, since
 
 SEEDS = range(int(os.environ["SEQUENCES"])) if "SEQUENCES" in os.environ else (0, 5)
 ROUNDS = 6
@@ -378,14 +382,13 @@ def test_training_follows_the_sources(system, seed, tmp_path: Path):
     project.check(project.convert())
 
 
-RELEASED = product(NAMES, ["6f70d6e", "d2b4151"])
+RELEASED = product(NAMES, since("6f70d6e"))
 
 
-@pytest.mark.parametrize("system, version", one_of(RELEASED, ("pi3", "d2b4151")))
+@pytest.mark.parametrize("system, version", one_of(RELEASED, ("pi3", VERSIONS[-1])))
 def test_a_set_of_a_released_version_grows_and_keeps_its_split(system, version, tmp_path):
     """tests/released/converted.py wrote it."""
-    stored = ROOT / "tests/released" / version / system / "converted.tar.xz"
-    shutil.unpack_archive(stored, tmp_path, filter="data")
+    shutil.unpack_archive(find_archive(version, system, "converted"), tmp_path, filter="data")
     project = Project(system, tmp_path, 0, sources=0)
     project.sources = {name: (number, 0) for number, name in enumerate("bcd")}
     _, before, _ = project.start_training()

@@ -30,9 +30,8 @@ HERE = ROOT / "tests" / "released"
 sys.path.append(str(HERE))
 import outputs
 import surface
+from archives import VERSIONS, find_archive
 
-VERSIONS = ("8b84466", "4edcd63", "9c32a4c", "f27ce82", "776e621", "6f41629", "5285555", "93241f1")
-VERSIONS += ("08b5cf4", "d59a467", "a23c528", "6f70d6e", "d2b4151")
 # Widths that 8b84466 had no option for; make.py wrote them into its code
 WIDTHS = {
     "lbm": ["model.embed_dim=8"],
@@ -208,7 +207,7 @@ def test_a_latent_cache_is_found(version, data, tmp_path):
     """A run resumes from it, and `cache` keeps its entries. Keys have changed twice."""
     home = tmp_path / "home"
     script, *words = stored_run(version, "mvdiff", data, home)
-    shutil.unpack_archive(home / "cache.tar.xz", home, filter="data")
+    shutil.unpack_archive(find_archive(version, "mvdiff", "cache"), home, filter="data")
     runs.script(script, *words, f"data.cache={home}/cache", "max_steps=3")
     check_third_step(home)
     output = runs.script("mvdiff/tools/data.py", "cache", home / "cache", *words)

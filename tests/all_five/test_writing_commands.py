@@ -29,6 +29,7 @@ from common.images import read_image, write_image
 RELEASED = ROOT / "tests" / "released"
 sys.path.append(str(RELEASED))
 import surface
+from archives import find_archive, since
 
 pytestmark = pytest.mark.usefixtures("run_opencv_once")
 
@@ -126,6 +127,7 @@ def repeated(commands, kept: str) -> list:
     return one_of(commands, *(each for each in commands if re.search(kept, each)))
 
 
+@pytest.mark.rule
 def test_every_command_is_listed():
     found = set()
     for folder in (*SETS, "synth"):
@@ -340,7 +342,7 @@ def test_no_weights_that_are_read_and_no_checkpoint_are_an_output(command, start
     assert files_in(tmp_path) == before
 
 
-VERSIONS = ("5285555", "93241f1", "08b5cf4", "d59a467", "a23c528", "6f70d6e", "d2b4151")
+VERSIONS = since("5285555")
 OLDEST_AND_NEWEST = [("moge", VERSIONS[0]), *product(["lbm", "stereo", "pi3"], VERSIONS[-1:])]
 
 
@@ -349,7 +351,7 @@ def test_folders_of_a_released_version_are_written_again(system, version, start,
     """Up to 0.8 they do not record what their files were computed from, so other formats stay."""
     stored = RELEASED / version / system
     paths = {"home": tmp_path / "home", "data": shutil.copytree(home / "data", tmp_path / "data")}
-    shutil.unpack_archive(stored / "results.tar.xz", paths["home"], filter="data")
+    shutil.unpack_archive(find_archive(version, system, "results"), paths["home"], filter="data")
     before = {name for name in files_in(paths["home"]) if not re.search("/tb/|files.json", name)}
     for command in (stored / "results.txt").read_text().splitlines():
         if (system, version) == ("lbm", "5285555"):  # that version refused its own labels, too

@@ -10,6 +10,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from archives import drop_if_unchanged
 from make import HERE, hide_paths, run
 
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE.parent / "all_five")]
@@ -29,9 +30,11 @@ def main(checkout: str, version: str) -> None:
         run(Path(checkout), commands)
         hide_paths(Path(folder))
         for system in SYSTEMS:
-            with tarfile.open(HERE / version / system / "converted.tar.xz", "w:xz") as file:
+            archive = HERE / version / system / "converted.tar.xz"
+            with tarfile.open(archive, "w:xz") as file:
                 for name in ("sources", "set"):
                     file.add(Path(folder, system, name), name)
+            drop_if_unchanged(archive)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Write the stored work of a released version, which tests/all_five/test_released.py opens.
 
 git worktree add --detach CHECKOUT VERSION
-python tests/released/make.py CHECKOUT VERSION [SYSTEM ...]
+python tests/released/make.py CHECKOUT VERSION [SYSTEM ...]       once VERSION is in archives.py
 
 VERSION/SYSTEM/ holds
     config.yaml     configs/tiny.yaml of that version, as a user would have copied it
@@ -20,6 +20,8 @@ VERSION/SYSTEM/ holds
     train.py.txt    its train.py, as somebody's fork of it
     results.tar.xz  folders that its infer.py and data tools have written, see results.py
     converted.tar.xz  sources, and the set that its convert has made of them, see converted.py
+An archive that holds the same as in the version before is left out: open them by `find_archive`.
+Those of runs, stored.tar.xz and finished.tar.xz, are always there: their logs differ every time.
 VERSION/ holds surface.json, see surface.py; modules.txt and signatures.json, see signatures.py.
 data/ is small generated data of every kind, written by 8b84466.
 """
@@ -38,6 +40,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 import torch
+from archives import drop_if_unchanged, since
 from outputs import SIZES
 from surface import filled, replace_in_records, unpack
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -159,8 +162,7 @@ FROM_WEIGHTS = {
         " val.image_num=2 val.resolution=[42,28] val.keep={data}/pi3 validate_every=2",
     },
 }
-LATER = "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e d2b4151"
-for version in LATER.split():
+for version in since("9c32a4c"):
     SETS[version] = SETS["4edcd63"]
     COMMANDS[version] = COMMANDS["4edcd63"]
     FROM_WEIGHTS[version] = FROM_WEIGHTS["9c32a4c"]
@@ -173,9 +175,7 @@ FINISHED = {
         "pi3": ("epochs=2 iters_per_epoch=2", "epochs=3"),
     },
 }
-FINISHED["5285555"] = FINISHED["93241f1"] = FINISHED["08b5cf4"] = FINISHED["6f41629"]
-FINISHED["d59a467"] = FINISHED["a23c528"] = FINISHED["6f70d6e"] = FINISHED["6f41629"]
-FINISHED["d2b4151"] = FINISHED["6f41629"]
+FINISHED = dict.fromkeys(since("6f41629"), FINISHED["6f41629"])
 # These have no plain.py, and only their module paths are stored, not their signatures or train.py
 EARLY = ("8b84466", "4edcd63", "9c32a4c", "f27ce82")
 # The data of plain.py below data/, and what replaces arguments of its TINY["model"]
@@ -452,6 +452,9 @@ def main(checkout: str, version: str, *systems: str) -> None:
             if version not in EARLY:
                 make_plain(copy, place)
                 shutil.copy(copy / system / "train.py", place / "train.py.txt")
+            for name in ("cache", "plain"):
+                if (archive := place / f"{name}.tar.xz").exists():
+                    drop_if_unchanged(archive)
         for index in DATA.rglob(".index"):
             shutil.rmtree(index)
         if not systems:

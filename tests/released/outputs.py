@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from archives import since
 from PIL import Image
 
 HERE = Path(__file__).resolve().parent
@@ -113,8 +114,7 @@ WEIGHTS = {
         "mvdiff": ["--unet {home}/run", "--unet {home}/weights/unet"],
     },
 }
-LATER = "9c32a4c f27ce82 776e621 6f41629 5285555 93241f1 08b5cf4 d59a467 a23c528 6f70d6e d2b4151"
-for version in LATER.split():
+for version in since("9c32a4c"):
     EXPORT[version] = EXPORT["4edcd63"] | {
         "moge": ["moge/tools/convert.py -i {home}/weights/run -o {home}/weights/published.pt"],
     }
