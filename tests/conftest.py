@@ -1,4 +1,4 @@
-"""One thread per test process (two run side by side) and the repository root on the path."""
+"""One thread per test process (several run side by side) and the repository root on the path."""
 
 import ctypes
 import gc

@@ -238,19 +238,23 @@ def same_end(a: Path, b: Path, step: int, but: tuple[str, ...] = ()) -> None:
         }
 
 
+def under_heading(path: Path, title: str) -> str:
+    """The text of a page under a heading of the second level."""
+    _, heading, text = path.read_text().partition(f"\n## {title}\n")
+    assert heading, f"{path} has no heading '## {title}': if it is renamed, rename it in the test"
+    return text.split("\n## ")[0]
+
+
 def section(page: str, title: str) -> str:
     """The text of docs/PAGE.md under a heading of the second level."""
-    text = (ROOT / "docs" / f"{page}.md").read_text()
-    return text.split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return under_heading(ROOT / "docs" / f"{page}.md", title)
 
 
 def readme_commands(path: Path, title: str = "") -> list[str]:
     """Every command in the ```bash blocks of a README, or of its section with this title: continued
     lines joined, comments and blank lines dropped.
     """
-    text = path.read_text()
-    if title:
-        text = text.split(f"\n## {title}\n")[1].split("\n## ")[0]
+    text = under_heading(path, title) if title else path.read_text()
     commands, inside, pending = [], False, ""
     for line in text.splitlines():
         if line.startswith("```"):

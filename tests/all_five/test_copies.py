@@ -5,6 +5,8 @@ copies FILE over its twins.
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 TWINS = [
     ["stereo/nets/dinov2.py", "moge/nets/dinov2.py", "pi3/nets/dinov2.py"],
@@ -16,6 +18,7 @@ TWINS = [
 ]
 
 
+@pytest.mark.rule
 def test_twins_are_identical():
     for names in TWINS:
         first = (ROOT / names[0]).read_bytes()

@@ -12,6 +12,7 @@ from systems import NAMES
 from stereo import infer
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("name", NAMES)
 def test_the_help_of_a_training_is_short_and_names_the_long_one(name):
     short = script(f"{name}/train.py", "--help")
@@ -22,6 +23,7 @@ def test_the_help_of_a_training_is_short_and_names_the_long_one(name):
     assert defaults in script(f"{name}/train.py", "--help", "all")
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("name", NAMES)
 def test_the_fine_tuning_example_is_a_valid_command(name):
     train = import_module(f"{name}.train")
@@ -31,6 +33,7 @@ def test_the_fine_tuning_example_is_a_valid_command(name):
     assert train.parse(words).init == words[words.index("--init") + 1]
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("name", NAMES)
 def test_the_help_of_an_inference_begins_with_examples(name):
     text = script(f"{name}/infer.py", "--help")

@@ -60,6 +60,7 @@ def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
+@pytest.mark.rule
 def test_only_one_module_asks_for_the_system():
     """But for plain.py, which stands alone."""
     asks = re.compile(r"sys\.platform|os\.name\b|import (fcntl|resource|msvcrt)|cv2\.imread\(")
@@ -67,6 +68,7 @@ def test_only_one_module_asks_for_the_system():
     assert [name for name in found if not name.endswith("plain.py")] == ["common/runtime/system.py"]
 
 
+@pytest.mark.rule
 def test_text_files_are_opened_with_an_encoding():
     """Ruff finds open(); read_text and write_text it finds only where it knows the type."""
     ruff = [sys.executable, "-m", "ruff", "check", "--preview", "--select", "PLW1514", *PRODUCT]

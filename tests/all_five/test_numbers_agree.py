@@ -110,6 +110,7 @@ def test_the_card_has_the_score_of_the_table_and_the_folder_its_licences(
     assert all((ROOT / file).read_text() in licence for file in ("LICENSE", "docs/apache-2.0.txt"))
 
 
+@pytest.mark.rule
 def test_the_licence_texts_that_travel_with_common_are_the_repositorys():
     for name, file in (("mit", "LICENSE"), ("apache-2.0", "docs/apache-2.0.txt")):
         copy = ROOT / "common/zoo/licence_texts" / f"{name}.txt"

@@ -250,6 +250,7 @@ def test_scripts_name_their_package_as_python_3_15_wants(script):
     assert "usage: " in run("-c", NEXT_PYTHON, script, "--help")
 
 
+@pytest.mark.rule
 def test_every_script_does():
     for name in TRAINING:
         for path in (ROOT / name).rglob("*.py"):

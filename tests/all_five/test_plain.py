@@ -218,6 +218,7 @@ def out(system, data, tmp_path_factory):
 # ------------------------------------------------------------------------------ the files
 
 
+@pytest.mark.rule
 def test_it_imports_little(system):
     known = {"torch", "numpy", "scipy", "cv2", "PIL", "safetensors", "yaml"}
     for node in ast.walk(ast.parse((ROOT / system / "plain.py").read_text())):
@@ -228,6 +229,7 @@ def test_it_imports_little(system):
             assert name.split(".")[0] in known | sys.stdlib_module_names, name
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize(
     "name",
     "amp_dtype one_line_errors load_optimizer save_checkpoint update_ema read_image jitter_colors"

@@ -21,6 +21,7 @@ def recipe(path: Path, section: str, free: tuple[str, ...]) -> dict:
     return config.flatten(tree, free) | config.flatten(special, free)
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("name", NAMES)
 def test_the_changed_keys_are_listed(name):
     free = getattr(import_module(f"{name}.train"), "FREE", ())

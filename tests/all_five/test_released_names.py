@@ -47,6 +47,7 @@ def positional(signature: list[str]) -> list[str]:
     return names
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize(
     "version", [path.parent.name for path in sorted(HERE.glob("*/modules.txt"))]
 )
@@ -60,6 +61,7 @@ def test_module_paths_import(version):
     assert lost == []
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("version", [path.parent.name for path in HERE.glob("*/signatures.json")])
 def test_names_take_the_same_arguments(version):
     faults = []

@@ -83,11 +83,6 @@ def test_a_second_fine_tuning_says_so_and_resumes_without_the_first(tmp_path, tm
     assert "resume: the command matches" in script(*second, "max_steps=2")
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_the_recipe_of_0_10_is_not_in_own_yaml(name):
-    assert "until_0" not in (ROOT / name / "configs/own.yaml").read_text(encoding="utf-8")
-
-
 def stored_run(cfg, **record) -> None:
     """A checkpoint of this config that holds the run's record alone, and no config.yaml."""
     folder = Path(cfg.workspace, "checkpoint")

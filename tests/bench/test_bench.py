@@ -165,6 +165,7 @@ def check(row: dict, memory: float) -> None:
 # ------------------------------------------------------------------------------ plans
 
 
+@pytest.mark.rule
 def test_figures_in_the_manual_are_those_of_the_plans():
     plans = plan.read_plans()
     assert plans.keys() == RECIPES.keys()

@@ -41,6 +41,7 @@ def test_synth_leaves_no_bar_in_a_log(tmp_path):
     assert (tmp_path / "train" / "0000").is_dir() and "\r" not in output
 
 
+@pytest.mark.rule
 def test_no_script_makes_a_bar_of_its_own():
     """The training's own bar is made only on a terminal."""
     folders = ("lbm", "stereo", "moge", "pi3", "mvdiff", "common", "synth", "bench", "demo")

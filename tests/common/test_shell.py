@@ -64,6 +64,7 @@ def unquoted(source: str) -> list[str]:
     return found
 
 
+@pytest.mark.rule
 def test_all_suggested_commands_go_through_one_function():
     for line in ("f'python a.py index {root}'", "f'add --workspace {folder}'", "system.quote(a)"):
         assert unquoted(line)

@@ -119,6 +119,7 @@ def test_only_published_pickles_are_downloaded(find, unsafe_torch, monkeypatch):
     assert not pickled.may_download("Ruicheng/moge-vitl", "model.pt", "1a2b3c")
 
 
+@pytest.mark.rule
 def test_the_published_networks_are_those_of_the_readme():
     table = (ROOT / "README.md").read_text().split("## Published networks")[1].split("\n## ")[0]
     listed = set(re.findall(r"huggingface\.co/([^)]+)\)", table))
@@ -205,6 +206,7 @@ def requirements_in(name):
             yield Requirement(line)  # which refuses an index
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("minor", range(10, 15))
 def test_the_constraints_pin_every_requirement(minor):
     python = {"python_version": f"3.{minor}", "python_full_version": f"3.{minor}.2"}

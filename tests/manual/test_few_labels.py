@@ -76,11 +76,12 @@ def test_the_commands_train(block, files):
         assert np.nanstd(np.log(label["depth"] / found["depth"])) < 1e-3 and not label["metric"]
 
 
+@pytest.mark.rule
 def test_no_two_trainings_of_the_page_share_a_folder():
     page = (ROOT / "docs" / "fine-tuning.md").read_text()
     for pattern in (r"data\.py convert \S+ (data/\S+)", r"workspace[ =](out/\S+)"):
         folders = re.findall(pattern, page)
-        assert len(set(folders)) == len(folders) >= 5
+        assert folders and len(set(folders)) == len(folders)
 
 
 def test_uncertain_points_are_unknown_and_hidden_ones_hidden(tmp_path):

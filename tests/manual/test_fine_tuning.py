@@ -75,6 +75,7 @@ def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
     assert "final evaluation" not in runs.log_of(tmp_path)
 
 
+@pytest.mark.rule
 def test_the_recipes_of_the_five_folders_write_to_different_places():
     places = []
     for name in systems.NAMES:

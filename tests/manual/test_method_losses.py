@@ -221,6 +221,7 @@ def test_moge(version: str):
     assert_same(losses, terms)
 
 
+@pytest.mark.rule
 @pytest.mark.parametrize("number, version", [(0, "v1"), (1, "v2")])
 def test_moges_table_of_label_types(number: int, version: str):
     table = published("moge", f"{version}.json").loss

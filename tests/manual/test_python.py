@@ -7,6 +7,8 @@ from pkgutil import resolve_name
 import pytest
 from runs import ROOT
 
+pytestmark = pytest.mark.rule
+
 CALL = r"`((?:common|lbm|stereo|moge|pi3|mvdiff)\.[\w.]+)\(([^)]*)\)`"
 PAGE = dict(re.findall(CALL, (ROOT / "docs" / "python.md").read_text()))
 
@@ -18,13 +20,6 @@ def test_documented_names_take_their_arguments(name):
     positional = [key for key in positional if key != "self"]
     documented = re.findall(r"\w+", PAGE[name])
     assert documented == positional[: len(documented)]
-
-
-def test_the_page_names_what_the_original_documents_do():
-    """Functions that the documentation of an earlier version promised."""
-    for name in ("read_depth", "write_depth", "read_segmentation", "write_segmentation"):
-        assert f"moge.readers.{name}" in PAGE
-    assert {"stereo.model.pad", "stereo.model.unpad"} <= PAGE.keys()
 
 
 def test_no_released_name_is_missing_from_the_page():

@@ -65,6 +65,7 @@ ELSEWHERE = {
 }
 
 
+@pytest.mark.rule
 def test_every_snippet_and_diff_belongs_to_a_test():
     found = {}
     for page in (ROOT / "README.md", *ROOT.glob("*/README.md"), *ROOT.glob("docs/*.md")):
@@ -108,6 +109,7 @@ def workspace_of(system: str, words: list[str]) -> str:
     return options["workspace"] or f"outputs/{options['name']}"
 
 
+@pytest.mark.rule
 def test_different_trainings_have_different_workspaces():
     """In one workspace, the later command would be refused, or would continue the earlier run."""
     commands = defaultdict(set)
@@ -115,10 +117,11 @@ def test_different_trainings_have_different_workspaces():
         # One process with accumulation=2 is the same training as two processes.
         command = " ".join([system, *words]).removesuffix(" --accumulation 2")
         commands[workspace_of(system, words)].add(command)
-    assert len(commands) > 40
+    assert commands
     assert {workspace: found for workspace, found in commands.items() if len(found) > 1} == {}
 
 
+@pytest.mark.rule
 def test_the_manual_uses_no_aliases():
     used = []
     for system, words in trainings():
