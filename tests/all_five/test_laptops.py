@@ -153,6 +153,7 @@ def test_a_file_in_use_is_replaced_when_it_is_free(monkeypatch):
 def test_a_device_that_is_not_there_is_refused(name, script, monkeypatch):
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
     inputs = ["a", "b"][: 1 + (name == "stereo")] if script == "infer" else ["--data", "a"]
+    inputs += ["--checkpoint", "small"]  # the default prints a note if its encoder is not cached
     output = runs.script(f"{name}/{script}.py", *inputs, "--out", "c", "--device", "mps", code=2)
     assert output == "error: --device mps: device not available: use --device cpu\n"
 
