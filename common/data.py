@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -380,7 +381,7 @@ def in_threads(dataset, batches, workers: int) -> Iterator[dict]:
     coming = deque()
     try:
         for keys in batches:
-            coming.append(pool.submit(load, keys))
+            coming.append(pool.submit(copy_context().run, load, keys))  # as a part of the command
             if len(coming) > 2 * workers:  # as many ahead as a DataLoader has
                 yield coming.popleft().result()
         while coming:

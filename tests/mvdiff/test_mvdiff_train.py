@@ -496,6 +496,6 @@ def test_shipped_configs_are_those_of_the_recipes():
         assert cfg.noise.timestep_sharing == "group"
     assert (one.data.pred_type, one.trainable_modules) == ("mix", [])
     assert (two.data.pred_type, two.trainable_modules) == ("joint", ["joint_mid"])
-    assert two.model.cd_attention_mid and two.init == one.workspace
+    assert two.model.cd_attention_mid and two.init == f"{one.workspace}/checkpoint/latest.pt"
     rules = other.noise
     assert (rules.timestep_sharing, rules.drop_rule, rules.cond_latent) == ("row", "both", "sample")
