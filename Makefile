@@ -9,7 +9,9 @@ PY = .venv/bin/python
 
 # For speed, glibc keeps freed memory, and Python keeps its bytecode even where the environment forbids it.
 KEEP = PYTHONDONTWRITEBYTECODE= MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 MALLOC_TOP_PAD_=67108864
-PYTEST = $(KEEP) $(PY) -m pytest -n 2 --dist worksteal
+# Test processes: as many as fit the cores and the memory (tests/machine.py), or `make test JOBS=2`
+JOBS ?= auto
+PYTEST = $(KEEP) $(PY) -m pytest -n $(JOBS) --dist worksteal
 
 SMOKE = -m "not slow and not rule" $(shell cat tests/smoke.txt)
 
@@ -19,6 +21,11 @@ IS_COVERED = $(PY) -c "import sys; sys.exit(not (3, 10) <= sys.version_info < (3
 
 TORCH_VERSION = $(PY) -c "import importlib.metadata as m; print(m.version('torch'))" 2> /dev/null
 
+# uv installs several times as fast as pip, but ignores an index that is configured for pip
+PIP = $(PY) -m pip install -q --disable-pip-version-check
+UV = .venv/bin/uv
+HAS_OWN_INDEX = $(PY) -m pip config list | grep -qE '\.(extra-index-url|index-url|no-index|find-links)='
+
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install
 	@test -x $(PY) || $(PYTHON) -m venv .venv
@@ -27,7 +34,9 @@ define install
 	if $(IS_COVERED); then pins="$(addprefix -c ,$(CONSTRAINTS))"; \
 	else pins=; echo "constraints.txt covers Python 3.10 to 3.14, not $$($(PY) -V): installing without it"; fi; \
 	if command -v uv > /dev/null; then uv pip install -q --python $(PY) $(1) $$pins; \
-	else $(PY) -m pip install -q --disable-pip-version-check $(1) $$pins; fi || exit; \
+	elif $(HAS_OWN_INDEX); then echo "using pip, which is slower than uv, because it has its own index"; $(PIP) $(1) $$pins; \
+	elif $(PIP) uv $$pins && $(UV) pip install -q --python $(PY) $(1) $$pins; then true; \
+	else echo "uv has failed: using pip"; $(PIP) $(1) $$pins; fi || exit; \
 	after=$$($(TORCH_VERSION)); \
 	test "$${before:-$$after}" = "$$after" || echo "replaced PyTorch $$before in .venv by $$after: see docs/installation.md"; fi
 	@cat $^ > $@
@@ -45,7 +54,6 @@ endef
 
 # Pins the newest release of every package that fits these two. Run `make lint test` afterwards.
 TORCH = torch==2.14.1 torchvision==0.29.1
-UV = .venv/bin/uv
 constraints: .venv/uv
 	printf '%s\n' $(TORCH) | $(UV) pip compile -q requirements-dev.txt -c - -o constraints.txt --upgrade \
 		--universal --python-version 3.10 --no-annotate --custom-compile-command "make constraints"
@@ -79,8 +87,8 @@ test-versions: .venv/uv
 	$(UV) venv -q --clear --no-project --python $(NEWEST_PYTHON) .venv/newest
 	$(UV) pip install -q --python .venv/newest -r requirements.txt $(FOR_SMOKE)
 	@for name in oldest newest; do echo $$name: $$($(UV) pip freeze -q --python .venv/$$name | grep -E '^(torch|numpy|opencv.*|av)='); done
-	$(KEEP) .venv/oldest/bin/python -m pytest -n 2 --dist worksteal $(SMOKE)
-	$(KEEP) DEPRECATIONS=error .venv/newest/bin/python -m pytest -n 2 --dist worksteal $(SMOKE)
+	$(KEEP) .venv/oldest/bin/python -m pytest -n $(JOBS) --dist worksteal $(SMOKE)
+	$(KEEP) DEPRECATIONS=error .venv/newest/bin/python -m pytest -n $(JOBS) --dist worksteal $(SMOKE)
 
 test-long: .venv/ready
 	$(PYTEST) -m "slow and not very_slow and not blender"

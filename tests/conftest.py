@@ -34,6 +34,23 @@ FOLDERS = sorted({str(path.parent) for path in ROOT.glob("tests/*/test_*.py")})
 sys.path[:0] = [str(ROOT), *FOLDERS]
 gc.disable()  # until all is imported: see pytest_collection_finish
 
+import machine
+
+
+def pytest_xdist_auto_num_workers():
+    return machine.processes()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """A test that fails for lack of a compiler or of git counts as skipped, except in CI."""
+    report = yield
+    reason = report.failed and call.excinfo and machine.missing_tool(str(call.excinfo.value))
+    if reason and "CI" not in os.environ:
+        report.outcome = "skipped"
+        report.longrepr = str(item.path), item.location[1] + 1, reason
+    return report
+
 
 def pytest_xdist_setupnodes():
     """The server imports beside the test processes, not when the first asks for it."""

@@ -1,0 +1,73 @@
+"""How many processes run the tests, and which tests a machine without tools leaves out."""
+
+import math
+import os
+import shutil
+import subprocess
+import sys
+
+import machine
+import pytest
+from runs import ROOT
+
+from common.runtime import memory
+
+
+@pytest.mark.parametrize(
+    ("files", "cores"),
+    [
+        ({"cpu.max": "150000 100000\n"}, 1.5),
+        ({"cpu.max": "max 100000\n"}, math.inf),
+        ({"cpu.cfs_quota_us": "400000\n", "cpu.cfs_period_us": "100000\n"}, 4),
+        ({"cpu.cfs_quota_us": "-1\n", "cpu.cfs_period_us": "100000\n"}, math.inf),
+        ({}, math.inf),
+    ],
+)
+def test_the_quota_of_a_container(files, cores, tmp_path):
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    assert machine.quota(tmp_path) == cores
+
+
+@pytest.mark.parametrize(
+    ("cores", "allowed", "gigabytes", "count"),
+    [
+        (2, math.inf, 22, 2),
+        (64, 4, 200, 4),
+        (16, math.inf, 12, 3),
+        (64, 64, 500, 8),
+        (4, 0.3, 1, 1),
+    ],
+)
+def test_processes_fit_cores_quota_and_memory(cores, allowed, gigabytes, count, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
+    monkeypatch.setattr(machine, "quota", lambda _: allowed)
+    monkeypatch.setattr(memory, "free_ram", lambda: gigabytes * 2**30)
+    assert machine.processes() == count
+
+
+def test_only_a_missing_tool_excuses_a_failure(monkeypatch, tmp_path):
+    compiler = "ValueError: a GPU can only be simulated on Linux with a C compiler: install gcc"
+    git = "Command '['git', 'ls-files']' returned non-zero exit status 128."
+    monkeypatch.setattr(shutil, "which", lambda name: name)
+    monkeypatch.setattr(machine, "ROOT", tmp_path)
+    assert machine.missing_tool(compiler) == ""
+    assert "clone" in machine.missing_tool(git)
+    (tmp_path / ".git").mkdir()
+    assert machine.missing_tool(git) == ""
+    monkeypatch.setattr(shutil, "which", lambda name: None)
+    assert "gcc" in machine.missing_tool(compiler)
+    assert "needs git" in machine.missing_tool(git)
+    assert machine.missing_tool("assert 1 == 2") == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_ci", [False, True])
+def test_without_git_a_test_is_named_and_left_out_except_in_ci(in_ci, tmp_path):
+    test = "tests/all_five/test_laptops.py::test_git_has_no_symbolic_link"
+    env = {name: value for name, value in os.environ.items() if name != "CI"}
+    env |= {"PATH": str(tmp_path)} | ({"CI": "1"} if in_ci else {})
+    command = [sys.executable, "-m", "pytest", test]
+    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
+    assert done.returncode == in_ci
+    assert (f"SKIPPED {test}" in done.stdout) != in_ci
