@@ -490,7 +490,7 @@ def start_worker(_, sockets: str | None = None) -> None:
     cv2.setNumThreads(0)
     torch.set_num_threads(1)
     system.keep_freed_memory()
-    if os.getsid(0) != os.getpid():  # within a training, see runtime/stop_signals.py
+    if os.getpgrp() != os.getpid():  # else runtime/stop_signals.py has done that
         os.setsid()
 
 

@@ -160,7 +160,8 @@ class Run:
             if then.has_config is not None or not cfg.files:
                 now.has_config = then.has_config
         now.retention = retention.of_run(cfg, None if self.is_new else then)
-        if self.is_new or cfg.files or not then.has_config:
+        only_scores = cfg.get("validation")  # an option of lbm
+        if self.is_new or cfg.files or only_scores or not then.has_config:
             return
         if dropped := dropped_options(then, now, self.command):
             key, before, after = dropped[0]

@@ -1,5 +1,6 @@
 """Which checkpoints a resumed run keeps. An omitted option must not delete any of them."""
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -29,22 +30,39 @@ def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> Non
     with suppress(ValueError):  # only the checkpoints were moved here
         stored |= config.read(path)
     for key in _KEYS:
-        if key in stored and stored[key] != cfg[key] and not _is_changed(cfg, key, then, path):
+        if stored.get(key, cfg[key]) == cfg[key]:
+            continue
+        if _is_changed(cfg, key, then, path):
+            say(f"{key} changes from {stored[key]} to {cfg[key]}")
+        else:
             say(f"{key} stays {stored[key]}, as the run had it: to change that, pass --{key}")
             cfg[key] = stored[key]
 
 
 def _is_changed(cfg: config.Config, key: str, then: Record, own_config: Path) -> bool:
-    """Whether the command line sets a key, or a config file has another value than last time."""
+    """Whether the command line sets a key, or a file of the user's has a new value for it."""
     option = cfg.last_given(key)
     if option is None or option.file is None:
         return option is not None
+    if option.file.resolve() in ROOT.glob("*/configs/*"):
+        return False
     if key in then.retention:
         return then.retention[key][1:] != [option.value]
-    # Up to 0.14 that was not recorded: the file must be the user's, and edited since the last start
-    is_shipped = option.file.resolve() in ROOT.glob("*/configs/*")
+    # Up to 0.14 that was not recorded
     is_newer = own_config.exists() and option.file.stat().st_mtime > own_config.stat().st_mtime
-    return is_newer and not is_shipped
+    return is_newer and _had_only_these_files(cfg, key)
+
+
+def _had_only_these_files(cfg: config.Config, key: str) -> bool:
+    """Whether log.txt shows that no command has set a key, or named a config that `cfg` lacks."""
+    try:
+        log = Path(cfg.workspace, "log.txt").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return False
+    commands = " ".join(re.findall(r"command: (python .*)", log)).replace("-", "_")
+    named = set(re.findall(r"[^\s/\\='\"]+\.(?:ya?ml|json)\b", commands))
+    present = {path.name.replace("-", "_") for path in cfg.files}
+    return bool(commands) and key not in commands and named <= present
 
 
 def _from_file(cfg: config.Config, key: str) -> config.Given | None:

@@ -4,6 +4,7 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
+from multiprocessing.util import register_after_fork
 from types import FrameType
 
 from . import scope, system
@@ -57,13 +58,14 @@ def _say(line: str) -> None:
         os.write(2, f"\n{line}\n".encode())
 
 
-def _leave_process_group() -> None:
+def _leave_process_group(_: object) -> None:
     """A terminal and torchrun signal a whole process group. The workers of a user's DataLoader must
     outlive that, as the training makes another step before it saves.
     """
-    if _listening:
-        os.setsid()
+    is_ours = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [])  # see data.py
+    if _listening and not is_ours:
+        os.setpgrp()
 
 
-if system.CAN_FORK:
-    os.register_at_fork(after_in_child=_leave_process_group)
+if system.CAN_FORK:  # for the processes of `multiprocessing`, not those of `subprocess`
+    register_after_fork(_leave_process_group, _leave_process_group)
