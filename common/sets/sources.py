@@ -63,6 +63,7 @@ class Entry:
     notes: dict[str, Any] = field(default_factory=dict)  # the converter's own
     listed: list[str] | None = None  # moge: its frames that have been put into the lists
     lacks_images: bool = False  # of the stored samples, until it has been converted
+    lists_fewer: bool = False  # `images` than the stored samples have, until it has been converted
     lists_skipped: bool = False  # in 0.13, `images` also had those that --stride skips
 
     def contents(self) -> set[tuple[int, int]]:
@@ -234,9 +235,12 @@ class Sources:
         """Note the sources that lack images of the samples which they will replace."""
         for source in self.all:
             before = self._before.get(source.name)
+            if before:
+                dropped = set(before.images).difference(source.entry.images)
+                source.entry.lists_fewer = before.lists_fewer or bool(dropped)
             if before and not self.outputs.overwrite:
                 is_known = before.files or source.name not in self.stored
-                has_all = is_known and _share_left(source, before) == 1
+                has_all = is_known and not before.lists_fewer and _share_left(source, before) == 1
                 source.entry.lacks_images = before.lacks_images or not has_all
             if source.entry.lacks_images:
                 self.outputs.irreplaceable.add(source.name)
@@ -371,7 +375,7 @@ class Sources:
     def finish(self, source: Source, item: Item, **notes: Any) -> None:
         """Record that a source is converted, and need not be converted again."""
         source.entry.notes = {"job": item.job, **notes}
-        source.entry.lacks_images = False
+        source.entry.lacks_images = source.entry.lists_fewer = False
         self.save(source)
 
     @contextmanager

@@ -136,7 +136,7 @@ def convert(pairs: Sequence[Pair], out: str, val: int = 0, overwrite: bool = Fal
         with sources.converting():
             counts, bad = _write_pairs(pairs, sources, item, val, proof)
             for source in sources.all:
-                source.entry.lacks_images = False
+                source.entry.lacks_images = source.entry.lists_fewer = False
     sources.report_missing("removed from the set")
     findings = verdict.sample(len(pairs), partial(examine_pairs, pairs, quick=True)).values()
     proven = verdict.after_converting([finding for finding in findings if not finding.error])
