@@ -68,8 +68,16 @@ def command(main: Callable[..., Any]) -> Callable[..., Any]:
     def scoped(*arguments: Any, **options: Any) -> Any:
         outer = scope.current()
         is_open = outer and outer.main is scoped  # by `run`
-        with nullcontext() if is_open else _running(scope.Command(scoped)):
+        if is_open:
             return main(*arguments, **options)
+        script = scope.Command(scoped)
+        try:
+            with _running(script):
+                return main(*arguments, **options)
+        except KeyboardInterrupt:
+            if outer and script.is_training:  # for `run` of a script that wraps this one
+                outer.is_training = True
+            raise
 
     return scoped
 

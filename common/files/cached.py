@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from functools import lru_cache, wraps
+from inspect import signature
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -42,7 +43,8 @@ def until_changed(
     slot_of = lru_cache(maxsize=size)(lambda *arguments: [None])
 
     @wraps(read)
-    def read_once(path: str | Path, *arguments: Any) -> _T:
+    def read_once(*given: Any, **named: Any) -> _T:
+        path, *arguments = signature(read).bind(*given, **named).args if named else given
         slot: list[Any] = slot_of(path, *arguments)
         entry: _Entry | None = slot[0]
         training = scope.training()

@@ -20,6 +20,7 @@ class Oversights:
     def __init__(self, say: Callable[[str], None]) -> None:
         self.restored: set[str] | None = None  # the names in `extra` when the run was restored
         self._say = say
+        self._steps = 0
         self._told: set[str] = set()
         self._stepped: WeakSet[Optimizer] = WeakSet()  # also those that only the loop knows of
         self._thread = threading.current_thread()
@@ -36,7 +37,10 @@ class Oversights:
             self._say(f"WARNING: {fault}")
 
     def check(self, model: nn.Module, optimizer: Optimizer, extra: Mapping[str, Any]) -> None:
-        """Call it after the backward pass."""
+        """Call it after the backward pass. Later steps are only sampled: it takes 2 ms in lbm."""
+        self._steps += 1
+        if self._steps > 100 and self._steps % 25:
+            return
         for fault in self._faults(model, optimizer, extra):
             self.warn(fault)
 

@@ -18,6 +18,8 @@ def of_run(cfg: config.Config, then: Record | None) -> dict[str, list]:
     for key in _KEYS:
         option = _from_file(cfg, key)
         before = then.retention.get(key) if then else None
+        if then and not (before or option):  # a run up to 0.14, whose config is still unknown
+            continue
         in_file = [option.value] if option else (before or [None])[1:]
         retention[key] = [cfg[key], *in_file]
     return retention

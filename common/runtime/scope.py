@@ -23,6 +23,7 @@ class Command:
     is_training: bool = False
     was_interrupted: bool = False  # by a Ctrl-C that is raised only at its end
     token: object = field(default_factory=object)  # a key for caches, which keeps nothing alive
+    thread: int = field(default_factory=threading.get_ident)  # a loader's threads see it too
     undo: ExitStack = field(default_factory=ExitStack)
 
 

@@ -9,6 +9,7 @@ a debugger, or while the process is suspended, does not count.
 import atexit
 import faulthandler
 import os
+import re
 import signal
 import socket
 import sys
@@ -25,6 +26,7 @@ _COMPILING = 3600  # seconds that torch.compile may take for one graph, beyond t
 _CONNECTING = 15  # seconds more in `waiting`: the first collectives open connections
 _REPORT_EVERY = 60  # seconds between two lines about the rank that this one waits for
 _PROMPTS = ("interaction", "do_wait_suspend")  # where pdb and ipdb, or VS Code and PyCharm, wait
+_DEBUGGERS = re.compile("pdb|pudb|pydevd|debugger")  # in the paths of the files of those functions
 mark = {"step": -1, "phase": "start", "time": None}  # the last one; time None: not watched
 ranks = {"store": None, "number": 0, "world": 1}
 _progress = {"time": 0.0}  # when any rank was last seen to make some
@@ -159,7 +161,8 @@ def watch(timeout: float, ended: threading.Event | None = None) -> None:
 
 def _is_in_debugger() -> bool:
     stacks = map(traceback.walk_stack, sys._current_frames().values())
-    return any(frame.f_code.co_name in _PROMPTS for stack in stacks for frame, _ in stack)
+    codes = [frame.f_code for stack in stacks for frame, _ in stack]
+    return any(it.co_name in _PROMPTS and _DEBUGGERS.search(it.co_filename) for it in codes)
 
 
 def _idle() -> float:

@@ -212,6 +212,7 @@ class VGGTOmega(Scenes):
         self, root: str | Path, scenes: str | Path | None = None, masks: str | None = None
     ):
         self.masks = masks
+        _scene_of_frame.cache_clear()  # type: ignore[attr-defined]
         super().__init__(root, scenes, "vggt_omega")
 
     def frames_in(self, folder: Path) -> tuple[list[int], list[str]]:
@@ -226,7 +227,7 @@ class VGGTOmega(Scenes):
         return [*files, folder / "intrinsics.npy", folder / "intrinsics" / f"{stem}.npy"]
 
     def frame(self, item: int, number: int) -> Frame:
-        scene = read_omega(self.sequences[item])
+        scene = _scene_of_frame(self.sequences[item])
         path, depth_file, mask, *_ = self.inputs(item, number)
         image = read_image(path)
         depth = read_exr(depth_file)
@@ -266,6 +267,11 @@ def read_omega(folder: Path) -> OmegaScene:
     cam_from_world[:, :3] = motions
     intrinsics[:, :2, 2] -= 0.5
     return OmegaScene(names, np.linalg.inv(cam_from_world), intrinsics)
+
+
+# Cameras may be in a file for each frame. Reading one frame checks only their folders, not them all
+_OMEGA = "image_names.json cam_from_worlds.npy cam_from_worlds intrinsics.npy intrinsics".split()
+_scene_of_frame = until_changed(read_omega, lambda folder: [folder / it for it in _OMEGA], size=4)
 
 
 def read_cameras(folder: Path, kind: str, names: list[str], shape: tuple[int, int]) -> np.ndarray:

@@ -229,7 +229,8 @@ def reseed(seed: int) -> None:
 
 def _is_training_thread() -> bool:
     """Other threads leave PyTorch's generator alone, as the training draws from it meanwhile."""
-    return scope.is_main_thread() or scope.current() is not None
+    command = scope.current()
+    return scope.is_main_thread() or bool(command and command.thread == threading.get_ident())
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 detached copy. The losses of stereo_v1.json read only the iterations.
 """
 
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -41,9 +40,20 @@ def _counts(term: dict[str, Any]) -> bool:
 def _reads_it(term: dict[str, Any], cfg: config.Config) -> bool:
     """Whether a term has a gradient for the initial disparity, which is tried on a small map."""
     truth = torch.ones(1, 16, 16)
-    out: dict[str, Any] = {"init": torch.ones(1, 1, 4, 4, requires_grad=True)}
-    out |= {"preds": [truth[:, None]] * cfg.train_iters, "batch": {}}
-    with suppress(KeyError), torch.enable_grad():  # it reads an added head, or a key of the data
-        loss = FUNCTIONS[term["function"]](out, truth, truth > 0, **term.get("params", {}))
-        return _counts(term) and loss.requires_grad
-    return False
+    batch = {"disparity": truth, "disparity_mask": truth > 0, "label": torch.zeros(1)}
+    out = _Outputs(init=torch.ones(1, 1, 4, 4, requires_grad=True), batch=batch)
+    out["preds"] = [truth[:, None]] * cfg.train_iters
+    try:
+        with torch.enable_grad():
+            loss = FUNCTIONS[term["function"]](out, truth, truth > 0, **term.get("params", {}))
+    except KeyError:  # it reads an added head, or a key of the data
+        return _counts(term) and out.is_init_read
+    return _counts(term) and loss.requires_grad
+
+
+class _Outputs(dict[str, Any]):
+    is_init_read = False
+
+    def __getitem__(self, key: str) -> Any:
+        self.is_init_read |= key == "init"
+        return super().__getitem__(key)
