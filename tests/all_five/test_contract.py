@@ -5,23 +5,42 @@ import pickle
 import shutil
 import subprocess
 import sys
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
 from itertools import product
 
+import cv2
 import numpy as np
 import pytest
 import torch
 from contract import NETWORKS, RULES, Subject
+from numpy.testing import assert_equal
 from PIL import Image
-from repetitions import repetition
+from repetitions import one_of, repetition
 from runs import QUICK_START, ROOT, difference, run
+from test_classes import HEAD
 from test_common_io import png
 from test_pi3_model import X_SIZES, tiny_x
 from torch.testing import assert_close
 
 from common.files.images import image_size, read_image
+from lbm import baselines as lbm_baselines
+from lbm.dataset import KubricDataset
 from lbm.model import LBM, Tracker
+from moge.dataset import MoGeDataset
+from moge.nets.panorama import infer_panorama
+from mvdiff.dataset import MultiViewDataset
 from mvdiff.nets.diffusion import Diffusion
+from mvdiff.weights import Networks
+from pi3.dataset import Mixture
+from pi3.inference.refine import refine as refine_cameras
 from pi3.weights import load_model
+from stereo import baselines as stereo_baselines
+from stereo.dataset import StereoDataset
+from stereo.inference.checks import check_pair
 from stereo.nets.depth_anything import FrozenDepthAnything
 
 QUICK = set(product(["cpu"], RULES.keys() - {"teacher", "cast_training"}, NETWORKS))
@@ -176,3 +195,260 @@ def test_a_copy_on_the_path_does_not_use_the_projects_common(tmp_path):
     code += "; import third_party.lbm.added"
     output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
     assert output == "third_party.common.config\n"
+
+
+# ------------------------------------------------------------------------------ other calls
+
+
+def mirrored(image: np.ndarray) -> np.ndarray:
+    return image[:, ::-1]
+
+
+def in_threads(calls: list) -> list:
+    """The results of calls that start at the same time."""
+    start = threading.Barrier(len(calls))
+
+    def call_with_the_others(call):
+        start.wait(60)
+        return call()
+
+    with ThreadPoolExecutor(len(calls)) as pool:
+        return list(pool.map(call_with_the_others, calls))
+
+
+@pytest.mark.parametrize("name", one_of(NETWORKS, "lbm", "pi3x"))
+def test_threads_share_a_model_from_its_first_call(name):
+    alone, shared = Subject(name, "cpu"), Subject(name, "cpu")
+    forms = [np.asarray, mirrored]
+    right = [alone.infer(form) for form in forms]
+    assert not np.array_equal(right[0]["main"], right[1]["main"])
+    assert_equal(in_threads([partial(shared.infer, form) for form in 2 * forms]), 2 * right)
+
+
+@pytest.mark.parametrize("name", one_of(NETWORKS, "moge2", "mvdiff"))
+def test_an_earlier_call_changes_neither_the_model_nor_its_copies(name):
+    right = Subject(name, "cpu").infer()
+    subject = Subject(name, "cpu")
+    subject.infer(lambda image: mirrored(image).repeat(2, 0).repeat(2, 1))
+    torch.manual_seed(1)
+    used = subject.model
+    for subject.model in (used, copy.deepcopy(used), pickle.loads(pickle.dumps(used))):
+        assert_equal(subject.infer(), right)
+
+
+# ------------------------------------------------------------------------------ forms of input
+
+
+@contextmanager
+def no_user_warning():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        yield
+
+
+@pytest.mark.parametrize("name", one_of(NETWORKS, "lbm", "pi3", "mvdiff"))
+def test_pil_images_give_the_results_of_arrays_and_neither_warns(name):
+    subject = Subject(name, "cpu")
+    with no_user_warning():
+        right = subject.infer()
+        assert_equal(subject.infer(Image.fromarray), right)
+        assert_equal(subject.infer(lambda image: Image.fromarray(image).convert("RGBA")), right)
+
+
+@pytest.mark.parametrize("mode", ["L", "P"])
+def test_a_grey_or_palette_image_counts_by_its_colours(mode):
+    subject = Subject("moge2", "cpu")
+    converted = lambda image: Image.fromarray(image).convert(mode)
+    right = subject.infer(lambda image: np.array(converted(image).convert("RGB")))
+    assert_equal(subject.infer(converted), right)
+
+
+@pytest.mark.parametrize("name", ["lbm", "pi3", "pi3x"])
+def test_an_iterator_is_read_and_a_spent_one_is_named(name):
+    subject = Subject(name, "cpu")
+    frames = map(Image.fromarray, subject.images)
+    assert_equal(subject.model.infer(frames), subject.model.infer(subject.images))
+    with pytest.raises(ValueError, match="iterator"):
+        subject.model.infer(frames)
+
+
+def texture(height: int, width: int) -> np.ndarray:
+    coarse = np.random.default_rng(0).integers(0, 256, (height // 4, width // 4, 3), np.uint8)
+    return cv2.resize(coarse, (width, height), interpolation=cv2.INTER_CUBIC)
+
+
+def test_lbms_refinement_takes_pil_images_and_names_a_spent_iterator():
+    wall = texture(64, 80)
+    frames = map(Image.fromarray, [wall[:, 2:], wall[:, :-2]])
+    queries, tracks = np.float32([[0, 30, 30]]), np.float32([[[30, 30]], [[31, 31]]])
+    with no_user_warning():
+        assert lbm_baselines.refine(frames, queries, tracks)[1, 0] == pytest.approx([32, 30], 0.01)
+    with pytest.warns(UserWarning, match="iterator"):
+        assert_equal(lbm_baselines.refine(frames, queries, tracks), tracks)
+
+
+def test_pi3s_refinement_takes_pil_images_and_names_a_spent_iterator():
+    subject = Subject("pi3", "cpu")
+    refine = partial(refine_cameras, out=subject.model.infer(subject.images), warn=None)
+    images = map(Image.fromarray, subject.images)
+    assert_equal(refine(images=images), refine(images=subject.images))
+    with pytest.raises(ValueError, match="iterator"):
+        refine(images=images)
+
+
+def test_stereos_refinement_takes_pil_images():
+    wall = texture(64, 132)
+    views = wall[:, :-4], wall[:, 4:]
+    found = stereo_baselines.refine(*map(Image.fromarray, views), np.full((64, 128), 4.5, "f4"))
+    assert np.median(found) == pytest.approx(4, abs=0.1)
+
+
+def test_mvdiffs_networks_move_together():
+    networks = Networks(*Subject("mvdiff", "cpu").model)
+    assert networks.to("meta") is networks
+    assert all(weight.is_meta for part in networks for weight in part.parameters())
+
+
+# ------------------------------------------------------------------------------ doubtful input
+
+
+@pytest.mark.parametrize("frame", [-1, 2])
+def test_lbm_warns_of_a_query_outside_the_video(frame):
+    subject = Subject("lbm", "cpu")
+    with pytest.warns(UserWarning, match=f"frame {frame} "):
+        found = subject.model.infer(iter(subject.images), [[frame, 30, 20], [0, 16, 30]])
+    assert found["tracks"].shape == (2, 2, 2) and np.isfinite(found["tracks"][:, 1]).all()
+
+
+def test_lbm_warns_once_of_frames_of_another_size():
+    subject = Subject("lbm", "cpu")
+    first, second = subject.images
+    with pytest.warns(UserWarning, match="size") as caught:
+        found = subject.model.infer([first, second[:32], second[:32]], [[0, 16, 20]])
+    assert len(caught) == 1 and len(found["tracks"]) == 3
+
+
+POINTS = [[4, 4], [12, 8], [20, 16], [28, 24]]
+
+
+def new_tracker(points=POINTS) -> Tracker:
+    """Its network has the size of the frame, so that `last` is in the frame's pixels."""
+    return Tracker(LBM(input_size=(32, 32), embed_dim=16).eval(), points, texture(32, 32))
+
+
+@pytest.mark.parametrize("point, word", [([0.3, 0.6], "normalised"), ([500, 9], "outside")])
+def test_a_tracker_warns_of_points_that_are_no_pixels_of_the_frame(point, word):
+    with pytest.warns(UserWarning, match=word):
+        tracker = new_tracker([point])
+    with pytest.warns(UserWarning, match=word):
+        tracker.update([False], [point])
+    assert tracker.step(texture(32, 32))["points"].shape == (2, 2)
+
+
+@pytest.mark.parametrize(
+    "remove, added, kept",
+    [
+        (None, [[9, 9]], [0, 1, 2, 3]),
+        ([], [[9, 9]], [0, 1, 2, 3]),
+        (torch.zeros(0), [], [0, 1, 2, 3]),
+        (None, None, [0, 1, 2, 3]),
+        ([True, False, False, True], None, [1, 2]),
+        (torch.tensor([False, True, False, False]), [[9, 9]], [0, 2, 3]),
+        ([0, 1, 1, 0], [], [0, 3]),
+        ([True] * 4, [[9, 9]], []),
+    ],
+)
+def test_a_tracker_removes_by_a_mask_or_not_at_all(remove, added, kept):
+    expected = [POINTS[number] for number in kept] + (added or [])
+    with no_user_warning():
+        tracker = new_tracker()
+        tracker.update(remove, added)
+        assert tracker.last[0].tolist() == expected
+        assert len(tracker.step(texture(32, 32))["points"]) == len(expected)
+
+
+def test_a_tracker_does_not_take_indices_for_a_mask_in_silence():
+    tracker = new_tracker()
+    with pytest.raises(ValueError, match="mask"):
+        tracker.update([1, 3], [[9, 9]])
+    assert tracker.last[0].tolist() == POINTS
+    with pytest.warns(UserWarning, match="indices"):
+        tracker.update([0, 1, 2, 3], [])
+    assert tracker.last[0].tolist() == POINTS[:1]  # as in earlier versions
+    with pytest.warns(UserWarning, match="indices"):
+        tracker.update([0], [])
+
+
+@pytest.mark.parametrize("fov_x", [0.9, 200, [60, -60]])
+def test_moge_warns_of_a_field_of_view_that_is_not_in_degrees(fov_x):
+    with pytest.warns(UserWarning, match="degrees"):
+        Subject("moge2", "cpu").model.infer(torch.rand(2, 3, 28, 42), fov_x)
+
+
+def test_moge_warns_of_a_panorama_that_is_not_whole():
+    infer = partial(infer_panorama, Subject("moge2", "cpu").model, view_size=28, num_tokens=4)
+    with no_user_warning():
+        assert infer(Image.fromarray(texture(16, 32)))["distance"].shape == (16, 32)
+    with pytest.warns(UserWarning, match="2:1"):
+        assert infer(texture(16, 24))["distance"].shape == (16, 24)
+
+
+@pytest.mark.parametrize("form", one_of(["array", "pil", "file"], "array"))
+def test_mvdiff_warns_of_a_picture_without_alpha(form, tmp_path):
+    subject = Subject("mvdiff", "cpu")
+    image = Image.fromarray(subject.images[0][..., :3])
+    image.save(tmp_path / "photo.jpg")
+    picture = {"array": np.array(image), "pil": image, "file": tmp_path / "photo.jpg"}[form]
+    with pytest.warns(UserWarning, match="alpha"):
+        assert "color" in subject.infer(lambda _: picture)
+
+
+def test_stereo_warns_of_one_image_twice():
+    subject = Subject("stereo", "cpu")
+    for form in (np.copy, subject.tensor):
+        with pytest.warns(UserWarning, match="same"):
+            subject.model.infer(form(subject.images[0]), form(subject.images[0]), iters=1)
+
+
+def test_check_pair_finds_swapped_unrectified_and_equal_views():
+    wall = texture(168, 280)
+    left, right = wall[:160, :240], wall[:160, 10:250]
+    assert check_pair(left, right) == check_pair(*map(Image.fromarray, (left, right))) == []
+    wrong = {"swapped": (right, left), "rectify": (left, wall[6:166, 10:250]), "same": (left, left)}
+    for word, pair in wrong.items():
+        (fault,) = check_pair(*pair)
+        assert word in fault
+
+
+# ------------------------------------------------------------------------------ a user's data set
+
+# How each system opens FILE.py:NAME and counts its items, and such an item
+USER_SETS = {
+    "lbm": (lambda path: KubricDataset(path, size=(32, 32), frames=2), "clip()"),
+    "stereo": (StereoDataset, "pair()"),
+    "moge": (MoGeDataset, "frame()"),
+    "pi3": (lambda path: Mixture(path).readers[0], "[frame()] * 2"),
+    "mvdiff": (
+        lambda path: MultiViewDataset(path, resolution=8, pred_type="color"),
+        "dict(color=np.full((6, 8, 8, 4), 99, np.uint8))",
+    ),
+}
+GROWING = """
+def build():
+    return Items(lambda i: {item}, len(list(Path(__file__).parent.glob("*.sample"))))
+
+instance = build()
+"""
+
+
+@pytest.mark.parametrize("name", ["build", "instance"])
+@pytest.mark.parametrize("system", USER_SETS)
+def test_a_new_data_set_sees_that_a_class_has_grown(system, name, tmp_path):
+    open_set, item = USER_SETS[system]
+    (tmp_path / "mine.py").write_text(HEAD + GROWING.format(item=item))
+    sets = []
+    for count in (2, 5):
+        for number in range(count):
+            (tmp_path / f"{number}.sample").touch()
+        sets.append(open_set(f"{tmp_path}/mine.py:{name}"))
+    assert [len(it) for it in sets] == [2, 5]
