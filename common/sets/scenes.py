@@ -220,7 +220,7 @@ class VGGTOmega(Scenes):
 
     def inputs(self, item: int, number: int) -> list[Path]:
         folder = self.sequences[item]
-        name = read_omega(folder).names[number]
+        name = _scene_of_frame(folder).names[number]
         stem = Path(name).stem
         files = [folder / "images" / name, folder / "depths" / f"{stem}.exr"]
         files += [safe_join(folder, self.masks) / f"{stem}.png"] if self.masks else []
