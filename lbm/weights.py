@@ -36,7 +36,10 @@ IMITATED = 64  # frames on which a new backbone learns to give the features of t
 IMITATIONS = 300  # steps of that
 QUALITY = {  # of the included models, docs/results.md
     "small": "reaches a delta_avg of 58 % on a real kitchen video",
-    "base": "reaches a delta_avg of 79 % on a real kitchen video (75 % with --no-refine)",
+    "base": (
+        "reaches a delta_avg of 79 % on a real kitchen video that was used for tuning (75 % with "
+        "--no-refine)"
+    ),
 }
 NETWORKS = [Network("official", "ZhengGuangze/LBM/lbm.pt", "18 M parameters, 71 MB", "Apache-2.0")]
 # torchvision's IMAGENET1K_V1, from which the official code starts

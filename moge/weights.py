@@ -37,7 +37,7 @@ ENCODERS = {
 }
 QUALITY = {  # of the included models, docs/results.md
     "small": "has a depth error of 18 to 32 % on real images",
-    "base": "has a depth error of 6 to 13 % on real images",
+    "base": "has a depth error of 6 to 13 % on real images that were used for tuning",
 }
 NETWORKS = [
     Network("official", "Ruicheng/moge-2-vits-normal", "35 M parameters, 141 MB", MIT),

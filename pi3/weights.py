@@ -38,8 +38,9 @@ SMALL = Path(__file__).with_name("small.safetensors")  # our own small network
 QUALITY = {  # of the included models, docs/results.md
     "small": "works on generated scenes, and fails on real images",
     "base": (
-        "estimates cameras for overlapping images, with a depth error of 10 to 18 %; with "
-        "--no-refine, most cameras are wrong and the depth error is 12 to 21 %"
+        "estimates cameras for overlapping images, with a depth error of 10 to 18 % on three "
+        "scenes that were used for tuning; with --no-refine, most cameras are wrong and the depth "
+        "error is 12 to 21 %"
     ),
 }
 NETWORKS = [

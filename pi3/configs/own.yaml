@@ -39,6 +39,6 @@ base:                                # overrides for `--init base`, whose encode
   data: {resolution: [224, 168], image_num_range: [2, 4], replay: 0.25}
   freeze_encoder: true
   batch_size: 8
-  lr: 5.0e-4                         # higher learning rate and point weight: better depth, slightly worse cameras
-  loss: {points: 4.0}
-  epochs: 2                          # on 30 frames, 300 steps overfit the cameras: with more data, raise --steps
+  lr: 5.0e-4
+  loss: {points: 4.0}                # favours depth over cameras
+  epochs: 2                          # short, as the cameras overfit a few dozen frames: with more data, raise --steps

@@ -1,7 +1,41 @@
 """What each part of the included models contributes: their scores with and without it, unrefined,
-on generated scenes that they were not trained on. Prints the table of docs/results.md.
+on generated scenes that they were not trained on.
 
 python tests/all_five/ablations.py [SYSTEM ...]
+
+It takes 9 minutes on one core of a Xeon. Scores with/without the part; * marks a gain below two
+standard errors.
+
+       part                   replaced by             metric            small      base
+lbm    both memories          empty                   delta_avg (%)     52.4/48.7  64.6/63.0
+       memory after the query empty                   delta_avg (%)     52.4/49.6  64.6/63.7
+       collision memory       0                       delta_avg (%)     52.4/49.0  64.6/63.8
+       stream memory          0                       delta_avg (%)     52.4/51.7* 64.6/64.8*
+       lattice attention      0                       delta_avg (%)     52.4/47.3  64.6/61.0
+       offset head            0                       delta_avg (%)     52.4/47.8  64.6/61.5
+       second layer's cell    the first's             delta_avg (%)     47.8/47.7* 61.5/61.5*
+       visibility             chance                  AUROC (%)         83.7/50.0  80.7/50.0
+       uncertainty            chance                  AUROC (%)         82.8/50.0  77.0/50.0
+stereo matching               right image upside down EPE (px)          1.6/12.1   1.2/14.6
+       8 iterations           1                       EPE (px)          1.6/1.6*   1.2/1.2*
+moge   depth                  a ramp by row           depth (%)         20.2/26.5  11.5/26.5
+       detail                 blurred                 depth (%)         20.2/21.3  11.5/12.0
+       focal length           a constant              field of view (°) 15.0/12.8* 11.2/12.8*
+       focal length           a constant              zoom noticed (%)  1.0/0.0*   40.1/0.0
+       mask                   a constant              sky IoU (%)       80.9/49.7  94.0/49.7
+pi3    global attention       per view                rotation (°)      7.8/15.6   10.8/11.0*
+       global attention       per view                translation (°)   30.5/77.7  57.3/57.5*
+       matches                0                       rotation (°)                 10.8/17.5
+       matches                0                       translation (°)              57.3/68.9*
+       cameras                no motion               rotation (°)      7.8/15.6   10.8/24.4
+       cameras                no motion               translation (°)   30.5/90.0  57.3/90.0
+mvdiff normals                facing the camera       normals (°)       31.4/40.6  20.9/40.6
+       input latent           another object's        normals (°)       31.4/48.6  20.9/47.9
+       CLIP embedding         another object's        normals (°)       31.4/31.4* 20.9/20.9*
+       camera embedding       another view's          normals (°)       31.4/62.7  20.9/60.5
+       multi-view attention   per view                normals (°)       31.4/37.2  20.9/22.8
+       cross-domain attention per domain              normals (°)       31.4/34.6  20.9/22.0
+       input latent           another object's        PSNR (dB)         18.6/14.0  21.5/14.0
 """
 
 import sys

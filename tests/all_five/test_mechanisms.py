@@ -12,7 +12,7 @@ from common.zoo.pretrained import ENCODER
 
 slow = pytest.mark.slow
 
-# {(part, metric): its least gain in small and base}, about half of that in docs/results.md
+# {(part, metric): its least gain in small and base}, about half of that in ablations.py
 # None: the model lacks the part, or it is idle
 GAINS = {
     "lbm": {

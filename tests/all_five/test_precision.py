@@ -2,7 +2,14 @@
 published width. Rounding that is harmless at 100 pixels can be all that a loss on neighbouring
 pixels sees at 1000, and the gradient of the sum hides that.
 
-`pytest tests/all_five/test_precision.py -s` prints the figures of docs/results.md.
+`pytest tests/all_five/test_precision.py -s` prints these cosines, on a simulated H100:
+
+         terms                               bf16                       fp16
+MoGe-1   normal; patch_64                    0.999; 0.984               0.995; 0.921
+MoGe-2   normal; patch_4; _16; _64           0.998; 0.982; 0.933; 0.865 1.000; 0.999; 0.976; 0.956
+lbm      regression                          0.981                      1.000
+stereo   iterations; gradient_loss           0.973; 0.982               1.000; 0.999
+all five any other                           above 0.98                 above 0.99
 """
 
 import json

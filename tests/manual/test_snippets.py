@@ -55,12 +55,21 @@ def test_a_few_lines_lead_to_a_result(folder, pictures, capsys, monkeypatch):
     assert len(out) > 1 and (not folder or capsys.readouterr().out)
 
 
+def test_the_example_of_a_mixture_is_a_config_of_stereo(tmp_path):
+    (text,) = blocks(ROOT / "docs" / "training.md", "yaml")
+    (tmp_path / "mix.yaml").write_text(text)
+    words = ["--config", f"{ROOT}/stereo/configs/own.yaml", "--config", f"{tmp_path}/mix.yaml"]
+    sets = import_module("stereo.train").parse([*words, "--init", "small"]).data.datasets
+    assert [(it["path"], it["weight"]) for it in sets] == [("data/a/train", 3), ("data/b/train", 1)]
+
+
 # How many blocks of other pages the tests run. Those of changing.md: see test_changing.py
 ELSEWHERE = {
     ("docs/onnx.md", "python"): 4,  # test_export.py
     ("docs/changing.md", "python"): 1,  # test_changing.py
     ("docs/copying.md", "python"): 1,  # test_plain.py
     ("docs/python.md", "python"): 7,  # test_own_loop.py
+    ("docs/training.md", "yaml"): 1,  # below
     ("stereo/README.md", "yaml"): 1,  # test_readme_stereo.py
 }
 
