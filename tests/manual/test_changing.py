@@ -8,8 +8,9 @@ import shutil
 import subprocess
 
 import pytest
-from repetitions import repetition
-from runs import ROOT, checkpoint, metrics, readme_commands, run, script
+from edits import Edited, same_state
+from repetitions import one_of, repetition
+from runs import ROOT, checkpoint, difference, metrics, readme_commands, run, script
 from systems import SYSTEMS, tiny_data
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -26,6 +27,12 @@ CHANGES_OF_LBM = (
     "More values and images in TensorBoard",
     "Another optimizer",
 )
+LOOP = "Editing the loop"
+EDITS_OF_LOOP = dict(part.split("\n", 1) for part in SECTIONS[LOOP].split("\n### ")[1:])
+OWN_LOADER = "Your own DataLoader"
+SCHEDULER = "A PyTorch scheduler"
+SECOND_NETWORK = "A second network with its optimizer"
+UNFREEZING = "Unfreezing at step N"
 OWN_DATA = "Your own data set"
 FURTHER_LABEL = "A segmentation head on an extra label"
 FURTHER_INPUT = "Sparse depth as an extra input"
@@ -35,7 +42,7 @@ DEPTH_ERROR = "val/depth_scale_invariant.rel"
 def apply(title: str, project) -> None:
     """Make the edits of a section in the copy; what they replace must stand there once."""
     path = None
-    for name, diff in EDIT.findall(SECTIONS[title]):
+    for name, diff in EDIT.findall((SECTIONS | EDITS_OF_LOOP)[title]):
         if name:
             path = project / name
             continue
@@ -139,7 +146,8 @@ def test_a_further_input_lowers_the_validation_error(on_own_data, tmp_path):
 def test_every_diff_is_applied_here():
     with_diffs = {title for title, text in SECTIONS.items() if "```diff" in text}
     others = CHANGE_OF_PLAIN, "A loss term for moge", "A new head on old weights"
-    assert with_diffs == {*CHANGES_OF_LBM, *others, FURTHER_LABEL, FURTHER_INPUT}
+    assert with_diffs == {*CHANGES_OF_LBM, *others, FURTHER_LABEL, FURTHER_INPUT, LOOP}
+    assert set(EDITS_OF_LOOP) == {OWN_LOADER, SCHEDULER, SECOND_NETWORK, UNFREEZING}
 
 
 @pytest.mark.rule
@@ -152,6 +160,80 @@ def test_all_edits_apply_in_order_to_one_copy(tmp_path):
         apply(title, tmp_path)
     for name in re.findall(r"In `(\S+\.py)`:", "".join(SECTIONS.values())):
         compile((tmp_path / name).read_text(), name, "exec")
+
+
+def stop_and_resume(titles: list[str], ranks: int, project, tmp_path_factory, workers: int = 0):
+    """Edit lbm's loop, and train it to step 4 with a stop by SIGTERM on the way. Unless the loader
+    is one's own, it must end as without the stop. Returns the workspace.
+    """
+    trainer = Edited("lbm", project, tmp_path_factory)
+    for title in titles:
+        apply(title, project)
+    if UNFREEZING in titles:
+        trainer.replace("if step < 1000:", "if step < 3:")
+    trainer.disturb(0, "os.kill(os.getpid(), signal.SIGTERM)")
+    options = {"max_steps": 4, "save_every": 3, "workers": workers}
+    output = trainer.run("run", options, ranks=ranks, disturbed=True)
+    assert trainer.saved("run") in ([1], [2])
+    output += trainer.run("run", options, ranks=ranks)
+    assert "resumed at step" in output and trainer.saved("run")[-1] == 4
+    if OWN_LOADER not in titles:
+        output += trainer.run("straight", options, ranks=ranks)
+        same_state(project / "run", project / "straight", 4)
+        losses = lambda name: [row["loss/loss"] for row in metrics(project / name).values()]
+        assert losses("run") == losses("straight")
+    of_tiny_data = "data.min_points|offset_head"
+    assert all(re.search(of_tiny_data, line) for line in re.findall("WARNING.*", output))
+    return project / "run"
+
+
+def check_scheduler(workspace) -> None:
+    (group,) = checkpoint(workspace, 4, "optimizer")["optimizer"]["param_groups"]
+    assert group["lr"] == pytest.approx(1e-3 * 0.999**4, rel=1e-9)
+
+
+def check_second_network(workspace) -> None:
+    assert all(row["train/critic_loss"] > 0 for row in metrics(workspace).values())
+    before, after = (checkpoint(workspace, step, "optimizer")["extra"] for step in (3, 4))
+    assert len(difference(before["critic"][0], after["critic"][0])) == 4  # all its tensors
+    assert after["critic_optimizer"][0]["state"][0]["step"] == 4
+
+
+def check_unfreezing(workspace) -> None:
+    def changed_since(step: int) -> set[str]:
+        first = int(min(workspace.glob("checkpoint/0*.pt")).name[:8])
+        weights = (checkpoint(workspace, it)["model"] for it in (first, step))
+        return {name.split(".")[1] for name in difference(*weights) if name.endswith(".weight")}
+
+    assert changed_since(3) == {"transformer"}
+    assert changed_since(4) == {"transformer", "backbone"}
+
+
+EFFECTS = {
+    SCHEDULER: check_scheduler,
+    SECOND_NETWORK: check_second_network,
+    UNFREEZING: check_unfreezing,
+}
+
+
+@pytest.mark.parametrize("ranks", one_of([0, 2], 0))
+def test_the_edits_of_the_loop_that_resume_exactly(ranks, tmp_path, tmp_path_factory):
+    workspace = stop_and_resume(list(EFFECTS), ranks, tmp_path, tmp_path_factory)
+    for check in EFFECTS.values():
+        check(workspace)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [0, 2])
+@pytest.mark.parametrize("title", EFFECTS)
+def test_each_edit_of_the_loop_alone(title, ranks, tmp_path, tmp_path_factory):
+    EFFECTS[title](stop_and_resume([title], ranks, tmp_path, tmp_path_factory))
+
+
+@pytest.mark.parametrize("ranks", [0, pytest.param(2, marks=pytest.mark.slow)])
+def test_an_own_data_loader_resumes_and_finishes(ranks, tmp_path, tmp_path_factory):
+    workspace = stop_and_resume([OWN_LOADER], ranks, tmp_path, tmp_path_factory, workers=1)
+    assert [row["loss/loss"] > 0 for row in metrics(workspace).values()] == 4 * [True]
 
 
 def test_a_loss_term_and_a_schedule_in_lbm_plain(tmp_path, tmp_path_factory):

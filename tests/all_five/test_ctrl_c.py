@@ -1,0 +1,199 @@
+"""Ctrl-C saves a training and ends it with exit code 130. The scripts press it themselves, so that
+it comes at a known step.
+"""
+
+import re
+
+import forks
+import pytest
+import runs
+import test_plain
+from edits import STEPS, Edited, each, only, same_state
+from repetitions import one_of, repetition
+from runs import once
+
+# As a terminal does, to the process group; and as a scheduler does, to each process
+SEND = """
+def send(number, to_each=False):
+    os.killpg(0, number)
+    for worker in multiprocessing.active_children() * to_each:
+        os.kill(worker.pid, number)
+"""
+OWN_LOADER = """
+class Samples(torch.utils.data.Dataset):
+    def __init__(self, read):
+        self.read = read
+    def __getitem__(self, key):
+        return self.read(key, 0)
+def own_loader(read, plan):
+    options = {"batch_sampler": plan, "num_workers": 2, "collate_fn": data.stack}
+    return ([batch] for batch in torch.utils.data.DataLoader(Samples(read), **options))
+"""
+# The write of step 3's checkpoint begins, and never ends
+STUCK_WRITE = """
+from common import checkpoint as writing
+def write_file(path, value, write=writing.write_file):
+    if os.environ["DISTURBED"] and path.name.startswith("00000003"):
+        path.with_suffix(".tmp").write_bytes(b"half")
+        os.killpg(0, signal.SIGINT)
+        time.sleep(1000)
+    write(path, value)
+writing.write_file = write_file
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+"""
+
+
+@pytest.fixture
+def trainer(name, tmp_path, tmp_path_factory):
+    trainer = Edited(name, tmp_path, tmp_path_factory)
+    trainer.define(SEND)
+    return trainer
+
+
+def assert_resumes(trainer: Edited, tmp_path_factory, ranks: int = 0) -> None:
+    """The same command leads the workspace "run" to the end of a run that was not interrupted."""
+
+    def make(folder):
+        Edited(trainer.name, folder, tmp_path_factory).run("run", ranks=ranks)
+
+    straight = once(tmp_path_factory, f"not_interrupted_{trainer.name}_{ranks}", make)
+    trainer.run("run", ranks=ranks)
+    same_state(trainer.project / "run", straight / "run")
+
+
+def assert_saved(trainer: Edited, output: str) -> None:
+    """After a signal in the second step."""
+    (step,) = trainer.saved("run")
+    assert step in (2, 3) and re.search(rf"step {step}\b.*resume", output)
+
+
+# ------------------------------------------------------------------------------ one process
+
+
+@each("pi3", repeated=())
+def test_it_saves_and_ends_with_130(trainer, tmp_path_factory):
+    trainer.disturb(1, "send(signal.SIGINT, to_each=True)")
+    output = trainer.run("run", {"workers": 2}, disturbed=True, code=130)
+    assert_saved(trainer, output)
+    assert "Traceback" not in output
+    assert_resumes(trainer, tmp_path_factory)
+
+
+@only("pi3")
+@pytest.mark.parametrize(
+    ("sent", "code"),
+    one_of([("signal.SIGINT, True", 130), ("signal.SIGTERM", 0)], ("signal.SIGINT, True", 130)),
+)
+def test_the_workers_of_an_own_loader_outlive_the_signal(trainer, sent, code, tmp_path_factory):
+    trainer.define(OWN_LOADER)
+    trainer.replace(r"return data\.Batches\(", "return own_loader(read, keys)")
+    trainer.disturb(1, f"assert len(multiprocessing.active_children()) == 2\nsend({sent})")
+    output = trainer.run("run", disturbed=True, code=code)
+    assert_saved(trainer, output)
+    assert "Traceback" not in output
+    assert_resumes(trainer, tmp_path_factory)
+
+
+@only("pi3")
+def test_a_caller_of_main_gets_keyboard_interrupt(trainer):
+    trainer.disturb(1, "send(signal.SIGINT)")
+    trainer.replace(r"dist\.run\(", "try:\n    main()\nexcept KeyboardInterrupt:\n    sys.exit(7)")
+    assert_saved(trainer, trainer.run("run", disturbed=True, code=7))
+
+
+@only("pi3")
+def test_in_the_last_step_it_still_stops_a_chain_of_commands(trainer):
+    trainer.disturb(1, "send(signal.SIGINT)")
+    assert "Traceback" not in trainer.run("run", {"max_steps": 2}, disturbed=True, code=130)
+    assert trainer.saved("run") == [2]
+
+
+@only("pi3")
+@pytest.mark.parametrize(
+    "line", one_of(["sets = _open", "validation.start(", "step += 1"], "validation.start(")
+)
+def test_before_the_first_step_or_pressed_twice_it_ends_at_once(trainer, line, tmp_path_factory):
+    presses = 2 if line == "step += 1" else 1
+    code = f"""
+        for _ in range({presses} * bool(os.environ["DISTURBED"])):
+            send(signal.SIGINT)
+            time.sleep(0.1)
+        assert not os.environ["DISTURBED"]
+    """
+    trainer.before(line, code)
+    output = trainer.run("run", {"workers": 1}, disturbed=True, code=130)
+    assert "Traceback" not in output and "resume" in output.splitlines()[-1]
+    assert not trainer.saved("run")
+    assert_resumes(trainer, tmp_path_factory)
+
+
+@repetition
+@only("pi3")
+def test_pressed_again_during_a_slow_write_it_ends_at_once(trainer, tmp_path_factory):
+    """Not forked, as the frames of forks.py would make it a guest, which waits for the write."""
+    trainer.define(STUCK_WRITE)
+    trainer.disturb(1, "send(signal.SIGINT)")
+    trainer.replace(r"if due\(step, cfg\.save_every\)", "if step == 1 or state.guard.stopping:")
+    trainer.replace(r"log\.step\(", "pass")  # which would read the signal a step earlier
+    words = trainer.words("run", {"workers": 1})
+    process = runs.start(*words, cwd=trainer.project, DISTURBED="1")
+    try:
+        output, _ = process.communicate(timeout=300)  # the worker has to end too
+    finally:
+        if process.poll() is None:
+            forks.kill_all(process.pid)
+    assert process.returncode == 130 and "Traceback" not in output, output
+    assert trainer.saved("run") == [1]
+    assert_resumes(trainer, tmp_path_factory)
+
+
+# ------------------------------------------------------------------------------ torchrun
+
+
+@only("pi3")
+@pytest.mark.parametrize("receiver", one_of(["torchrun", "one rank", "all"], "torchrun"))
+def test_under_torchrun(trainer, receiver, tmp_path_factory):
+    """torchrun passes the signal on to all ranks, and has an exit code of its own."""
+    code = {
+        "torchrun": "if dist.rank() == 1: os.kill(os.getppid(), signal.SIGINT)",
+        "one rank": "if dist.rank() == 1: send(signal.SIGINT)",
+        "all": "send(signal.SIGINT)\nif dist.rank() == 1: os.kill(os.getppid(), signal.SIGINT)",
+    }[receiver]
+    wait = "while dist.rank() == 1 and not state.guard.told_to_stop: time.sleep(0.01)"
+    trainer.disturb(1, f"{code}\n{wait}")
+    assert_saved(trainer, trainer.run("run", {"workers": 1}, ranks=2, disturbed=True, code=None))
+    assert_resumes(trainer, tmp_path_factory, ranks=2)
+
+
+# ------------------------------------------------------------------------------ plain.py
+
+PRESS = """
+import signal, time
+TINY["workers"] = 1
+def train_step(*arguments, steps=[], train_step=train_step):
+    if len(steps) == {}:
+        os.killpg(0, signal.SIGINT)
+        time.sleep(1000)
+    steps.append(1)
+    return train_step(*arguments)
+"""
+
+
+def interrupt_plain(name: str, steps: int, tmp_path, tmp_path_factory) -> str:
+    """The last line of a plain.py that is interrupted after so many steps."""
+    plain = test_plain.copy_alone(name, tmp_path, PRESS.format(steps))
+    data = test_plain.generated(tmp_path_factory, name)
+    output = runs.run(plain, data, tmp_path / "out", "--tiny", "--steps", STEPS, code=130)
+    assert "Traceback" not in output and output.count("interrupted") == 1
+    return output.splitlines()[-1]
+
+
+@each("moge")
+def test_plain_names_the_last_saved_step(name, tmp_path, tmp_path_factory):
+    assert re.search(r"step 1\b.*resume", interrupt_plain(name, 1, tmp_path, tmp_path_factory))
+
+
+@repetition
+@only("moge")
+def test_plain_before_its_first_save(name, tmp_path, tmp_path_factory):
+    assert not re.search(r"\d", interrupt_plain(name, 0, tmp_path, tmp_path_factory))

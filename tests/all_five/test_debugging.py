@@ -1,0 +1,187 @@
+"""A debugger does not count as a hang, and a bug in the user's code is named by the user's line."""
+
+import ast
+import os
+import re
+import signal
+import time
+
+import pytest
+import test_plain
+from edits import CLOCK, STEPS, TIMEOUT, Edited, each, only
+from repetitions import one_of, repetition
+from runs import once, run
+
+slow = pytest.mark.slow
+NUMPY_BUG = "__import__('numpy').stack([[1], [1, 2]])"
+# A function of augment.py that each training sample passes, and the options for that
+AUGMENTED = {
+    "lbm": ("photometric", {"data.augment": "true"}),
+    "stereo": ("cut_image", {}),
+    "moge": ("training_sample", {}),
+    "pi3": ("crop_image", {}),
+}
+DRAWN = {
+    "lbm": "draw_batch",
+    "stereo": "write_sample",
+    "moge": "draw_predictions",
+    "pi3": "draw_batch",
+    "mvdiff": "draw_object",
+}
+
+
+@pytest.fixture
+def trainer(name, tmp_path, tmp_path_factory):
+    return Edited(name, tmp_path, tmp_path_factory)
+
+
+@pytest.fixture
+def copy(name, tmp_path, tmp_path_factory):
+    return Edited(name, tmp_path, tmp_path_factory, whole=True)
+
+
+def plant(path, function: str, line: str = NUMPY_BUG) -> int:
+    """Make a line the first of a function, and return its number."""
+    text = path.read_text()
+    nodes = [it for it in ast.walk(ast.parse(text)) if isinstance(it, ast.FunctionDef)]
+    first = next(it.body[0] for it in nodes if it.name == function)
+    lines = text.splitlines(keepends=True)
+    lines.insert(first.lineno - 1, " " * first.col_offset + line + "\n")
+    path.write_text("".join(lines))
+    return first.lineno
+
+
+def assert_named(output: str, file: str, line: int, has_traceback: bool) -> None:
+    if has_traceback:
+        assert output.count(f'{file}", line {line},') == 1, output
+    else:
+        assert re.search(rf"{file}:{line}\b", output) and "Traceback" not in output, output
+
+
+def asking(has_traceback: bool) -> dict[str, str]:
+    return {"TRACEBACK": "1"} if has_traceback else {}
+
+
+def typing(*commands: str) -> str:
+    """A line that stops at pdb's prompt, where these commands are typed."""
+    keys = "".join(f"{command}\n" for command in commands)
+    return f"import io, pdb; pdb.sys.stdin = io.StringIO({keys!r}); pdb.set_trace()"
+
+
+# ------------------------------------------------------------------------------ pauses
+
+
+@only("pi3")
+def test_time_at_the_prompt_of_pdb_does_not_count(trainer):
+    trainer.define(CLOCK)
+    trainer.disturb(1, typing(f"!spend(1000, really={4 * TIMEOUT}); spend(-1000)", "c") + "\npass")
+    assert "(Pdb)" in trainer.run("run", {"max_steps": 2}, disturbed=True)
+    assert trainer.saved("run") == [2]
+
+
+@only("pi3")
+def test_a_hang_after_the_prompt_counts(trainer):
+    trainer.define(CLOCK)
+    trainer.disturb(1, typing("c") + "\nspend(1000, really=1000)")
+    assert "TimeoutError" in trainer.run("run", disturbed=True, code=1)
+
+
+@slow
+@only("pi3")
+@pytest.mark.parametrize("pause", ["pdb", "suspended"])
+def test_a_pause_longer_than_the_timeout_on_the_real_clock(trainer, pause):
+    """The second after it gives the watchdog its turn before the next step."""
+    stop = "print('stops', flush=True); os.kill(os.getpid(), signal.SIGSTOP)"
+    code = typing("!time.sleep(33)", "c") if pause == "pdb" else stop
+    trainer.disturb(1, f"{code}\ntime.sleep(1)")
+    process = trainer.start("run", {"timeout": 30}, disturbed=True)
+    if pause == "suspended":
+        process.wait_for("stops")
+        time.sleep(33)
+        os.kill(process.pid, signal.SIGCONT)
+    process.end()
+    assert trainer.saved("run") == [STEPS]
+
+
+@only("pi3")
+def test_quitting_the_debugger_in_the_data_set_quits(copy):
+    plant(copy.project / "pi3" / "augment.py", "crop_image", typing("q"))
+    output = copy.run("run", code=None)
+    assert output.count("(Pdb)") == 1 and "bad sample" not in output and not copy.saved("run")
+
+
+# ------------------------------------------------------------------------------ bugs
+
+
+@pytest.mark.parametrize(
+    ("name", "workers", "has_traceback"),
+    [
+        ("moge", 2, False),
+        ("moge", 2, True),
+        pytest.param("lbm", 0, True, marks=repetition),
+        pytest.param("pi3", 0, False, marks=repetition),
+        pytest.param("stereo", 2, True, marks=slow),
+    ],
+)
+def test_a_bug_in_the_augmentation(copy, workers, has_traceback):
+    function, options = AUGMENTED[copy.name]
+    line = plant(copy.project / copy.name / "augment.py", function)
+    copy.define("data._BRIEF_WAIT = 0")
+    output = copy.run("run", options, {"workers": workers}, code=None, **asking(has_traceback))
+    assert_named(output, "augment.py", line, has_traceback)
+
+
+@only("pi3")
+@pytest.mark.parametrize("workers", one_of([0, 1], 1))
+def test_a_typing_error_that_only_some_samples_reach_ends_the_run(copy, workers):
+    typo = "CALLS.append(1); len(CALLS) == 9 and misspelt"
+    line = plant(copy.project / "pi3" / "augment.py", "crop_image", typo)
+    with open(copy.project / "pi3" / "augment.py", "a") as file:
+        file.write("CALLS = []\n")
+    output = copy.run("run", {"workers": workers, "max_steps": 20}, code=2)
+    assert re.search(rf"error: .*augment.py:{line}\b.*misspelt", output)
+    assert copy.saved("run") and "bad sample" not in output
+
+
+@each("pi3", repeated=("lbm",))
+@pytest.mark.parametrize("has_traceback", one_of([False, True], True))
+def test_a_bug_in_drawing(copy, has_traceback):
+    line = plant(copy.project / copy.name / "draw.py", DRAWN[copy.name])
+    options = {"vis_every": 1, "max_steps": 2}
+    validated = copy.system.validate if copy.name == "mvdiff" else {}  # it draws those objects
+    output = copy.run("run", validated, options, **asking(has_traceback))
+    assert_named(output, "draw.py", line, has_traceback)
+    assert copy.saved("run") == [2]
+
+
+@only("moge")
+@pytest.mark.parametrize("has_traceback", one_of([False, True], False))
+def test_a_bug_in_a_sample_of_the_validation(copy, has_traceback):
+    line = plant(copy.project / "moge" / "augment.py", "evaluation_sample")
+    options = {"validate_every": 1, "max_steps": 2}
+    process = copy.start("run", copy.system.validate, options, **asking(has_traceback))
+    assert not process.running(300)
+    assert_named(process.output(), "augment.py", line, has_traceback)
+
+
+@only("moge")
+@pytest.mark.parametrize("has_traceback", one_of([False, True], False))
+def test_a_bug_in_inference(copy, has_traceback, tmp_path_factory):
+    short = {"max_steps": 1, "accumulation": 1}
+    make = lambda folder: run(*copy.system.words(copy.data, folder, short))
+    weights = once(tmp_path_factory, "one_step_moge", make)
+    line = plant(copy.project / "moge" / "model.py", "infer")
+    images = sorted(copy.data.glob(copy.system.images))[:2]
+    words = ["moge/infer.py", *images, "--checkpoint", weights, "--out", "out"]
+    output = run(*words, cwd=copy.project, code=None, **asking(has_traceback))
+    assert_named(output, "model.py", line, has_traceback)
+
+
+@each("moge", repeated=("lbm", "pi3"))
+@pytest.mark.parametrize(("workers", "has_traceback"), one_of([(2, False), (2, True)], (2, False)))
+def test_a_bug_in_the_load_of_plain(name, workers, has_traceback, tmp_path, tmp_path_factory):
+    plain = test_plain.copy_alone(name, tmp_path, f"TINY['workers'] = {workers}")
+    line = plant(plain, "load")
+    words = [plain, test_plain.generated(tmp_path_factory, name), tmp_path / "out", "--tiny"]
+    output = run(*words, code=None, **asking(has_traceback))
+    assert_named(output, "plain.py", line, has_traceback)
