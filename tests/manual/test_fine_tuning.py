@@ -61,6 +61,22 @@ def test_a_run_from_weights_tells_what_it_gained(name, tmp_path, tmp_path_factor
         assert value.equal(best[key]), key
 
 
+def test_the_worked_example_runs_in_order(tmp_path):
+    """With `small` for `base`, and one step."""
+    outputs = []
+    for command in runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A worked example"):
+        command = command.replace("--init base", "--init small")
+        command = command.replace("--steps 60", f"--steps 1 {SHORT} accumulation=1 data.replay=0")
+        words = command.split()[1:]
+        words = [f"{tmp_path}/{it}" if it.startswith(("data/", "out/")) else it for it in words]
+        outputs.append(runs.script(*words))
+    converted, checked, trained, scored, _ = outputs
+    assert "10 instances for training, 5 held out" in converted
+    assert "15 instances, 0 problems" in checked
+    assert "5 validation images" in trained and "depth AbsRel" in scored
+    assert (tmp_path / "out/shelf_model/model.pt").exists()
+
+
 def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
     (command,) = runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A quick trial")
     data = systems.tiny_data(tmp_path_factory, "stereo")
