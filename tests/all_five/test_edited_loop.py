@@ -29,7 +29,7 @@ for group in state.optimizer.param_groups:
     group["lr"] = 1e-4
 state.extra = {"scheduler": torch.optim.lr_scheduler.StepLR(state.optimizer, 1, 0.5)}
 """
-SCHEDULE = r"(lr = rate_at\(|done = )state\.guard\.done(.*\n)+?(?= +# Keep this call)"
+SCHEDULE = r"(lr = rate_at\(|done = )state\.guard\.done(.*\n)+?(?= +(#|state\.guard\.check))"
 SIGTERM = "os.kill(os.getpid(), signal.SIGTERM)"
 
 
