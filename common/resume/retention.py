@@ -34,25 +34,36 @@ def inherit(cfg: config.Config, then: Record, say: Callable[[str], None]) -> Non
     for key in _KEYS:
         if stored.get(key, cfg[key]) == cfg[key]:
             continue
-        if _is_changed(cfg, key, then, path):
+        if _is_changed(cfg, key, then, path, _keeps_more(key, cfg[key], stored[key])):
             say(f"{key} changes from {stored[key]} to {cfg[key]}")
         else:
             say(f"{key} stays {stored[key]}, as the run had it: to change that, pass --{key}")
             cfg[key] = stored[key]
 
 
-def _is_changed(cfg: config.Config, key: str, then: Record, own_config: Path) -> bool:
-    """Whether the command line sets a key, or a file of the user's has a new value for it."""
+def _keeps_more(key: str, new: int | None, old: int | None) -> bool:
+    """0 keeps all checkpoints as `keep_last`, and none as `keep_every`."""
+    if key == "keep_last":
+        return not new or bool(old and new > old)
+    return not old or bool(new and old % new == 0)
+
+
+def _is_changed(
+    cfg: config.Config, key: str, then: Record, own_config: Path, is_harmless: bool
+) -> bool:
+    """Whether the command line sets a key, or a file has a new value for it. A value that deletes
+    more checkpoints needs proof that the user has written it.
+    """
     option = cfg.last_given(key)
     if option is None or option.file is None:
         return option is not None
-    if option.file.resolve() in ROOT.glob("*/configs/*"):
+    if option.file.resolve() in ROOT.glob("*/configs/*") and not is_harmless:
         return False
     if key in then.retention:
         return then.retention[key][1:] != [option.value]
     # Up to 0.14 that was not recorded
     is_newer = own_config.exists() and option.file.stat().st_mtime > own_config.stat().st_mtime
-    return is_newer and _had_only_these_files(cfg, key)
+    return is_newer and (is_harmless or _had_only_these_files(cfg, key))
 
 
 def _had_only_these_files(cfg: config.Config, key: str) -> bool:
