@@ -160,7 +160,7 @@ def load_conditions(model: Pi3X, name: str | Path, fingerprint: str = "") -> Non
             remedy = "load it again; model.load_conditions() reads those layers at once"
             raise ValueError(f"{fault}: {remedy}")
         if "depth_emb" not in weights:
-            fault = f"{name} lacks Pi3X's layers for poses, intrinsics and depth"
+            fault = f"{name} lacks Pi3X's layers for conditions (depth_emb is missing)"
             raise ValueError(f"{fault}: call model.load_conditions() before saving a model's state")
         _add_conditions(model, weights, name)
 
