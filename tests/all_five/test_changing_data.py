@@ -1,9 +1,10 @@
 """Random sequences of changes to the sources, with interrupted and complete conversions.
 
 After each conversion, training reads the samples of the sources or a warning says why not, and no
-sample that was ever trained on is held out without a warning, and no finished sample is lost.
-Every source has two frames. An image's colour tells its source and frame, and the labels tell how
-often they have been changed.
+sample that was ever trained on is held out without a warning. No finished sample is lost: it is in
+the set, or set aside.
+A source has two frames, or four until an excerpt is cut from it. An image's colour tells its source
+and frame, and the labels tell how often they have been changed.
 SEQUENCES=100 tries more seeds.
 """
 
@@ -14,7 +15,7 @@ import random
 import re
 import shutil
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import redirect_stdout
 from importlib import import_module
 from itertools import count, product
@@ -36,7 +37,7 @@ from common.files.unfinished import is_unfinished
 from common.sets import verdict
 from common.sets.sources import Sources
 from lbm.dataset import clips_of
-from lbm.readers import elements
+from lbm.readers import elements, load_pickle
 from moge.readers import read_instance
 from stereo.readers import read_truth, read_views
 
@@ -47,19 +48,21 @@ SEEDS = range(int(os.environ["SEQUENCES"])) if "SEQUENCES" in os.environ else (0
 ROUNDS = 6
 SHAPE = 24, 32
 FRAMES = 0, 1
+LONG = 0, 1, 2, 3
+GREENS = 50, 150, 100, 200  # of each frame
 
 
 # ------------------------------------------------------------------------------ sources
 
 
 def image_of(source, frame):
-    return np.full((*SHAPE, 3), (20 + 10 * source, 50 + 100 * frame, 90), np.uint8)
+    return np.full((*SHAPE, 3), (20 + 10 * source, GREENS[frame], 90), np.uint8)
 
 
 def identify(image):
     """(source, frame) of an image."""
     red, green = image[image.shape[0] // 2, image.shape[1] // 2, :2].astype(float)
-    return round((red - 20) / 10), round((green - 50) / 100)
+    return round((red - 20) / 10), int(np.abs(green - GREENS).argmin())
 
 
 def labels_of(version):
@@ -71,38 +74,41 @@ def version_of(labels):
     return round(float(labels[SHAPE[0] // 2, 0]) - 2)
 
 
-def write_rgbd(folder, source, version):
+def write_rgbd(folder, source, version, frames=FRAMES):
     for part in ("depth", "pose"):
         (folder / part).mkdir(parents=True, exist_ok=True)
     (folder / "intrinsics.txt").write_text("30 30 15.5 11.5\n")
-    for frame in FRAMES:
+    for frame in frames:
         write_image(folder / f"color/{frame}.png", image_of(source, frame))
         np.save(folder / f"depth/{frame}.npy", labels_of(version))
         np.savetxt(folder / f"pose/{frame}.txt", np.eye(4) + 0.1 * frame * np.eye(4, k=3))
 
 
-def write_pairs(folder, source, version):
+def write_pairs(folder, source, version, frames=FRAMES):
     (folder / "disparity").mkdir(parents=True, exist_ok=True)
-    for frame in FRAMES:
+    for frame in frames:
         for side in ("left", "right"):
             write_image(folder / f"{side}/{frame}.png", image_of(source, frame))
         np.save(folder / f"disparity/{frame}.npy", labels_of(version))
 
 
-def write_video(folder, source, version):
-    for frame in FRAMES:
+def write_video(folder, source, version, frames=FRAMES):
+    for frame in frames:
         write_image(folder / f"frames/{frame}.png", image_of(source, frame))
-    tracks = np.full((2, 4, 2), 1.5 + version) + np.arange(4)[:, None]
-    visible = np.ones((2, 4), bool)
-    np.savez(folder / "tracks.npz", frames=["0.png", "1.png"], tracks=tracks, visible=visible)
+    tracks = np.full((len(frames), 4, 2), 1.5 + version) + np.arange(4)[:, None]
+    visible = np.ones((len(frames), 4), bool)
+    names = [f"{frame}.png" for frame in frames]
+    np.savez(folder / "tracks.npz", frames=names, tracks=tracks, visible=visible)
 
 
-def write_turntable(folder, source, version):
-    """Its label is the back view."""
+def write_turntable(folder, source, version, frames=FRAMES):
+    """Four photographs for each frame. Its label is the back view."""
     folder.mkdir(parents=True, exist_ok=True)
-    for view in range(8):
+    views = range(4 * frames[0], 4 * frames[-1] + 4)
+    for view in views:
+        label = 20 * (version + 1) * (view == views[len(views) // 2])
         image = np.zeros((*SHAPE, 4), np.uint8)
-        image[4:-4, 8:-8] = (*image_of(source, 0)[0, 0, :2], 20 * (version + 1) * (view == 4), 255)
+        image[4:-4, 8:-8] = (*image_of(source, view // 8 * 2)[0, 0, :2], label, 255)
         image[4, 8, 2] = view  # no two are the same
         Image.fromarray(image).save(folder / f"{view}.png")
 
@@ -147,6 +153,16 @@ def read_objects(opened):
         yield *identify(views["front"]["color"]), version
 
 
+def images_in(folder):
+    """(source, frame) of the images in a set's files, whether training reads them or not."""
+    patterns = "color/*", "frames/*", "left/rgb/*", "image.jpg", "rgb_000_front.png"
+    files = [file for pattern in patterns for file in folder.glob(f"[!.]*/**/{pattern}")]
+    images = [np.asarray(Image.open(file)) for file in files if file.suffix in (".png", ".jpg")]
+    for file in folder.glob("tapvid_*.pkl"):
+        images += [image for video in load_pickle(file).values() for image in video["video"]]
+    return set(map(identify, images))
+
+
 # How to write a source and to read a set; the options of convert and of train.py; --val's values
 SYSTEMS = {
     "lbm": (write_video, read_videos, "--frames 2", "data.frames=2", (1, 2)),
@@ -160,16 +176,18 @@ SYSTEMS = {
 class Project:
     """A user's sources, the converted set, and one run that is resumed after each conversion."""
 
-    def __init__(self, system, home, seed, sources=3):
+    def __init__(self, system, home, seed, sources=3, frames=FRAMES):
         self.system = system
         self.write, self.read, self.convert_options, options, self.vals = SYSTEMS[system]
         self.home = home
         self.random = random.Random(seed)
         self.numbers = count()
         self.sources = {}  # {name: (source, version of its labels)}
+        self.frames = defaultdict(lambda: frames)  # of each source
         self.removed = []
         self.ever_trained = set()
         self.finished = set()  # the sources that the set must have samples of
+        self.converted = set()  # the images that must be in the set, or set aside
         self.val = self.vals[:1]
         self.history = []
         self.train = import_module(f"{system}.train")
@@ -182,7 +200,7 @@ class Project:
 
     def put(self, source, version, name=None):
         name = name or self.new_name()
-        self.write(self.home / "sources" / name, source, version)
+        self.write(self.home / "sources" / name, source, version, self.frames[source])
         self.sources[name] = source, version
 
     def new_name(self):
@@ -215,6 +233,20 @@ class Project:
         source, version = self.sources[name]
         self.put(source, version + 1, name)
 
+    def shorten(self, is_renamed=False):
+        """Replace a source by one of its halves."""
+        name = self.pick()
+        source, version = self.sources[name]
+        if self.frames[source] == LONG:
+            shutil.rmtree(self.home / "sources" / name)
+            self.frames[source] = self.random.choice([LONG[:2], LONG[2:]])
+            self.put(source, version, None if is_renamed else name)
+            if is_renamed:
+                del self.sources[name]
+
+    def excerpt(self):
+        self.shorten(is_renamed=True)
+
     def change_val(self):
         self.val = [it for it in self.vals if it not in self.val]
 
@@ -237,6 +269,7 @@ class Project:
         for path in (self.home / "set").glob("[!.]*"):
             (shutil.rmtree if path.is_dir() else os.unlink)(path)
         self.finished.clear()
+        self.converted.clear()
 
     def forget_val(self):
         """And press Ctrl-C before the first sample."""
@@ -322,11 +355,21 @@ class Project:
         return trained, held_out, output.getvalue()
 
     def expected(self):
-        frames = FRAMES[:1] if self.system == "mvdiff" else FRAMES
-        return [(it, frame, version) for it, version in self.sources.values() for frame in frames]
+        stop = 1 if self.system == "mvdiff" else None
+        sources = self.sources.values()
+        return [(it, frame, version) for it, version in sources for frame in self.frames[it][:stop]]
+
+    def check_nothing_is_lost(self, converted):
+        there = images_in(self.home / "set")
+        aside = map(images_in, self.home.glob("set/.set_aside/*"))
+        assert not self.converted.difference(there, *aside), f"{self.history}\n{converted}"
+        if converted is not None:
+            assert there >= {sample[:2] for sample in self.expected()}, self.history
+            self.converted |= there
 
     def check(self, converted):
         """converted: the output of the conversion; None if it was interrupted."""
+        self.check_nothing_is_lost(converted)
         try:
             trained, held_out, output = self.start_training()
         except (OSError, ValueError):  # a half-written set may be refused
@@ -361,13 +404,8 @@ def quick(monkeypatch):
     monkeypatch.setattr(verdict, "sample", lambda *_, **__: {})
 
 
-@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
-@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "moge"))
-def test_training_follows_the_sources(system, seed, tmp_path: Path):
-    project = Project(system, tmp_path, seed)
-    changes = ["add", "remove", "restore", "rename", "relabel", "reuse_name", "away_and_back"]
-    changes += ["forget_val", "convert_twice", *["change_val", "empty_output"] * (seed % 2)]
-    project.check(project.convert())
+def play(project, changes, check):
+    check(project.convert())
     for _ in range(ROUNDS):
         for change in project.random.sample(changes, 2):
             project.history.append(change)
@@ -375,11 +413,30 @@ def test_training_follows_the_sources(system, seed, tmp_path: Path):
         if project.random.random() < 0.5:
             writes = project.random.randint(1, 20)
             project.history.append(f"interrupt at {writes}")
-            project.check(project.convert(writes))
+            check(project.convert(writes))
         if project.random.random() < 0.8:
             project.history.append("convert")
-            project.check(project.convert())
-    project.check(project.convert())
+            check(project.convert())
+    check(project.convert())
+
+
+@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
+@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "moge"))
+def test_training_follows_the_sources(system, seed, tmp_path: Path):
+    project = Project(system, tmp_path, seed)
+    changes = ["add", "remove", "restore", "rename", "relabel", "reuse_name", "away_and_back"]
+    changes += ["forget_val", "convert_twice", *["change_val", "empty_output"] * (seed % 2)]
+    play(project, changes, project.check)
+
+
+@pytest.mark.parametrize("seed", one_of(SEEDS, SEEDS[-1]))
+@pytest.mark.parametrize("system", one_of(NAMES, "lbm", "stereo"))
+def test_excerpts_lose_no_sample(system, seed, tmp_path: Path):
+    """An excerpt and its recording may both be in the set, so the split is not checked."""
+    project = Project(system, tmp_path, seed, frames=LONG)
+    project.convert_options += " --stride 2" * (system == "lbm")  # its clips then have all frames
+    changes = ["excerpt", "shorten"] * 2 + ["add", "remove", "restore", "rename", "relabel"]
+    play(project, [*changes, "reuse_name", "change_val"], project.check_nothing_is_lost)
 
 
 RELEASED = product(NAMES, since("6f70d6e"))

@@ -10,6 +10,7 @@ import sys
 import zlib
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -21,7 +22,7 @@ from repetitions import one_of
 from test_known_sources import ALL, OPTIONS, SPLITTING, relabel
 from test_pi3_data import write_scannet
 
-from common.files import fingerprints, outputs
+from common.files import fingerprints, locks, outputs
 from common.files.locks import locked
 from common.images import write_image
 from common.options import names
@@ -114,6 +115,19 @@ def test_a_file_system_without_locks_works(tmp_path, monkeypatch, capsys):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_lock_file_that_cannot_be_read_still_refuses(tmp_path, monkeypatch):
+    """As on SMB, while another machine has the lock."""
+    denied = PermissionError(errno.EACCES, "Permission denied")
+    opening = mock.mock_open()
+    opening.return_value.read.side_effect = denied
+    monkeypatch.setattr(locks, "open", opening, raising=False)
+    monkeypatch.setattr(platform, "lock_file", mock.Mock(side_effect=denied))
+    with pytest.raises(ValueError, match="another workspace"):
+        locks.lock(tmp_path)
+    with pytest.raises(ValueError, match="another command"), locked(tmp_path):
+        pass
+
+
 # ------------------------------------------------------------------------------ the only copy
 
 
@@ -189,6 +203,32 @@ def test_the_labels_of_a_clip_are_identified_by_all_its_frames(tmp_path):
         words += ["--labels", tmp_path / "labels", *"--checkpoint small --grid 1".split()]
         output = runs.script("lbm/infer.py", *words, "--no_video", code=code)
     assert "was made from" in output
+
+
+def test_labels_of_0_13_accept_their_moved_frames_and_no_others(tmp_path):
+    archive = runs.ROOT / "tests/released/d2b4151/lbm/results.tar.xz"
+    shutil.unpack_archive(archive, tmp_path, filter="data")
+    moved = (tmp_path / "in").rename(tmp_path / "moved")
+    other = shutil.copytree(moved / "right", tmp_path / "other/left")
+    words = ["--labels", tmp_path / "labels", *"--checkpoint small --grid 1 --no_video".split()]
+    output = runs.script("lbm/infer.py", other, "--out", tmp_path / "out1", *words, code=2)
+    assert "was made from" in output
+    runs.script("lbm/infer.py", moved / "left", "--out", tmp_path / "out2", *words)
+
+
+def test_stereos_export_keeps_the_comments_of_a_config_beside_it(tmp_path):
+    export = "stereo/tools/convert.py", "-i", "small", "-o", tmp_path / "model.pth"
+    runs.script(*export)
+    config = tmp_path / "cfg.yaml"
+    complete = config.read_text()
+    texts = [f"# note {n}\n" + complete.replace("mixed_precision: true\n", "") for n in range(2)]
+    for text in texts:
+        config.write_text(text)
+        assert "cfg.yaml.unused" in runs.script(*export) and config.read_text() == complete
+    config.write_text(f"# complete\n{complete}")
+    runs.script(*export)
+    found = [path.read_text() for path in sorted(tmp_path.glob("cfg.yaml*"))]
+    assert found == [f"# complete\n{complete}", *texts]
 
 
 # ------------------------------------------------------------------------------ what is read
@@ -402,6 +442,18 @@ def test_index_keeps_a_held_out_scene_that_was_away(project):
     away.rename(project.out / "b")
     runs.call(moge_tool.main, "index", project.out)
     assert _lists.read_lists(project.out) == before
+
+
+@with_systems(["moge"], "moge")
+def test_a_training_scene_that_was_away_for_index_is_named_as_unused(project, monkeypatch):
+    project.add("a", "b", "c")
+    project.convert()
+    away = (project.out / "a").rename(project.out.with_name("away"))
+    runs.call(moge_tool.main, "index", project.out)
+    away.rename(project.out / "a")
+    monkeypatch.setitem(OPTIONS, "moge", ["--overwrite"])
+    (warning,) = [line for line in project.convert().splitlines() if "WARNING" in line]
+    assert ".train.txt" in warning and "a/0000" in warning
 
 
 @with_systems(["pi3"], "pi3")

@@ -256,6 +256,26 @@ def test_a_moved_pack_is_not_compared_with_its_new_neighbours(home):
     assert said(list_sequences, (root / "pack").rename(node / "pack")) == ""
 
 
+@pytest.mark.parametrize("version", ["new", "0.14"])
+def test_jobs_that_copy_a_pack_with_its_source_do_not_read_the_source(home, version, monkeypatch):
+    root = write_clips(home / "store/clips", "ab")
+    with monkeypatch.context() as patch:
+        for module in (copies, fingerprints) if version == "0.14" else ():  # it recorded inodes
+            patch.setattr(module, "stamp", lambda path, *_, real=module.stamp, **__: real(path))
+        storage.pack(root, home / "store/pack")
+    read = []
+    checksum = fingerprints.checksum
+    monkeypatch.setattr(fingerprints, "checksum", lambda path: read.append(path) or checksum(path))
+    assert said(list_sequences, home / "store/pack") == "" and read == []
+    for _ in range(3):
+        shutil.rmtree(home / "node", ignore_errors=True)
+        node = shutil.copytree(home / "store", home / "node")
+        assert said(list_sequences, node / "pack") == ""
+        assert len(read) == (6 if version == "0.14" else 0)
+    write_tracks(node / "clips/a", 7)
+    assert "a/a.npy changed" in said(list_sequences, node / "pack")
+
+
 @pytest.mark.parametrize("change", ["name", "content"])
 def test_a_pack_of_equal_size_is_another_version(home, change, monkeypatch):
     monkeypatch.setattr(copies, "MAX_FILES", 0)
@@ -284,6 +304,21 @@ def test_prepared_objects_follow_their_renderings(home):
     dataset = MultiViewDataset(str(out), resolution=16, num_views=4)
     ids = [image_id(root / name / "rgb_000_front.png") for name in "bc"]
     assert list(dataset.names) == ["b", "c"] and list(first_images(dataset.source, "bc")) == ids
+
+
+def test_prepared_objects_whose_renderings_are_gone_are_set_aside(home):
+    root, out = write_objects(home / "objects", "abcd"), home / "prepared"
+    words = [MVDIFF, "prepare", root, "--out", out, "--resolution", 16, "--num_views", 4]
+    script(*words)
+    content = (out / "a.npy").read_bytes()
+    shutil.rmtree(root / "a")
+    assert script(*words).count(str(out / ".set_aside/1")) == 1
+    assert ".set_aside" not in script(*words)
+    shutil.rmtree(root / "b")
+    assert ".set_aside" not in script(*words, "--overwrite")
+    (kept,) = out.glob(".set_aside/*/*")
+    assert kept.name == "a.npy" and kept.read_bytes() == content
+    assert list(MultiViewDataset(str(out), resolution=16, num_views=4).names) == ["c", "d"]
 
 
 def test_latents_follow_their_objects_from_any_directory(home):

@@ -33,7 +33,7 @@ OPTIONS = {"lbm": ["--frames", 2, "--stride", 1], "mvdiff": ["--resolution", 8]}
 def write_source(system: str, folder: Path, count: int = 4, label: float = 2.0) -> None:
     """A recording whose images depend on its folder's name. The label is the same everywhere."""
     rng = np.random.default_rng(zlib.crc32(folder.name.encode()))
-    names = [f"{number:04d}" for number in range(8 if system == "mvdiff" else count)]
+    names = [f"{number:04d}" for number in range(2 * count if system == "mvdiff" else count)]
     for number, name in enumerate(names):
         image = rng.integers(0, 200, (24, 32, 3), np.uint8)
         if system == "mvdiff":

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from runs import ROOT, script
-from safetensors.torch import load_file, save_file
+from runs import ROOT, difference, script
+from safetensors.torch import load, load_file, save_file
 from systems import SYSTEMS, tiny_data
 
+from common.config import read as read_config
 from common.images import read_image
 from common.zoo import hub
 from mvdiff import weights
@@ -70,6 +71,117 @@ def test_a_pipeline_that_is_its_own_source_loses_no_file(named, factor, tmp_path
     weights.start_pipeline(tmp_path, roots, weights.load_frozen(roots), {})
     assert factor_of(tmp_path, "vae") == factor
     assert len(list(folder.glob("*.safetensors*"))) == 2
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def test_resuming_loses_no_file_of_the_user_and_adds_none(train, tmp_path):
+    pipeline = tmp_path / "run/pipeline"
+    train()
+    for part, name in FILES.items():
+        write_part(tmp_path / part, part, 1.2, name.replace(".safe", ".fp16.safe"))
+        write_part(tmp_path / part, part, 1.3, "tuned.safetensors")
+        for file in (tmp_path / part).glob("*.safetensors"):
+            shutil.copy(file, pipeline / part)
+    before = {part: contents(pipeline / part) for part in FILES}
+    for steps in (1, 2):  # the finished command, and a resume
+        train(f"max_steps={steps}")
+        assert {part: contents(pipeline / part) for part in FILES} == before
+
+
+@pytest.mark.parametrize("name", [FILES["vae"], "a_model.safetensors"])
+def test_a_file_that_would_be_loaded_instead_is_renamed_once(name, tmp_path):
+    """It replaces the standard file, or comes before it."""
+    roots = dict.fromkeys(weights.PARTS, weights.TINY)
+    frozen = weights.load_frozen(roots)
+    weights.start_pipeline(tmp_path, roots, frozen, {})
+    mine = []
+    for factor in (1.2, 1.3):
+        mine.append(write_part(tmp_path / "vae", "vae", factor, name).read_bytes())
+        for _ in range(2):
+            weights.start_pipeline(tmp_path, roots, frozen, {})
+            files = contents(tmp_path / "vae")
+            assert set(mine) < set(files.values()) and len(files) == 2 + len(mine)
+            assert factor_of(tmp_path, "vae") == 1
+
+
+@pytest.mark.slow
+def test_a_replaced_standard_file_survives_resumes(train, tmp_path):
+    """With a variant beside it, the run copies its own autoencoder again."""
+    folder = tmp_path / "run/pipeline/vae"
+    train()
+    mine = load(write_part(folder, "vae", 1.2).read_bytes())
+    write_part(folder, "vae", 1.2, "model.fp16.safetensors")
+    train("max_steps=2")
+    files = contents(folder)
+    kept = [load(content) for name, content in files.items() if name.startswith(FILES["vae"])]
+    assert any(not difference(mine, tensors) for tensors in kept)
+    train("max_steps=3")
+    assert contents(folder) == files
+
+
+def test_a_named_variant_is_exported_under_the_standard_name(train, tmp_path):
+    named = write_part(tmp_path / "mine", "vae", 1.1, "diffusion_pytorch_model.fp16.safetensors")
+    train(f"parts.vae={named}")
+    script("mvdiff/tools/convert.py", "-i", tmp_path / "run", "-o", tmp_path / "shared")
+    assert contents(tmp_path / "shared/vae").keys() == {"config.json", FILES["vae"]}
+    assert factor_of(tmp_path / "shared", "vae") == 1.1
+
+
+@pytest.mark.slow
+def test_a_run_that_continues_another_says_that_it_keeps_its_parts(train, tmp_path):
+    first, run = tmp_path / "first", tmp_path / "run"
+    train(f"workspace={first}")
+    other = write_part(tmp_path / "other", "vae", 1.1).parent
+    for steps in (2, 3):
+        output = train(f"checkpoint={first}", f"parts.vae={other}", f"max_steps={steps}")
+        assert "WARNING: parts.vae" in output and "config changed: parts" not in output
+        assert f"resumed at step {steps - 1}" in output and not (run / "earlier_1").exists()
+        assert read_config(run / "config.yaml").parts.vae is None and factor_of(run, "vae") == 1
+
+
+@pytest.fixture
+def repository(tmp_path, monkeypatch) -> Path:
+    """The folder of owner/vae on a pretended hub, whose files are cached one by one."""
+    import huggingface_hub
+
+    served, cache = tmp_path / "hub", tmp_path / "cache"
+    write_part(served, "vae", 0.9)
+    write_part(served, "vae", 1.1, "ema.safetensors")
+    cache.mkdir()
+
+    def download(repo, file, revision, local_files_only):
+        if not local_files_only and (served / file).exists():
+            shutil.copy(served / file, cache / file)
+        if not (cache / file).exists():
+            cause = OSError()
+            cause.response = SimpleNamespace(status_code=404)
+            raise huggingface_hub.errors.LocalEntryNotFoundError(file) from cause
+        return str(cache / file)
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    return served
+
+
+def test_a_file_of_a_repository_may_be_named_and_then_replaced_by_a_copy(
+    repository, train, tmp_path
+):
+    train("parts.vae=owner/vae/ema.safetensors")
+    assert factor_of(tmp_path / "run", "vae") == 1.1
+    assert "cannot switch" in train(f"parts.vae={repository}", "max_steps=2", code=2)
+    output = train(f"parts.vae={repository / 'ema.safetensors'}", "max_steps=2")
+    assert "resumed at step 1" in output and "WARNING: parts.vae" not in output
+    assert factor_of(tmp_path / "run", "vae") == 1.1
+
+
+@pytest.mark.parametrize("has_standard_file", [True, False])
+def test_a_cached_variant_does_not_hide_the_standard_file(has_standard_file, repository):
+    if not has_standard_file:
+        (repository / FILES["vae"]).unlink()
+    assert factor_of("owner/vae/ema.safetensors", "vae") == 1.1
+    assert factor_of("owner/vae", "vae") == (0.9 if has_standard_file else 1.1)
 
 
 def test_a_file_without_its_config_is_refused(train, tmp_path):
