@@ -154,7 +154,7 @@ class Run:
         cfg, then, now = self.cfg, self._stored, self._requested
         now.has_config = bool(cfg.files)
         if not self.is_new:
-            retention.inherit(cfg, then, self.log.text)
+            retention.inherit(cfg, then, self._notes.append)
             self.checkpoints.keep_last = cfg.keep_last
             self.checkpoints.keep_every = cfg.keep_every
             if then.has_config is not None or not cfg.files:

@@ -299,7 +299,9 @@ def test_a_set_of_a_released_version_loses_nothing(project, version, tmp_path):
     project.out = tmp_path / "set"
     before = samples_in(project.out)
     released.convert_once(None)
-    assert not (project.out / ASIDE).exists()
+    aside = [path.name for path in (project.out / ASIDE).rglob("*") if path.is_file()]
+    has_no_record = (project.system, version) == ("lbm", "6f70d6e")  # of its held-out frames
+    assert aside == (["tapvid_d.pkl"] if has_no_record else [])
 
     shutil.rmtree(project.out)
     shutil.unpack_archive(archive, tmp_path, filter="data")

@@ -77,9 +77,9 @@ def test_workers_draw_different_numbers(draw, tmp_path):
 )
 def test_other_data_sets_stay_shared(draw, tmp_path):
     source = opened(tmp_path, draw)
-    built = user_code.built_of(source.file)["Set"]
+    built = user_code.built_of(source.file)[source._key]
     user_code.prepare_workers()
-    assert user_code.built_of(source.file)["Set"] is built
+    assert user_code.built_of(source.file)[source._key] is built
 
 
 def draws_of_workers(source: UserSet, count: int) -> list[float]:
@@ -162,6 +162,6 @@ def test_workers_leave_the_temporary_files_of_the_main_process(tmp_path):
     source.probe(source.item)
     read = data.Guarded(lambda key, attempt: source.item(key).further()[1])
     assert len(list(data.loader(read, [[0]], 1))) == 1
-    dataset, _ = user_code.built_of(source.file)["Set"]
+    dataset, _ = user_code.built_of(source.file)[source._key]
     with dataset.folder as folder:
         assert os.path.isdir(folder)
