@@ -83,8 +83,8 @@ def test_a_benchmark_is_neither_refused_nor_corrected():
 
 def test_an_exception_is_a_warning():
     failed = verdict.guard("s0", lambda: [][0])
-    warning = "WARNING: could not check s0: list index out of range"
-    assert verdict.decide([failed], "check=false") == [warning]
+    (warning,) = verdict.decide([failed], "check=false")
+    assert warning.startswith(f"WARNING: could not check s0: list index out of range ({__file__}:")
 
 
 @pytest.mark.parametrize("workers", [1, 2])
