@@ -117,9 +117,13 @@ def test_a_run_in_which_most_steps_have_no_gradient_says_so_once(every, warned):
     assert not warned or lines[0].startswith("WARNING: 15 of the first 20 steps had no gradient")
 
 
+NO_INITIAL = "initial: {function: initial_disparity_loss, weight: 0}"  # or the run adds that term
 WITHOUT_LOSS = {
     "lbm": ({"loss.regression": 0}, "transformer.offset_head"),
-    "stereo": ({"loss": "{stereo: {last: {function: disparity_l1_loss}}}"}, "classifier"),
+    "stereo": (
+        {"loss": "{stereo: {last: {function: disparity_l1_loss}, " + NO_INITIAL + "}}"},
+        "classifier",
+    ),
     "moge": ({"model": json.dumps(V2)}, "normal_head, scale_head"),
     "pi3": ({"loss.translation": 0, "loss.rotation": 0}, "camera_decoder, camera_head"),
 }

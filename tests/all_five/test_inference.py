@@ -550,7 +550,7 @@ def test_sift_runs_in_a_thread_and_with_scale_on_a_few_pairs(
 ):
     threads, find = [], agreement.find_points
     watched = lambda *views: threads.append(threading.current_thread()) or find(*views)
-    monkeypatch.setattr(agreement, "find_points", watched)
+    monkeypatch.setattr("stereo.inference.checks.find_points", watched)
     words = command("stereo", home, tmp_path)
     del words[options]  # --scale
     output = script(*words)
