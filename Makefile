@@ -24,7 +24,7 @@ TORCH_VERSION = $(PY) -c "import importlib.metadata as m; print(m.version('torch
 # uv installs several times as fast as pip, but ignores an index that is configured for pip
 PIP = $(PY) -m pip install -q --disable-pip-version-check
 UV = .venv/bin/uv
-HAS_OWN_INDEX = $(PY) -m pip config list | grep -qE '\.(extra-index-url|index-url|no-index|find-links)='
+HAS_OWN_INDEX = $(PY) -m pip config list | grep -E '\.(extra-index-url|index-url|no-index|find-links)=' > /dev/null
 
 # The target is a copy of the requirements: clones and checkouts change the files' times, not their content.
 define install
