@@ -255,6 +255,7 @@ def write(out: Path, args) -> None:
     """Write the whole data set (module docstring); finished objects are kept, unless the materials
     or textures of their mesh have changed.
     """
+    read_fitted.cache_clear()  # it watches the mesh file, but not its materials and textures
     if args.size[0] != args.size[1]:
         raise SystemExit("mvdiff: the views are square, e.g. --size 128x128")
     meshes = list(dict.fromkeys(args.mesh))
