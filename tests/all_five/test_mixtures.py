@@ -151,11 +151,15 @@ def test_init_from_a_run_names_its_step_and_warns_if_unfinished(name, tmp_path, 
     assert f" from {first}, step 2" in output and "unfinished" not in output
 
 
-@pytest.mark.parametrize("steps", [0, 5])
-def test_moge_warns_of_a_run_that_ends_at_low_resolution(steps, tmp_path, tmp_path_factory):
-    options = {"model.num_tokens_range": "[12,20]", "low_resolution_training_steps": steps}
+@pytest.mark.parametrize("low, steps, warns", [(0, 5, False), (5, 5, True), (5, 50, False)])
+def test_moge_warns_of_a_schedule_that_ends_at_low_resolution(
+    low, steps, warns, tmp_path, tmp_path_factory
+):
+    """That `max_steps` ends a trial earlier is no reason to change the recipe."""
+    options = {"model.num_tokens_range": "[12,20]", "low_resolution_training_steps": low}
+    options["steps"] = steps
     output = train("moge", tmp_path, tmp_path_factory, options)
-    assert ("WARNING: all steps use 12 tokens, but validation" in output) == bool(steps)
+    assert ("WARNING: all steps use 12 tokens, but validation" in output) == warns
 
 
 @pytest.mark.parametrize(
