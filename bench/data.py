@@ -32,6 +32,7 @@ from bench.recipes import FIRST, RECIPES, read_config, recipe_words
 from common import config
 from common.data import start_worker
 from common.files import index
+from common.runtime import scope
 from mvdiff.dataset import MultiViewDataset
 from mvdiff.readers import list_objects
 
@@ -245,7 +246,8 @@ def main() -> None:
     parser.add_argument("--open", help=SUPPRESS)
     args = parser.parse_args()
     if args.open:
-        measure(*args.systems, args.open, args.samples, args.cores)
+        with scope.running(scope.Command(main, is_training=True)):  # caches then check a file once
+            measure(*args.systems, args.open, args.samples, args.cores)
         return
     if args.cores:
         print("| recipe | files | samples/GPU step | min step, s | CPU ms/sample | cores needed |")
