@@ -64,7 +64,9 @@ def _drop_frames(error: BaseException | None) -> None:
         entry = error.__traceback__
         traceback.clear_frames(entry)
         while entry:
-            entry.tb_next, entry = None, entry.tb_next
+            following = entry.tb_next
+            entry.tb_next = None
+            entry = following
         error = error.__context__
 
 

@@ -9,6 +9,7 @@ import gc
 import json
 import multiprocessing
 import os
+import platform
 import runpy
 import signal
 import sys
@@ -42,6 +43,8 @@ class Bug(Exception):
 
 def maps_large_blocks() -> bool:
     """Whether glibc's malloc still takes a block from the system, to which `free` returns it."""
+    if platform.libc_ver()[0] != "glibc":  # other allocators have no such setting to restore
+        return False
     libc = ctypes.CDLL(None)
     libc.malloc.restype = ctypes.c_void_p
     block = libc.malloc(ctypes.c_size_t(2**30 + 2**28))  # above the threshold of the Makefile

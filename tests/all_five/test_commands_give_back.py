@@ -4,7 +4,6 @@ The checks are in host_program.py, which is such a program.
 """
 
 import json
-import platform
 import subprocess
 
 import pytest
@@ -14,8 +13,6 @@ from edits import Edited, each, only, same_state
 from repetitions import one_of, repetition
 from runs import metrics, once, run
 from systems import SYSTEMS, tiny_data
-
-pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="looks into malloc")
 
 ENDINGS = ("normal", "error", "ctrl_c")
 EVAL = {
