@@ -8,6 +8,10 @@ duplicates of these. File system calls are counted with strace; on a network dis
 
 --cores divides the time that one core needs to load a step's samples by the minimum step time from
 `python bench/plan.py RECIPE`. It uses 32 samples from the recipe's data mix.
+
+With a million samples on a local disk, one CPU core took 1 s (moge) to 125 s (stereo) for the first
+scan, and at most 0.4 s for later starts. The list took up to 24 MB, and up to 10 MB more in each
+loader process. CO3D's index includes the cameras: its 340 MB are memory-mapped.
 """
 
 import importlib

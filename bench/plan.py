@@ -10,6 +10,11 @@ A system's name means its first published recipe; options of train.py may follow
 Linux and a C compiler; the step runs on fake tensors, even if there is a GPU. docs/planning.md
 explains the figures and their accuracy. With `init`, the teacher of moge or Pi3X is counted too;
 preserve=[] leaves it out.
+
+The CPU needs some 5 to 20 us to launch a kernel. On an H100, lbm is CPU-bound if a launch takes
+over 8 us, stereo over 14 us and moge over about 20 us; pi3 and mvdiff are GPU-bound. The plan gives
+this limit, the launches, and the waits (host-device synchronisations): one in each forward pass of
+pi3, and two for each alignment in moge's losses.
 """
 
 import json
@@ -312,8 +317,9 @@ PAGE = ROOT / "docs" / "planning.md"
 BEGIN = "<!-- written by: python bench/plan.py --table -->"
 END = "<!-- end -->"
 HEAD = (
-    "| recipe | batch per GPU | memory, GB | with checkpointing | 24 GB | 40 GB | 80 GB | GPU hours"
-    " | `checkpointing=false` |\n|---|---|---|---|---|---|---|---|---|\n"
+    "| recipe | batch per GPU | memory, GB | with checkpointing | largest batch on 24 GB"
+    " | on 40 GB | on 80 GB | GPU hours | `checkpointing=false` |\n"
+    "|---|---|---|---|---|---|---|---|---|\n"
 )
 SPEED_HEAD = """\
 | recipe | launches | with `compile` | waits | kernels, s | bottleneck | `checkpointing=false` |
@@ -386,10 +392,6 @@ def document(plans: dict[str, dict]) -> str:
         cells += [between(ways["true"]["largest_batch"][size]) for size in ("24", "40", "80")]
         cells += [between(ways[result["configured"]]["gpu_hours"])]
         table += f"| {' | '.join([*cells, without_checkpointing(result)])} |\n"
-    table += f"\n| kernels, s | {' | '.join(plans)} |\n|---|{'---|' * len(plans)}\n"
-    for title, key in (("lower bound", "least_s"), ("estimate", "kernels_s")):
-        cells = [f"{result['estimate'][key]:.2f}" for result in plans.values()]
-        table += f"| {title} | {' | '.join(cells)} |\n"
     return f"{before}{BEGIN}\n{table}{END}{rest.split(END)[1]}"
 
 

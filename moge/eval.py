@@ -3,6 +3,14 @@
 python moge/eval.py --checkpoint model.pt --data data/my_set --split .val.txt --out results.json
 python moge/eval.py --checkpoint model.pt --data my_data.py:Images      a class, docs/changing.md
 torchrun --nproc_per_node 4 moge/eval.py --checkpoint model.pt --benchmark moge2 --data data/eval
+
+Images are resampled to square pixels and a centred principal point, as in the benchmarks. If that
+would move a corner by more than 5 % of a side, this script and validation score the image itself,
+as infer.py sees it, unless --width is given.
+
+--baseline FILE.py scores your own method: a class `Baseline` without arguments, called with the
+image (H, W, 3) uint8 and the intrinsics (3, 3), or None without --oracle. It returns a dict of CPU
+tensors named as in metrics.py.
 """
 
 import argparse

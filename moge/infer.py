@@ -11,7 +11,8 @@ format (readers.py); depth.npy, points.npy and normal.npy, float32, inf or 0 whe
 mask.png, 255 where valid; fov.json in degrees, depth_vis.png, normal_vis.png, overview.jpg and
 pointcloud.ply. Images above two megapixels are resized first, since the network sees only 0.5 MP.
 A video becomes OUT/NAME with depth/NNNNNN.npy for each frame, times.npy, depth_vis.mp4, fov.json.
-Rerun the same command to resume an interrupted folder or video.
+Rerun the same command to resume an interrupted folder or video: it computes only the inputs that
+are unfinished, new or changed. If there are none, it computes everything again.
 """
 
 import argparse

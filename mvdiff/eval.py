@@ -4,6 +4,11 @@ python mvdiff/eval.py --checkpoint workspace/mvdiff_joint --data data/mvdiff --o
 torchrun --nproc_per_node 4 mvdiff/eval.py --checkpoint official --data data/mvdiff
 
 Every object has its own seed, so the batch size and the number of processes do not matter.
+
+Overlaps and `within_11.25`, the normals within that many degrees, are fractions. `empty_masks`
+counts views without the object. A silhouette is what differs from the white background, so
+`overlap_normal`, `overlap_color` and `overlap_both` leave out the pixels where that fails for the
+ground truth. Input views keep their framing.
 """
 
 import argparse

@@ -4,6 +4,17 @@ python pi3/infer.py photos/ --out scene/
 python pi3/infer.py photos/ --colmap --out scene/          also a project for COLMAP and splatting
 python pi3/infer.py --checkpoint model.safetensors walk.mp4 --interval 10 --chunk 64 --out scene/
 python pi3/infer.py --checkpoint x photos/ --conditions my_sequences/NAME --out scene/
+
+Refinement assumes square pixels, a central principal point and one focal length per camera, which
+it recognises by image size and EXIF data. It keeps other intrinsics if they are known
+(--conditions), or predicted and consistent with the matches. It warns of zooms and stretched
+images, but can miss them, and off-centre crops too. It also warns if a focal length's estimated
+standard deviation exceeds 3 %, as when the camera hardly turns; real errors can be several times
+larger.
+
+With refinement or known intrinsics, `depth`, `intrinsics` and `camera_to_world` of cameras.npz give
+the points of points.ply. Otherwise `intrinsics` is fitted to each view's points, and a difference
+of 1 % or more is reported. fx and fy can differ, as `size` is rounded to whole patches.
 """
 
 import sys

@@ -4,11 +4,19 @@ python stereo/infer.py left.png right.png --intrinsics K.txt --out out/
 python stereo/infer.py left/ right/ --checkpoint model.pth --out out/     # paired by file name
 
 For each pair, writes NAME.pfm (or a 16-bit .png of disparity x 256, or .npz) and
-NAME_disparity.jpg; with a calibration also NAME_depth.npy (metres; 0: unknown) and NAME.ply. A
-calibration is a text file with the nine numbers of K and then the baseline in metres, a calib.txt
-of Middlebury or KITTI, or a JSON file. Pairs that do not fit into memory, or whose disparities
-exceed the range that the network searches, run at a smaller size. Rerun the same command to resume
-an interrupted folder.
+NAME_disparity.jpg; with a calibration also NAME_depth.npy (metres; 0: unknown) and NAME.ply. Pairs
+that do not fit into memory, or whose disparities exceed the range that the network searches, run at
+a smaller size. Rerun the same command to resume an interrupted folder: it computes only the pairs
+that are unfinished, new or changed. If there are none, it computes everything again.
+
+A calibration (--intrinsics) is one of these:
+  a text file with the nine numbers of K, or fx fy cx cy, and then the baseline in metres
+  a calib.txt of Middlebury or KITTI
+  JSON with fx and baseline, and optionally fy, cx, cy, doffs, width and height; or with such an
+  entry for each pair, by its name
+P is preferred to K, and the left camera is the one that matches the image size; --camera chooses
+among several. Confirm a baseline below 1 mm or above 10 m with --baseline METRES. If K is for
+another image size, or the images are tiles of larger ones, add --intrinsics_size WIDTH HEIGHT.
 """
 
 import argparse

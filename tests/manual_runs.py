@@ -32,9 +32,12 @@ def run_manual(
         (place / name).symlink_to(ROOT / name)
     outputs = {}
     for text in commands:
-        if not text.startswith(DOWNLOADS):
+        if f"{system}/plain.py" in text:
+            _run(text, ["--steps", "1"], place)
+        elif not text.startswith(DOWNLOADS):
             outputs[text] = _run(*small_form(text), place)
 
+    assert import_module(f"{system}.weights").load_model(place / f"out/plain_{system}") is not None
     _, score = _check_recipe(system, "Reproduce the paper", "/checkpoint/latest.pt", place)
     assert re.search(r"^published.*: --checkpoint", outputs[score], re.M)
     workspace, _ = _check_recipe(system, "Fine-tune", "", place)

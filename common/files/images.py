@@ -142,6 +142,12 @@ def read_image(path, oriented: bool = True, beside=None) -> np.ndarray:
     """An image as (H, W, 3) uint8 RGB: alpha is dropped, grey repeated, more bits become 8.
     oriented: turn it as its EXIF data say; not where depth or a camera matrix belongs to the stored
     pixels. beside: path of an image that needs the same brightness, as the other of a pair.
+
+    All images of a series (files whose names differ only in numbers) get the same value range. It
+    is estimated from eight of them, ignoring the darkest and brightest 0.5 % of pixels. Images of
+    10 to 16 bits are scaled by the bit depth that the series uses; thermal ones (grey, with a
+    narrow range far above 0) are stretched. Floats are read as 0 to 1 or 0 to 255 if they span one
+    of these ranges, and otherwise stretched. An image may have up to 200 megapixels.
     """
     flags = cv2.IMREAD_COLOR | (0 if oriented else cv2.IMREAD_IGNORE_ORIENTATION)
     image, _ = decode(path, flags | cv2.IMREAD_ANYDEPTH)

@@ -486,7 +486,11 @@ class Outputs:
 
 
 def add_overwrite(parser: ArgumentParser) -> None:
-    words = "also overwrite files that this command did not create (inputs are never overwritten)"
+    words = (
+        "also overwrite files that this command did not create, or that have changed since (inputs "
+        "are never overwritten). An output folder lists its files in .written/, so copy that with "
+        "it. Earlier results stay until the new ones are complete, so the disk needs room for both"
+    )
     parser.add_argument("--overwrite", action="store_true", help=words)
 
 

@@ -2,6 +2,9 @@
 
 PyAV is imported only when a video is opened, and so after OpenCV: in the other order, `cv2.imshow`
 hangs. The reader and the writer can be used in worker threads.
+
+Written videos are H.264 in MP4, with square pixels and the input's timestamps. An odd width or
+height is padded by a pixel; above 16,384 pixels a video is scaled down.
 """
 
 from __future__ import annotations
@@ -48,7 +51,16 @@ class Frame(NamedTuple):
 
 
 def read_video(path: str | Path) -> Iterator[np.ndarray]:
-    """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched."""
+    """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched.
+
+    Frames are rotated and mirrored as in a player, HDR is tone-mapped, and interlaced frames keep
+    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe, a
+    pattern such as `frames/%06d.png`, or a URL, whose server has 30 seconds to answer.
+
+    The infer.py scripts read files in the same way, and pi3's also URLs. Their times count from the
+    first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch the frames,
+    while lbm's coordinates refer to the stored pixels.
+    """
     for frame in VideoReader(path, keep_open=True).frames():
         yield frame.image
 

@@ -1,7 +1,21 @@
 """Whether a command begins a new run, resumes one, extends it, or is refused.
 
 `reasons_to_start_over` says where the command starts, and `decide` what it may do from there. Both
-take their changes from `_compare`, and open no file. docs/training.md has the answers as a table.
+take their changes from `_compare`, and open no file. docs/training.md has the answers as a table,
+except for these changes:
+
+- own.yaml, by an upgrade: the run keeps the values in its checkpoint. Only the command line
+  overrides them.
+- `init`, or an option for a part's weights: an unfinished run is refused for different weights or
+  `null`. It resumes if they are only renamed or the option is omitted, and warns if the file was
+  deleted or overwritten. A finished run is refused if the option is omitted or the weights differ,
+  even under the same name.
+- Held-out samples, options of `val`, or labels that change the best score by over 0.1 %: the
+  initial and the best weights are scored again, in a finished run also the last ones. Only the new
+  scores count.
+- `val.keep_within`: the best weights are chosen again, among those that still exist.
+- Validation is turned off: an unfinished run uses its last weights, and best.pt moves to
+  earlier_N/. In a finished run nothing changes.
 """
 
 import os

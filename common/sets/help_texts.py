@@ -2,6 +2,24 @@
 
 import argparse
 
+RERUN = """\
+Converting again (a source is one recording, such as a video or a scene's folder):
+  Only new and changed sources are converted; --overwrite converts all of them.
+  Another recording under a stored name is refused without --overwrite: more than half of the
+  images must be the same files. Under another name, a source replaces a stored recording only if
+  it has more than half of that recording's images.
+  If a source lacks images that it had before, the samples that are removed or changed move to
+  OUT/.set_aside/NUMBER/, unless you pass --overwrite. Training, `index` and `pack` do not see that
+  folder: delete it when you no longer need it.
+  One command at a time writes OUT. A second one is refused, if the file system has locks.
+"""
+
+VERIFIED = """\
+Some results are read back as training reads them, and their labels must match the source to about
+0.1 %. A sample that fails is removed and reported, and all later ones are verified too. A source
+with nothing to train on is an error, and its earlier results stay.
+"""
+
 CAMERAS = """\
 Ambiguous calibration files, also in training and inference (*: the choice is printed):
   several cameras (KITTI,     depth sensors are ruled out first, then cameras that do not match the
@@ -32,6 +50,15 @@ Ambiguous images and depth maps, also in training and inference (*: the choice i
                               the depth map
   several camera files        per-frame before shared files; camera.json before intrinsics.txt *
 """
+
+RGBD_CONVERT = f"""\
+Depth is dropped and counted at transparent pixels, where undistortion moves it out of the image,
+and where an option excludes it. The samples of a missing source stay.
+
+{VERIFIED}
+{RERUN}
+{RGBD_FILES}
+{CAMERAS}"""
 
 RGBD_CHECK = """\
 Compares SIFT matches with depth and poses, and depth edges with image edges, and tests whether

@@ -7,6 +7,10 @@ the run that it started from, in
     WORKSPACE/checkpoint/trained_on.json    {"images": [[size, checksum], ...]}
 
 The list is written after a launch's first checkpoint. It is not part of any file of weights.
+
+eval.py warns too, given a workspace. Remote sets are compared by path, and data set classes only
+within one launch. Above 20,000 files, or 1 GB of validation files, checks of content are skipped,
+with a log line. If the list cannot be read or written, the run warns and continues.
 """
 
 import json

@@ -2,6 +2,19 @@
 
 NAME is a map-style data set, or a class or function that gives one without arguments. Only a
 command line, a config file or a caller names one: stored weights and runs never do.
+
+Imports: the file is loaded as part of its package, and can import from its own folder and from the
+working folder. `common` and the trainer's folder, such as `moge`, are this repository's packages.
+If you have your own `common`, import it relatively.
+
+Random choices: train.py seeds the global generators of `random`, NumPy and PyTorch for each sample,
+so choices differ between visits and still resume exactly. In validation, evaluation and your own
+loop, an item is the same every time. A class with a generator of its own gets a warning. For
+workers, see user_code.py.
+
+Checks: four items are compared between ranks and workers, and a difference gets a warning. So does
+a training item with the image or the `path` of an item of the validation class. It is compared with
+up to 256 of those, or as many as can be read in 5 s.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

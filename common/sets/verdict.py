@@ -8,6 +8,11 @@ A run is stopped only on proof:
 
 Any other fault is a warning that names the scenes and gives no order, and so is an exception inside
 the check. Each system's formats/agreement.py does the measuring.
+
+A scene does not count if it gives too little evidence: darkness, textureless surfaces, few labels,
+no motion, thin objects. If `convert` finds proof, it keeps its output and exits with code 1.
+eval.py never refuses or corrects a published benchmark: --benchmark, stereo's --dataset, pi3's
+--kind other than `folder`, the sets of moge/configs/eval.json, and the released TAP-Vid files.
 """
 
 import math

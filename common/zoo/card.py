@@ -1,4 +1,10 @@
-"""The model card, README.md, of a folder that is to be uploaded to Hugging Face."""
+"""The model card, README.md, of a folder that is to be uploaded to Hugging Face.
+
+It lists the scores, all ancestor weights, and settings for the official code. For runs of plain.py,
+keep the initial weights at their original path. The licence of third-party weights is read from the
+README.md beside them, which `hf download` fetches; LICENSE has the texts. An edited card is never
+replaced. No file of the folder contains a local path, and .written/ need not be uploaded.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple

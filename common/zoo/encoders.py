@@ -1,4 +1,16 @@
-"""An image encoder by the name of its weights: which network it is, and loading it."""
+"""An image encoder by the name of its weights: which network it is, and loading it.
+
+A DINOv2 is a name on Hugging Face, a folder of `transformers`, or a file of the original repository
+or of timm. Its tensor shapes determine the architecture, and moge's `intermediate_layers` are
+spread evenly over its blocks. The number of heads comes from the config.json beside the weights;
+without one it is the width divided by 64, unless the config sets both under `model`.
+
+timm adds DINOv3, EVA-02, and the image towers of CLIP and SigLIP. Name `timm/NAME`, a folder with
+timm's config.json, or a file together with `model.encoder=timm/NAME` (in MoGe-2,
+`model.encoder.backbone`). Hierarchical networks, and those with a fixed input size, are refused.
+Image sizes and token counts stay as they are: the encoder rescales the image so that 14 x 14 pixels
+become one of its patches, and applies its own colour normalisation.
+"""
 
 import json
 import math

@@ -62,7 +62,9 @@ loss:                                # loss weights
   candidates: 1.0                    # whether each candidate cell is more than 8 pixels off
 loss_after_query: true               # compute the losses only for frames after a point's first frame
 train_visibility: null               # whether to train visibility and uncertainty on data.root; null: yes, and fine-tuning upweights occluded
-                                     # points if they are rare, so that the model does not learn "always visible"
+                                     # points if they are rare, so that the model does not learn "always visible": in a clip with under 15 % of them,
+                                     # they get 30 % of the loss weight, and a visible point counts only until it is confidently predicted, as in
+                                     # plain.py. true: the published loss
 
 # Recipe
 steps: null                          # total optimizer steps; null: derived from `epochs`
@@ -83,11 +85,10 @@ compile: auto                        # torch.compile the per-frame computation: 
 cuda_graphs: false                   # capture the forward and backward pass as CUDA graphs; not yet tested on a real GPU
 
 # Run
-workspace: workspace/lbm             # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
-checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
-init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
-                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
+workspace: workspace/lbm             # the run's files: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a workspace | a file
+init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a workspace
+init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
 lora_layers: ["*"]                   # name patterns of the linear layers that get LoRA adapters

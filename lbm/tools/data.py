@@ -71,6 +71,10 @@ renumbered points (with at least 10 points); inverted or wrong visibility.
 Misses: shifts of a few per cent if the camera only rotates, or of one frame if motion is
 uniform.
 """
+_CONVERT_HELP = """\
+A clip starts every --stride frames, or at the next frame with a visible point. Points outside the
+images and frames in no clip are dropped and counted. The clips of a missing source stay.
+"""
 
 
 def check(
@@ -551,6 +555,7 @@ def main() -> None:
     add("--quality", type=config.number(int, 0, 100), default=0, help="JPEG quality; 0: lossless")
     add("--workers", type=positive, default=1, help="threads")
     command = commands.add_parser("convert", help="convert your own frames and tracks")
+    help_texts.describe(command, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN)
     add_overwrite(command)
     add = command.add_argument
     add("source")

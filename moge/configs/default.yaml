@@ -109,10 +109,10 @@ ema_decay: 0.999
 ema_warmup: false                    # average over at most the last tenth of the steps so far; useful for short runs
 
 # Run
-workspace: workspace/moge            # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
-checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
-init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+workspace: workspace/moge            # the run's files: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a workspace | a file
+init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a workspace
+init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 preserve: null                       # outputs to keep as in `init`, any of mask, normal, metric_scale. They are not trained on your labels; normal and
                                      # metric_scale are distilled from a frozen copy of the model (one extra forward pass). null: only on images that lack

@@ -59,6 +59,17 @@ Poses are estimated where consecutive images overlap."""
 _REMEDIES = """\
 Correct the files, or convert again with --depth_scale (TUM: 5000), --camera_size or --distance.
 """
+_CONVERT_HELP = """\
+Unusual data that is right needs a confirmation:
+  a median depth below 0.1 m  --depth_scale N; for whole numbers beyond 2 km, also --max_depth
+  or above 500 m
+  a principal point far off   --camera_size WIDTH HEIGHT, the size of the images
+  centre, as in a tile
+In instances that you wrote yourself, confirm either of these, or a view narrower than 1.1 degrees,
+with "confirmed": ["unit", "intrinsics"], or one of the two, in meta.json.
+
+Lines that you remove from .train.txt or .val.txt stay out when you convert again.
+"""
 
 
 def check(
@@ -234,7 +245,7 @@ def main() -> None:
     add("--depth_unit", type=float, default=0.0, help=words)
     add("--out", default="check.png", help="output image")
     command = commands.add_parser("convert", help="convert RGB-D frames to this format")
-    help_texts.describe(command, help_texts.RGBD_FILES, help_texts.CAMERAS)
+    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT)
     add = command.add_argument
     add("source", type=Path)
     add("out", type=Path)

@@ -4,6 +4,14 @@ By default the outputs of the initial weights are "protected", image by image: e
 An output drifts with the layers below it if no loss holds it, so an image without its labels takes
 the prediction of a frozen copy of the initial weights, the teacher. Measured depth still closes
 holes in the mask. The outputs in the option `preserve` ignore all labels instead.
+
+The teacher gives the mask of an image without sky, the normals of one without dense depth, and the
+metric scale of one without a unit. It nearly doubles a CPU step of `base`, and rare sky is learnt
+slowly. What is preserved is the scene's width in metres, not its depth: if fine-tuning changes the
+predicted focal length, depth changes with it.
+
+A loss function of your own turns off the rules for normals and scale. A subclass of `MoGeDataset`,
+your own mask loss, or `--preserve []` turns off all three. plain.py has these rules too.
 """
 
 import copy

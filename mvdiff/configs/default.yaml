@@ -40,8 +40,8 @@ val:
 
 # Initial weights: folders with unet/ vae/ image_encoder/ scheduler/
 init: null                           # initial weights for all components: small | base | official | variations | owner/name on
-                                     # Hugging Face | a pipeline folder | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
+                                     # Hugging Face | a pipeline folder | a workspace
+init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA
 lora_layers: ["*.to_*"]              # name patterns of the linear layers that get LoRA adapters
@@ -77,7 +77,8 @@ prediction_type: null                # epsilon | v_prediction | sample; null: fr
 
 loss:
   snr_gamma: 5.0                     # gamma for min-SNR loss weighting; null: no weighting
-  snr_rule: seed                     # min-SNR variant for v_prediction: seed | paper | wonder3d, see loss.py
+  snr_rule: seed                     # min-SNR variant for v_prediction: paper | wonder3d | seed, which is min(snr + 1, gamma) / (snr + 1)
+                                     # and has nothing to do with the random seed; see loss.py
 
 # Recipe
 steps: 30000                         # total optimizer steps
@@ -103,8 +104,8 @@ checkpointing: true                  # gradient checkpointing: saves memory but 
 compile: false                       # torch.compile the UNet
 
 # Run
-workspace: workspace/mvdiff          # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/, pipeline/
-checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
+workspace: workspace/mvdiff          # the run's files: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/, pipeline/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a workspace | a file
 seed: 42                             # random seed for data, weight initialization, noise and sampling
 max_steps: null                      # stop after this many steps in total, without changing the learning rate schedule
 overfit: false                       # sanity check: train on the first step's batches only, without early stopping; the loss should fall

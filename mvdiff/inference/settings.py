@@ -9,6 +9,11 @@
                              the "guidance" that chose the best weights, if it is a third one
 
 All but the last are options of infer.py. Any may be missing, as in published weights.
+
+A run stores `val.steps` (1 with `noise.one_step`), `val.eta`, the largest of `val.guidance` (1
+without condition dropout), `data.pred_type`, `data.condition_view`, and the mean size of the object
+in 16 training images. So a model trained on colours writes no normals. For other weights the
+defaults are 50 steps, eta 1, guidance 3, `joint`, `front` and 3/4 of the image.
 """
 
 from contextlib import suppress

@@ -8,7 +8,8 @@ python mvdiff/tools/data.py pack ROOT OUT                  pack into a few large
 python mvdiff/tools/data.py index ROOT                     rebuild the index of objects
 
 `cache` accepts the options of train.py, and runs under torchrun too. `cache` and `check` also take
-your own data set class, FILE.py:NAME, in place of a folder.
+your own data set class, FILE.py:NAME, in place of a folder. Without --overwrite, `prepare` moves
+objects whose renderings are gone to PREPARED/.set_aside/.
 """
 
 import argparse
@@ -72,6 +73,10 @@ Finds: normals in other axes, with a wrong sign or channel order, with a colour 
 of another view; views in another order; flipped images; inverted masks.
 
 Misses: BGR; the order of the views if all objects are round.
+"""
+_CONVERT_HELP = """\
+The objects of a missing source stay. train.py holds out the last `val.objects` objects, so new
+ones can change its split: set `val.root` for a fixed one.
 """
 
 
@@ -393,6 +398,7 @@ def main() -> None:
     words = "what to check; default: joint, which requires normals, or color if the folder has none"
     add("--pred_type", choices=PRED_TYPES, default="joint", help=words)
     converting = command("convert", help="convert turntable images")
+    help_texts.describe(converting, _CONVERT_HELP, help_texts.RERUN)
     add_overwrite(converting)
     add = converting.add_argument
     add("source", type=Path, help="folder with one subfolder per object")

@@ -9,6 +9,11 @@ The mesh has the front camera's axes: x right, y up, z towards the viewer. The o
 centre of the images, which are 1.35 units wide. It needs requirements-meshes.txt.
 To get the `visual.vertex_colors` of a .glb in trimesh, load it with skip_materials=True.
 
+The axes of the normals are detected. Without colour images the mesh is grey, and without normals it
+follows only the silhouettes. Vertex colours are sRGB, but linear in a .glb, as glTF requires. The
+grid's longest side has 48 cells for views of 64 pixels, 96 for 256, and 136 for 512 or more. Views
+below 256 pixels are smoothed more.
+
 --truth prints two metrics. Chamfer distance: the average of the two mean distances, not squared,
 between 100,000 points on each surface, divided by the ground truth's longest side. Volume IoU: on
 128^3 voxels. The meshes are not aligned. The paper does not publish its alignment, scale and

@@ -4,7 +4,7 @@
 # on several GPUs, also set parallel: fsdp.
 
 name: pi3_lowres                     # run name
-workspace: null                      # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/; null: outputs/NAME
+workspace: null                      # the run's files: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/; null: outputs/NAME
 
 data:
   weights:                           # relative sampling weight of each data set; 0: not used
@@ -211,11 +211,10 @@ compile: false                       # torch.compile the transformer blocks
 parallel: ddp                        # multi-GPU strategy: ddp | fsdp (shards weights, gradients and optimizer state)
 
 # Run
-checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a workspace | a file
 auto_resume: true                    # false is equivalent to checkpoint: none
-init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
-                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
+init: null                           # initial weights: small | base | official | owner/name on Hugging Face | a file | a workspace
+init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 preserve: null                       # outputs to keep as in `init`: confidence (freezes its head) and Pi3X's metric_scale (distilled from a frozen
                                      # copy of the model, which costs memory and a forward pass). null: whichever the data cannot supervise, because

@@ -2,6 +2,10 @@
 
 Functions that choose frames take a generator, the number of frames n and how many to choose; they
 return frame numbers, not sorted.
+
+For objects (CO3D), a sample has any frames of the sequence. Otherwise they lie in a window around a
+random frame, which reaches 30 frames per view to either side in rooms (ScanNet), 3 in large scenes
+(TartanAir) and 10 in your own sequences. Some samples span the whole sequence instead.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

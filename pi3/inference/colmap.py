@@ -4,6 +4,13 @@ images/                                    full size and upright, with alpha and
 sparse/0/{cameras,images,points3D}.bin     COLMAP's binary format; tools/colmap.py reads it
 
 COLMAP's poses are world-to-camera, and its pixel centres lie at halves.
+
+Images are uncropped. JPEGs stay JPEGs; other formats and a video's frames become PNG. There is one
+PINHOLE model per camera and orientation, which without refinement has the median focal length; or
+one per image, with --focal_per_view or if their intrinsics clearly differ. Skew and lens distortion
+are not modelled. A point's observations are its projections into its own view and up to 8
+neighbours whose depth agrees within 3 %, so their reprojection error of 0 says nothing about
+accuracy.
 """
 
 import os

@@ -79,7 +79,10 @@ opengl (ARKit, Blender, NeRF), --depth_scale, --pose_scale, --half_pixel (COLMAP
 """
 _CONVERT_HELP = """\
 If there are several COLMAP models, the largest is used and its name is printed. Trajectory columns
-follow the file's header, or TUM's order if there is none.
+follow the file's header, or TUM's order if there is none. Polycam's unreliable depth and COLMAP's
+unreliable points are dropped. Depth that is mostly below 0.5 m, or exceeds 65 m, is written as
+.npy, because a PNG would lose precision. To train on tiles of larger images, whose principal point
+is far off centre, set data.whole_frame=true, as own.yaml does.
 """
 
 
@@ -531,7 +534,7 @@ def main() -> None:
     survey.add_options(command, "data.SET.exclude", is_all=True)
     add_overwrite(command)
     command = commands.add_parser("convert", help="convert captures to folders for training")
-    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_FILES, help_texts.CAMERAS)
+    help_texts.describe(command, _CONVERT_HELP, help_texts.RGBD_CONVERT)
     add = command.add_argument
     add("source", type=Path, help="a capture, or a folder of captures")
     add("out", type=Path)

@@ -94,11 +94,10 @@ checkpointing: true                  # gradient checkpointing: saves memory but 
 compile: false                       # torch.compile the update iterations during training
 
 # Run
-workspace: workspace/stereo_train    # run folder: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
-checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a run folder | a file
-init: null                           # initial weights: small | base | owner/name on Hugging Face | a file | a run folder
-init_section: auto                   # preset in own.yaml to apply: small | base | none | auto (the model that `init` was derived from) |
-                                     # base_until_0_10 (the recipe for base up to version 0.10, in earlier.yaml)
+workspace: workspace/stereo_train    # the run's files: config.yaml, log.txt, metrics.jsonl, tb/, checkpoint/, vis/
+checkpoint: latest                   # resume from: latest | none (start over; rerunning the command then resumes) | a step | a workspace | a file
+init: null                           # initial weights: small | base | owner/name on Hugging Face | a file | a workspace
+init_section: auto                   # section of own.yaml to apply: small | base | none | auto (the model that `init` was derived from)
 init_allow: []                       # layers that may be missing, unexpected or of a different shape in `init`: names such as my_head, or patterns
 init_strict: true                    # false is equivalent to init_allow ["*"]
 lora: null                           # LoRA rank, such as 8: train only LoRA adapters and freeze everything else; null: no LoRA

@@ -2,7 +2,7 @@
 changed:  # keys of own.yaml that changed in each version, by checkpoint format
   7: []
   8: [small.val.iters, small.train_iters, base.val.iters, base.train_iters]
-base_until_0_10:
+base_until_0_10:  # the section `base` up to version 0.10; `init_section` accepts this name
   data: {image_sizes: [[128, 96]], image_augmentation: [jittering, flipping], jitter: mild, replay: 0.5}
   val: {iters: 8}
   train_iters: 3

@@ -68,6 +68,11 @@ Misses: smoothed, clipped or noisy disparities; offsets below a pixel.
 _CONVERT_HELP = """\
 If the root contains data in several layouts, all are read and listed; --format selects one.
 It is safe to rerun after a change: pairs keep their numbers and stay in the same split.
+OUT mirrors one folder, so the pairs of a missing source are set aside: put each source in a
+subfolder of that folder.
+
+These disparities are dropped and counted: negative ones, which --x_offset keeps, those as large as
+the images are wide, and those outside a data set's masks.
 """
 
 
@@ -302,7 +307,7 @@ def main() -> None:
     survey.add_options(checking, "exclude")
     add_overwrite(checking)
     converting = command("convert", parents=[form], help="convert to the format above")
-    help_texts.describe(converting, _CONVERT_HELP)
+    help_texts.describe(converting, _CONVERT_HELP, help_texts.VERIFIED, help_texts.RERUN)
     add_overwrite(converting)
     add = converting.add_argument
     add("out")

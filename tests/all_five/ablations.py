@@ -4,7 +4,10 @@ on generated scenes that they were not trained on.
 python tests/all_five/ablations.py [SYSTEM ...]
 
 It takes 9 minutes on one core of a Xeon. Scores with/without the part; * marks a gain below two
-standard errors.
+standard errors. The scenes are not those of docs/results.md: mvdiff has 24 objects of another seed
+here, and 32 there. "A ramp by row" is a depth that depends only on the image row. "Zoom noticed" is
+the predicted narrowing of the field of view in a centre crop, as a share of the true one. pi3's
+"matches" are the patch correspondences of `model.matches`.
 
        part                   replaced by             metric            small      base
 lbm    both memories          empty                   delta_avg (%)     52.4/48.7  64.6/63.0

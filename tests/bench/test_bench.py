@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 import torch
 from repetitions import one_of
-from runs import run
+from runs import call, readme_commands, run
 
 from bench import gpu, plan, recipes
 from bench.imagined_gpu import GPUS, SHARES
@@ -206,6 +206,18 @@ def test_the_advised_batch_fits_with_the_gradients_that_accumulation_keeps(total
     assert "batch_size=3" in advised
     followed = plan.plan("pi3", [*words, *advised], "4090", 1)
     assert followed["accumulation"] == 8 and plan.advice(followed).startswith("It fits.")
+
+
+@pytest.mark.parametrize("command", readme_commands(plan.PAGE))
+def test_the_commands_of_the_manual_give_a_plan(command, monkeypatch, capsys):
+    """With a step of 2 GB in place of the counted one, which takes minutes."""
+    counts = {"work": [], "waits": {}, "summary": lambda: {"host_ms": 50}}
+    probe = lambda cfg: counted(2 + (cfg.batch_size + cfg.data.get("frames", 0)) / 100, **counts)
+    monkeypatch.setattr(plan, "start", lambda always: None)
+    monkeypatch.setattr(plan, "imagine", lambda system, cfg, ranks: (probe(cfg), None))
+    assert command.startswith("python bench/plan.py ")
+    assert call(plan.main, *command.split()[2:]) == 0
+    assert "It fits." in capsys.readouterr().out
 
 
 def test_the_smallest_advised_batch_of_pi3_holds_a_sample():

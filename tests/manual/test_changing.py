@@ -265,7 +265,7 @@ def test_a_new_head_on_old_weights(tmp_path, tmp_path_factory):
     copy(tmp_path, "stereo")
     apply(title, tmp_path)
     _, *words = shlex.split(commands(title)[0])
-    words[words.index("data/stereo_own")] = tiny_data(tmp_path_factory, "stereo")
+    words[words.index("data/tiny/stereo")] = tiny_data(tmp_path_factory, "stereo")
     words += ["data.replay=0", "val.datasets=[]", "data.check=false", "train_iters=1"]
     output = run(*words, "max_steps=1", "workers=0", f"workspace={tmp_path}/run", cwd=tmp_path)
     assert (
@@ -283,9 +283,9 @@ def test_a_metric_scale_for_moge_base(tmp_path, tmp_path_factory, fetch):
     fetch(ENCODER)
     command = re.search(r"python (moge/train.py .*)", SECTIONS["A new head on old weights"])
     words = shlex.split(command[1])
-    words[words.index("data/moge_own")] = tiny_data(tmp_path_factory, "moge")
+    words[words.index("data/tiny/moge")] = tiny_data(tmp_path_factory, "moge")
     words += ["val.datasets=[]"]
-    words += ["data.datasets.0.depth_unit=1", "data.check=false", "accumulation=1", "batch_size=1"]
+    words += ["data.check=false", "accumulation=1", "batch_size=1"]
     words += ["max_steps=1", "workers=0", "ema=false", f"workspace={tmp_path}"]
     assert "received no gradient so far" not in script(*words)
     assert metrics(tmp_path)[1]["loss/metric_scale"] > 0

@@ -24,7 +24,7 @@ from moge.weights import adopt_encoder
 from pi3 import train as pi3_train
 from pi3 import weights as pi3_weights
 
-COMMANDS = re.findall(r"^python .*", section("fine-tuning", "Another encoder"), re.M)
+COMMANDS = re.findall(r"^python \w+/train.py .*", section("fine-tuning", "Another encoder"), re.M)
 SHORT = {"max_steps": 1, "workers": 0, "save_every": 1}
 DINOV3 = "vit_small_patch16_dinov3"
 

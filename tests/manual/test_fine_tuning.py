@@ -79,10 +79,10 @@ def test_the_worked_example_runs_in_order(tmp_path):
 
 def test_the_quick_trial_only_trains(tmp_path, tmp_path_factory):
     (command,) = runs.readme_commands(runs.ROOT / "docs" / "fine-tuning.md", "A quick trial")
-    data = systems.tiny_data(tmp_path_factory, "stereo")
+    data = systems.tiny_data(tmp_path_factory, "moge")
     command = command.replace("--steps 10", "--steps 1").replace("--workspace out/trial", "")
-    words = [data if word == "data/stereo_own" else word for word in command.split()[1:]]
-    short = "workers=0 train_iters=1 data.image_sizes=[[64,64]] data.check=false".split()
+    words = [data if word == "data/shelf" else word for word in command.split()[1:]]
+    short = "workers=0 accumulation=1 batch_size=2 data.check=false".split()
     runs.script(*words, *short, f"workspace={tmp_path}")
     logged = runs.metrics(tmp_path)
     assert list(logged) == [1] and logged[1]["loss/loss"] > 0

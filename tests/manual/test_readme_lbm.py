@@ -25,7 +25,6 @@ SMALL = (
 def place(tmp_path, tmp_path_factory):
     """A folder with everything that the commands name, small: data, a video, points."""
     clips = lbm_runs.clips(tmp_path_factory)
-    shutil.copytree(clips, tmp_path / "data/tiny/lbm")
     shutil.copytree(clips / "movi_f", tmp_path / "data/kubric_lbm")
     (tmp_path / "download/tapvid_davis").mkdir(parents=True)
     shutil.copy(clips / "tapvid_davis.pkl", tmp_path / "download/tapvid_davis")
@@ -49,8 +48,8 @@ def place(tmp_path, tmp_path_factory):
 def small_form(text: str) -> tuple[str, list]:
     text = text.replace(" official", " workspace/lbm_tiny")
     if "-m synth" in text:
-        few = "--scenes 1 --frames 2 --val_scenes 1 --val_frames 2 --size 64x96"
-        return text.replace("data/tiny/lbm", "generated"), few.split()
+        few = "--scenes 2 --frames 8 --points 64 --val_scenes 1 --val_frames 4 --size 96x128"
+        return text, few.split()
     if "lbm/train.py" in text:
         extra = [*SMALL, "--total_batch_size", "2" if text.startswith("torchrun") else "null"]
         return text, extra if "own.yaml" in text else [*extra, "--data.check", "false"]

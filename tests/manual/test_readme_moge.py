@@ -52,7 +52,7 @@ def place(tmp_path, tmp_path_factory):
     """A folder with all that the commands name, small: data, RGB-D frames, photos, a panorama."""
     options = ("--scenes", "6", "--val_scenes", "2", "--size", "64x80")
     images = generated(tmp_path_factory, "moge", *options)
-    for name in ("data/my_set", "data/tiny/moge", "download/iBims-1"):
+    for name in ("data/my_set", "download/iBims-1"):
         shutil.copytree(images, tmp_path / name)
     zip_up(tmp_path / "download", tmp_path / "data/eval/iBims-1.zip")
     write_wai(tmp_path / "data/wai/blendedmvs/yard", render_scene(2))
@@ -96,8 +96,7 @@ def small_form(text: str) -> tuple[str, list]:
     text = re.sub(r" (official|model\.pt)\b", " workspace/moge_tiny", text)
     text = text.replace("moge/configs/eval.json", "eval.json")
     if "-m synth" in text:
-        few = "--scenes 1 --val_scenes 1 --size 32x40"
-        return text.replace("data/tiny/moge", "generated"), few.split()
+        return text, "--scenes 4 --val_scenes 1 --size 64x80".split()
     if "moge/train.py" in text:
         return text, small_training(text)
     options = {

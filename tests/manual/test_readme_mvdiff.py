@@ -44,8 +44,7 @@ f 1/1 3/3 2/2\nf 1/1 2/2 4/3\nf 1/1 4/3 3/2\nf 2/1 3/2 4/3
 def place(tmp_path, tmp_path_factory):
     """A folder with everything that the commands name, small."""
     renders = generated(tmp_path_factory, "mvdiff", "--scenes", "5", "--size", "32x32")
-    for name in ("data/mvdiff", "data/tiny/mvdiff"):
-        shutil.copytree(renders, tmp_path / name)
+    shutil.copytree(renders, tmp_path / "data/mvdiff")
     start = ["mvdiff/train.py", "--config", "mvdiff/configs/tiny.yaml", *SMALL]
     one = ["--pred_type=mix", "--model.cd_attention_mid=false", "--workspace", tmp_path / "one"]
     script(*start, NARROW, "--data.root", renders, *one)
@@ -72,9 +71,9 @@ def place(tmp_path, tmp_path_factory):
 
 def small_form(text: str) -> tuple[str, list]:
     text = re.sub(r" variations\b", " weights/sd-image-variations", text)
-    text = text.replace(" official", " workspace/mvdiff_tiny").replace(":20000", ":1")
+    text = text.replace(" official", " workspace/mvdiff_tiny")
     if "-m synth" in text:
-        return text.replace("data/tiny/mvdiff", "generated"), ["--size", "32x32", "--scenes", "1"]
+        return text, ["--size", "32x32", "--scenes", "1" if "--mesh" in text else "5"]
     if "--config" in text:
         extra = list(SMALL)
         if "tiny.yaml" in text:

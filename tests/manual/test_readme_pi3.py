@@ -46,8 +46,7 @@ def place(tmp_path_factory):
     """A folder with everything that the commands name, small."""
     here = tmp_path_factory.mktemp("readme")
     scenes = small_scenes(tmp_path_factory)
-    for name in ("data/tiny/pi3", "data/tartanair"):
-        shutil.copytree(scenes, here / name)
+    shutil.copytree(scenes, here / "data/tartanair")
     write_scannet(here / "data/scannet")
     co3d = write_co3d(here / "data/co3d")
     shutil.copy(co3d / "apple_train.jgz", co3d / "apple_test.jgz")
@@ -90,8 +89,7 @@ def small_form(text: str) -> tuple[str, list]:
     text = text.replace("checkpoint x ", "checkpoint x.pt ")
     text = text.replace("photos --conditions my_sequences/NAME", KNOWN)
     if "-m synth" in text:
-        few = "--scenes 1 --val_scenes 1 --frames 2 --size 48x64"
-        return text.replace("data/tiny/pi3", "generated"), few.split()
+        return text, "--scenes 1 --val_scenes 1 --frames 4 --size 120x160".split()
     if "pi3/train.py" in text:
         return text, small_training(text)
     options = {
@@ -105,7 +103,7 @@ def small_form(text: str) -> tuple[str, list]:
 @repetition  # of test_readme_lbm.py, with another trainer
 def test_every_command_runs(place):
     run_manual("pi3", manual_commands("pi3"), place, small_form)
-    assert list((place / "generated" / "val").rglob("*_left.png"))
+    assert list((place / "data/tiny/pi3/val").rglob("*_left.png"))
     for name in ("pi3_own", "pi3x", "pi3_lowres", "pi3_highres", "pi3_conf"):
         assert (place / "outputs" / name / "checkpoint" / "00000001.pt").exists(), name
     for file in ("scene/points.ply", "data/pi3_own/one", "data/pi3_own/val/two"):

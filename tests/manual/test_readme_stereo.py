@@ -29,7 +29,6 @@ def place(tmp_path, tmp_path_factory):
     options = ("--scenes", "4", "--val_scenes", "2", "--size", "96x128")
     pairs = generated(tmp_path_factory, "stereo", *options)
     shutil.copytree(pairs / "val", tmp_path / "data/fsd")
-    shutil.copytree(pairs, tmp_path / "data/tiny/stereo")
     for pair in list_pairs(pairs / "val"):
         views, truth = read_views(pair), read_truth(pair)
         own = tmp_path / "my_pairs" / pair.name
@@ -74,8 +73,7 @@ def small_form(text: str) -> tuple[str, list]:
     if "data.py convert" in text:
         return text, ["--val", "1"]
     if "-m synth" in text:
-        few = "--scenes 1 --val_scenes 1 --size 64x64"
-        return text.replace("data/tiny/stereo", "generated"), few.split()
+        return text, "--scenes 2 --val_scenes 2 --size 96x128".split()
     if "stereo/train.py" in text:
         return in_one_process(text), small_training(text)  # see test_stereo_train
     if "eval.py" in text or "infer.py" in text:
