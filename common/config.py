@@ -260,13 +260,14 @@ class Shared(NamedTuple):
     """How a trainer takes the options that all five share: see its command_line.py."""
 
     keys: tuple[str, ...]  # those that its defaults lack
-    translate: Callable[[Config], None]  # sets its own keys from `Config.given`
+    # Sets its own keys from `Config.given`. True if it has taken a value from the run to resume
+    translate: Callable[[Config], bool | None]
     answers: Mapping[str, str]  # for `hints.answer`
     ancestor_of: Callable[[str], str] | None = None  # of weights, see zoo/ancestry.py
     # Keys other than numbers that must not be null, given the other options
     required: Callable[[Config], Iterable[str]] = lambda config: ()
     usual: Callable[[Config], Usual] = lambda config: {}  # of the ignored options
-    # (name, value) of a config file in our form, where the official one is another
+    # (name, value) in our form, where the official trainer writes a value differently
     convert: Callable[[str, Any], tuple[str, Any]] = lambda name, value: (name, value)
 
 
@@ -320,10 +321,6 @@ def parse(
     object.__setattr__(config, "defaults", defaults)
     object.__setattr__(config, "files", tuple(path.resolve() for path in files))
     object.__setattr__(config, "free_sections", tuple(free))
-    if resumed:
-        without_run = [*argv, f"workspace={os.devnull}"]
-        again = partial(parse, without_run, doc, defaults_file, free, nullable, counts, shared)
-        object.__setattr__(config, "parse_as_new", again)
     ignored = {}
     for path, tree in files.items():
         if path.resolve() == defaults_file.with_name("own.yaml").resolve():
@@ -332,7 +329,6 @@ def parse(
         else:
             recipe = _recipe(tree, section or "none", free)
         for key, value in recipe.items():
-            key, value = shared.convert(key, value) if shared else (key, value)
             if _is_ignored(key, aliases):
                 ignored[key] = value
             elif value is not None or key not in optional:
@@ -348,8 +344,11 @@ def parse(
     if section and "init_section" in config:
         config.init_section = section
     object.__setattr__(config, "ignored", ignored)
-    if shared:
-        shared.translate(config)
+    assumes_resume = shared.translate(config) if shared else False
+    if resumed or assumes_resume:
+        without_run = [*argv, f"workspace={os.devnull}"]
+        again = partial(parse, without_run, doc, defaults_file, free, nullable, counts, shared)
+        object.__setattr__(config, "parse_as_new", again)
     if shared and config.get("overfit") and "patience" not in config.typed:
         config.patience = 0  # held-out scores are expected to get worse
     if ignored and os.environ.get("RANK", "0") == "0":
@@ -480,6 +479,8 @@ def _take(
     config: Config, name: str, value, file: Path | None, aliases: dict, shared: Shared | None
 ) -> None:
     """Assign an option of a file or the command line, and record it in `config.given`."""
+    if shared:
+        name, value = shared.convert(name, value)
     key = name
     is_name = shared and names.takes_name(key) and not _is_numeric(config.defaults, key)
     if is_name and type(value) is int:  # in a JSON file

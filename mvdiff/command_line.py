@@ -14,6 +14,7 @@ from common.sets.user_set import is_class
 from common.zoo.ancestry import ancestor_of
 
 from .readers import lacks_normals
+from .training import old_runs
 from .weights import folder_of, unet_file
 
 _IMAGE_SIZE = "train_dataset.img_wh"
@@ -32,13 +33,15 @@ _HINTS = {
 }
 
 
-def _translate(cfg: Config) -> None:
+def _translate(cfg: Config) -> bool:
+    assumes_resume = old_runs.keep_init(cfg)
     _take_image_size(cfg)
     val = cfg.last_given("val.root")
     if val and val.name == "val" and val.value is None:
         put(cfg, val, "val.objects", 0)
     elif val and val.name == "val" and cfg.val.objects == 0:
         put(cfg, val, "val.objects", cfg.defaults.val.objects)
+    return assumes_resume
 
 
 def _take_image_size(cfg: Config) -> None:

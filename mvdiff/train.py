@@ -284,7 +284,7 @@ def parse(words: list[str]) -> config.Config:
 
 def _complete_options(cfg, run: Run) -> None:
     """Fill in the options that the data or a resumed run decide."""
-    old_runs.keep_init(cfg, run)
+    old_runs.report_kept_init(cfg, run.log.text)
     frozen_parts.keep_options(cfg, run)
     fit_to_colours(cfg, run.saved, run.log.text)
 

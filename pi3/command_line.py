@@ -11,6 +11,7 @@ from common.config import Config, Given
 from common.options.usual import Usual
 from common.zoo.ancestry import ancestor_of
 
+_RANDOM = "data.random_resolution"
 _SAMPLES = 20  # to validate on if the config has none, as in own.yaml
 _HINTS = {
     "length": "--steps sets the length of the schedule, or --epochs with --iters_per_epoch",
@@ -28,6 +29,8 @@ _HINTS = {
 
 def _translate(cfg: Config) -> None:
     check_steps(cfg)
+    if switch := cfg.last_given(_RANDOM):
+        _set_random_resolution(cfg, switch)
     data = cfg.last_given("data.root")
     if data:
         _set_data(cfg, data)
@@ -37,6 +40,17 @@ def _translate(cfg: Config) -> None:
             put(cfg, val, f"val.samples.{name}", 0)
     elif val:
         _set_val(cfg, val)
+
+
+def _set_random_resolution(cfg: Config, switch: Given) -> None:
+    """The official switch wins over a size in the same file or command line, in either order."""
+    size = cfg.last_given("data.resolution")
+    if switch.value and size and size.file == switch.file:
+        cfg.data.resolution = None
+    elif switch.value:
+        put(cfg, switch, "data.resolution", None)
+    elif cfg.data.resolution is None and not is_overridden(cfg, switch, "data.resolution"):
+        raise ValueError("train.random_reslution is false: set data.resolution to one image size")
 
 
 def _set_data(cfg: Config, data: Given) -> None:
@@ -130,10 +144,10 @@ def _convert(name: str, value: Any) -> tuple[str, Any]:
     is_one_of_many = isinstance(value, list) and len(value) == 1 and isinstance(value[0], list)
     if name.endswith(".resolution") and is_one_of_many:
         return name, value[0]
-    if name in ("train.random_reslution", "train.random_resolution") and isinstance(value, bool):
-        return ("data.resolution", None) if value else ("data", None)  # the latter sets nothing
+    if name == "data.num_resolution" and isinstance(value, bool):  # from train.random_reslution
+        return _RANDOM, value
     return name, value
 
 
-_KEYS = ("data.root", "val.root")
+_KEYS = ("data.root", "val.root", _RANDOM)
 SHARED = config.Shared(_KEYS, _translate, _HINTS, _ancestor, _required, _usual, _convert)

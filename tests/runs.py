@@ -107,7 +107,7 @@ def script(*words, code: int = 0, cwd: Path = ROOT) -> str:
                     runpy.run_module(words[1], run_name="__main__", alter_sys=True)
             else:
                 sys.argv = list(map(str, words))
-                runpy.run_path(words[0], run_name="__main__")
+                runpy.run_path(sys.argv[0], run_name="__main__")
     except SystemExit as end:
         ended = end.code or 0
     finally:

@@ -1,16 +1,28 @@
 """What runs of earlier versions need to resume with the same command."""
 
+from collections.abc import Callable
+
+from common import config
 from common.config import Config
-from common.run import Run
+from common.options import presets
 
-_STAGE_1 = "workspace/mvdiff_image"  # `init` of joint.yaml up to 0.14: the best weights
+_BEST = "workspace/mvdiff_image"  # `init` of joint.yaml up to 0.14
+_LAST = f"{_BEST}/checkpoint/latest.pt"
 
 
-def keep_init(cfg: Config, run: Run) -> None:
-    """A second stage that began with the first one's best weights keeps them as its `init`."""
-    if not (run.resumed_folder and run.saved) or "init" in cfg.typed:
-        return
-    is_last_step = cfg.init == f"{_STAGE_1}/checkpoint/latest.pt"
-    if is_last_step and run.saved.record.options.get("init") == _STAGE_1:
-        cfg.init = _STAGE_1
-        run.log.text(f"init stays {_STAGE_1}, as when this run started")
+def keep_init(cfg: Config) -> bool:
+    """A second stage that began with the first one's best weights keeps them as its `init`. Returns
+    whether it is one. This has to precede `Run`, or a repeated `checkpoint=none` would start over.
+    """
+    if cfg.init != _LAST or "init" in cfg.typed:
+        return False
+    run = presets.resumed_run(cfg | {"init": _BEST}, config.read)
+    if run and run.options.get("init") == _BEST:
+        cfg.init = _BEST
+    return cfg.init == _BEST
+
+
+def report_kept_init(cfg: Config, say: Callable[[str], None]) -> None:
+    given = cfg.last_given("init")
+    if given and given.value == _LAST and cfg.init == _BEST:
+        say(f"init stays {_BEST}, as when this run started")

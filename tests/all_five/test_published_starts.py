@@ -126,8 +126,9 @@ def test_the_term_is_added_only_where_it_is_missing(row, is_added):
 # ------------------------------------------------------------------------------ mvdiff
 
 
+@pytest.mark.parametrize("start", ["latest", "none"])
 def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes(
-    tmp_path, tmp_path_factory
+    start, tmp_path, tmp_path_factory
 ):
     configs = ROOT / "mvdiff" / "configs"
     first = config.read(configs / "image.yaml").workspace
@@ -146,7 +147,7 @@ def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes
     shutil.copy(tmp_path / first / "checkpoint" / "00000001.pt", tmp_path / first / "best.pt")
     assert not best["conv_out.weight"].equal(last["conv_out.weight"])
 
-    second = {"from_scratch": False, "trainable_modules": "[joint_mid]"}
+    second = {"from_scratch": False, "trainable_modules": "[joint_mid]", "checkpoint": start}
     start_of = lambda name, step: checkpoint(tmp_path / name, step)["model"]["conv_out.weight"]
     init = config.read(configs / "joint.yaml").init
     stage("new", init, **second)
@@ -156,6 +157,13 @@ def test_mvdiffs_second_stage_starts_from_the_last_step_and_an_older_one_resumes
     assert lines_with(stage("old", init, max_steps=2, **second), "init stays")
     assert start_of("old", 2).equal(best["conv_out.weight"])
     assert config.read(tmp_path / "old" / "config.yaml").init == first
+    assert not (tmp_path / "old" / "earlier_1").exists()
+
+    over = second | {"checkpoint": "none", "lr": 0.002}  # a new run in its place, then resumed
+    for step in (1, 2):
+        assert not lines_with(stage("old", init, max_steps=step, **over), "init stays")
+        assert start_of("old", step).equal(last["conv_out.weight"])
+    assert [path.name for path in (tmp_path / "old").glob("earlier_*")] == ["earlier_1"]
 
 
 # ------------------------------------------------------------------------------ official keys
@@ -217,6 +225,28 @@ def test_the_usual_value_follows_our_option(parse):
 def test_an_official_key_is_translated(parse, system, key, value, ours, expected):
     cfg, warnings = parse(system, key, value)
     assert config.find(cfg, ours) == expected and warnings == []
+
+
+@pytest.mark.parametrize(
+    "section, typed, expected",
+    [
+        ({"num_epoch": 3}, "train.resolution=[[112,84]]", [112, 84]),
+        ({"resolution": [[112, 84]]}, "train.random_reslution=true", None),
+        ({"random_reslution": True, "resolution": [[112, 84]]}, "", None),
+        ({"resolution": [[112, 84]], "random_reslution": True}, "", None),
+        ({"resolution": [[112, 84]], "random_reslution": False}, "", [112, 84]),
+        ({"random_reslution": True}, "data.resolution=[56,42]", [56, 42]),
+        ({"random_reslution": True}, "train.random_reslution=false", [224, 224]),
+    ],
+)
+def test_pi3s_official_sizes_in_any_order_and_on_the_command_line(parse, section, typed, expected):
+    cfg, _ = parse("pi3", "train", section, *typed.split())
+    assert cfg.data.resolution == expected and cfg.data.num_resolution == -1
+
+
+def test_pi3_needs_a_size_if_it_samples_none(parse):
+    with pytest.raises(ValueError, match=r"data\.resolution"):
+        parse("pi3", "data.resolution", None, "train.random_reslution=false")
 
 
 def test_img_wh_yields_to_our_own_key(parse):
