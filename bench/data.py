@@ -11,7 +11,8 @@ duplicates of these. File system calls are counted with strace; on a network dis
 
 With a million samples on a local disk, one CPU core took 1 s (moge) to 125 s (stereo) for the first
 scan, and at most 0.4 s for later starts. The list took up to 24 MB, and up to 10 MB more in each
-loader process. CO3D's index includes the cameras: its 340 MB are memory-mapped.
+loader process. CO3D's index includes the cameras: its 340 MB are memory-mapped. A sample takes 3 to
+9 file lookups.
 """
 
 import importlib

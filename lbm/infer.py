@@ -7,8 +7,8 @@ python lbm/infer.py clip.mp4 --points points.csv --backward --csv --out tracks/
 
 Frames count from 0. The centre of the first pixel is at (0.5, 0.5). After Ctrl-C, the frames
 tracked so far are saved to tracks.npz, or to tracks_unfinished.npz if a complete result exists.
-SIGTERM does the same. That file then has the key `unfinished`; its key `damaged` names unreadable
-frames. Memory and disk space are checked before the first frame.
+SIGTERM does the same. The saved file then has the key `unfinished`; its key `damaged` names
+unreadable frames.
 """
 
 import sys

@@ -14,9 +14,9 @@ A calibration (--intrinsics) is one of these:
   a calib.txt of Middlebury or KITTI
   JSON with fx and baseline, and optionally fy, cx, cy, doffs, width and height; or with such an
   entry for each pair, by its name
-P is preferred to K, and the left camera is the one that matches the image size; --camera chooses
-among several. Confirm a baseline below 1 mm or above 10 m with --baseline METRES. If K is for
-another image size, or the images are tiles of larger ones, add --intrinsics_size WIDTH HEIGHT.
+The projection matrix P is preferred to K, and the left camera is the one that matches the image
+size; --camera chooses among several. Confirm a baseline below 1 mm or above 10 m with --baseline.
+If K is for another image size, or the images are tiles, add --intrinsics_size WIDTH HEIGHT.
 """
 
 import argparse

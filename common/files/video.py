@@ -54,8 +54,9 @@ def read_video(path: str | Path) -> Iterator[np.ndarray]:
     """The frames of a video, (H, W, 3) uint8 RGB. Pixels that are not square are not stretched.
 
     Frames are rotated and mirrored as in a player, HDR is tone-mapped, and interlaced frames keep
-    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe, a
-    pattern such as `frames/%06d.png`, or a URL, whose server has 30 seconds to answer.
+    both fields. Undecodable frames are skipped, with a warning. `path` may also be a pipe or,
+    unless a file has that name, a pattern such as `frames/%06d.png` or a URL, whose server has 30
+    seconds to answer.
 
     The infer.py scripts read files in the same way, and pi3's also URLs. Their times count from the
     first frame. If the pixels are not square (DV, HDV, AVCHD), moge and pi3 stretch the frames,

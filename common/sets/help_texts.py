@@ -52,8 +52,8 @@ Ambiguous images and depth maps, also in training and inference (*: the choice i
 """
 
 RGBD_CONVERT = f"""\
-Depth is dropped and counted at transparent pixels, where undistortion moves it out of the image,
-and where an option excludes it. The samples of a missing source stay.
+Depth is dropped and counted if its pixel is transparent, if undistortion moves it out of the image,
+or if an option excludes it. The samples of a missing source stay.
 
 {VERIFIED}
 {RERUN}

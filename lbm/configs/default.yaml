@@ -62,7 +62,7 @@ loss:                                # loss weights
   candidates: 1.0                    # whether each candidate cell is more than 8 pixels off
 loss_after_query: true               # compute the losses only for frames after a point's first frame
 train_visibility: null               # whether to train visibility and uncertainty on data.root; null: yes, and fine-tuning upweights occluded
-                                     # points if they are rare, so that the model does not learn "always visible": in a clip with under 15 % of them,
+                                     # points if they are rare, so that the model does not learn "always visible": if under 15 % of a clip's points are occluded,
                                      # they get 30 % of the loss weight, and a visible point counts only until it is confidently predicted, as in
                                      # plain.py. true: the published loss
 

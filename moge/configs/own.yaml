@@ -6,7 +6,7 @@ data:
   datasets:                          # label_type sfm: measured depth; lidar: sparse depth. Pixels without depth do not train the mask
     - {name: own, path: data/own, index: .train.txt, label_type: sfm, finite_depth_mask: only_known}
   fov_range_relative: [0.3, 1.0]
-  match_aspect: true                 # portrait and wide images keep their aspect ratio: each step takes that of one of 16 images, at the
+  match_aspect: true                 # portrait and wide images keep their aspect ratio: each step uses the ratio of one of 16 sampled images, at the
                                      # recipe's number of pixels. To use the `image_sizes` of this file unchanged, set this to false
   whole_frame: true                  # frames of another shape are cropped at random places
 val:

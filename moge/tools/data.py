@@ -60,7 +60,7 @@ _REMEDIES = """\
 Correct the files, or convert again with --depth_scale (TUM: 5000), --camera_size or --distance.
 """
 _CONVERT_HELP = """\
-Unusual data that is right needs a confirmation:
+If your data is unusual but correct, confirm it:
   a median depth below 0.1 m  --depth_scale N; for whole numbers beyond 2 km, also --max_depth
   or above 500 m
   a principal point far off   --camera_size WIDTH HEIGHT, the size of the images

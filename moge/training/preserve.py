@@ -8,10 +8,10 @@ holes in the mask. The outputs in the option `preserve` ignore all labels instea
 The teacher gives the mask of an image without sky, the normals of one without dense depth, and the
 metric scale of one without a unit. It nearly doubles a CPU step of `base`, and rare sky is learnt
 slowly. What is preserved is the scene's width in metres, not its depth: if fine-tuning changes the
-predicted focal length, depth changes with it.
+predicted focal length, depth changes with it. plain.py has these rules too.
 
 A loss function of your own turns off the rules for normals and scale. A subclass of `MoGeDataset`,
-your own mask loss, or `--preserve []` turns off all three. plain.py has these rules too.
+your own mask loss, or `--preserve []` turns off all three.
 """
 
 import copy

@@ -10,10 +10,12 @@
 
 All but the last are options of infer.py. Any may be missing, as in published weights.
 
-A run stores `val.steps` (1 with `noise.one_step`), `val.eta`, the largest of `val.guidance` (1
-without condition dropout), `data.pred_type`, `data.condition_view`, and the mean size of the object
-in 16 training images. So a model trained on colours writes no normals. For other weights the
-defaults are 50 steps, eta 1, guidance 3, `joint`, `front` and 3/4 of the image.
+                     what a run stores                                       if it is missing
+    steps, eta       `val.steps` (1 with `noise.one_step`), `val.eta`        50, 1
+    guidance         the largest of `val.guidance`; 1 without dropout        3
+    domain           `data.pred_type`                                        joint
+    condition_view   `data.condition_view`                                   front
+    crop_size        the mean size of the object in 16 training images       3/4
 """
 
 from contextlib import suppress

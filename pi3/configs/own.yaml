@@ -6,7 +6,7 @@ name: pi3_own                        # the run goes to outputs/pi3_own, unless -
 data:
   weights: {tartanair: 0, scannet: 0, co3d: 0, folder: 1}
   resolution: null                   # 100,000 to 255,000 pixels, as in stage highres
-  match_aspect: true                 # portrait and wide images keep their aspect ratio: each step takes that of one of 16 sequences, at the
+  match_aspect: true                 # portrait and wide images keep their aspect ratio: each step uses the ratio of one of 16 sampled sequences, at the
                                      # recipe's number of pixels. To use the `resolution` of this file unchanged, set this to false.
                                      # Validation uses the most common shape of the held-out sequences, unless you set val.resolution
   whole_frame: true                  # frames of another shape are cropped at random places
