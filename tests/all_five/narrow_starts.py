@@ -66,6 +66,7 @@ def isolate(monkeypatch, folder: Path) -> None:
     monkeypatch.chdir(folder)
     monkeypatch.setenv("TORCH_HOME", str(folder))
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder / "empty"))
     for sizes in (moge.nets.dinov2.SIZES, stereo.nets.dinov2.SIZES):
         monkeypatch.setitem(sizes, "vitl", sizes["vitl"] | VIT)
     variants = stereo.nets.depth_anything.VARIANTS

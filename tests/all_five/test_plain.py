@@ -449,6 +449,7 @@ def hub(tmp_path, monkeypatch):
         return tmp_path / "hub" / name
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "empty"))
     return place
 
 

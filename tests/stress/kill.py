@@ -49,8 +49,12 @@ def logged(workspace: Path) -> dict[int, dict]:
 
 
 def content(workspace: Path, which: int | str = "latest") -> dict:
-    """What a checkpoint holds, without the path of its folder; step 0 where there is none."""
+    """What a checkpoint holds; step 0 where there is none. Left out: the path of its folder, and
+    `keep_last`, as the reference run keeps all its checkpoints.
+    """
     saved = Checkpoints(workspace / "checkpoint", say=lambda _: None).load(which) or {"step": 0}
+    if "optimizer" in saved:
+        del saved["optimizer"]["record"]["retention"]["keep_last"]
     return {part: value for part, value in saved.items() if part != "folder"}
 
 
