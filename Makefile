@@ -122,7 +122,8 @@ quick:
 
 # The folder's own tests, the shared ones, and other files that mention it or loop over SYSTEMS.
 # -k then leaves out the tests that are named after other systems only.
-SHARED = $(wildcard tests/all_five/test_*.py tests/manual/test_*.py)
+SUBJECTS = training resuming data inference evaluation models gpu cli compatibility project manual
+SHARED = $(wildcard $(SUBJECTS:%=tests/%/test_*.py))
 MENTIONING = $(shell grep -lwE '$*|SYSTEMS' tests/*/test_*.py)
 quick-%: .venv/ready
 	@test -d tests/$* || { echo "no folder tests/$*: make quick lists the choices"; exit 2; }

@@ -2,7 +2,7 @@
 
 Parameter names and shapes are those of the published weights,
 dinov2_vit{s,b,l,g}14[_reg4]_pretrain.pth. The file stands byte-identical in `stereo/`, `moge/` and
-`pi3/`; `python tests/all_five/test_copies.py --fix FILE` copies it.
+`pi3/`; `python tests/project/test_copies.py --fix FILE` copies it.
 """
 
 import math

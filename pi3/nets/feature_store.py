@@ -1,6 +1,6 @@
 """What a frozen encoder has found in images that come again.
 
-The file stands byte-identical in `moge/` and `pi3/`, see tests/all_five/test_copies.py.
+The file stands byte-identical in `moge/` and `pi3/`, see tests/project/test_copies.py.
 """
 
 import hashlib

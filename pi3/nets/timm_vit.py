@@ -1,6 +1,6 @@
 """Any vision transformer of the optional package timm, such as DINOv3, in place of `DINOv2`.
 
-The file stands byte-identical in `moge/` and `pi3/`, see tests/all_five/test_copies.py.
+The file stands byte-identical in `moge/` and `pi3/`, see tests/project/test_copies.py.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """What keeps networks and losses right inside another program, with its autocast, its training
 mode, its casts and its images. docs/python.md states the rules.
 
-The file is identical in all five folders, see tests/all_five/test_copies.py.
+The file is identical in all five folders, see tests/project/test_copies.py.
 """
 
 import sys

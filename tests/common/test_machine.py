@@ -64,7 +64,7 @@ def test_only_a_missing_tool_excuses_a_failure(monkeypatch, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("in_ci", [False, True])
 def test_without_git_a_test_is_named_and_left_out_except_in_ci(in_ci, tmp_path):
-    test = "tests/all_five/test_laptops.py::test_git_has_no_symbolic_link"
+    test = "tests/project/test_laptops.py::test_git_has_no_symbolic_link"
     env = {name: value for name, value in os.environ.items() if name != "CI"}
     env |= {"PATH": str(tmp_path)} | ({"CI": "1"} if in_ci else {})
     command = [sys.executable, "-m", "pytest", test]

@@ -1,5 +1,5 @@
 """What a resume omits deletes no checkpoint and switches no recipe, with the trainer of trivial.py.
-tests/all_five/test_shorter_commands.py has the real ones.
+tests/resuming/test_shorter_commands.py has the real ones.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Copies in several folders are byte-identical. `python tests/all_five/test_copies.py --fix FILE`
+"""Copies in several folders are byte-identical. `python tests/project/test_copies.py --fix FILE`
 copies FILE over its twins.
 """
 
@@ -24,7 +24,7 @@ def test_twins_are_identical():
         first = (ROOT / names[0]).read_bytes()
         for name in names[1:]:
             assert (ROOT / name).read_bytes() == first, (
-                f"{name} differs from {names[0]}: run tests/all_five/test_copies.py --fix FILE"
+                f"{name} differs from {names[0]}: run tests/project/test_copies.py --fix FILE"
             )
 
 

@@ -34,7 +34,7 @@ SHORT = {"max_steps": 2, "accumulation": 1}
 
 def host(function: str, *arguments, **how) -> str:
     text = json.dumps(arguments, default=str)
-    return run("tests/all_five/host_program.py", function, text, **how)
+    return run("tests/cli/host_program.py", function, text, **how)
 
 
 @pytest.fixture
@@ -124,5 +124,5 @@ def test_a_script_that_python_has_started_sets_malloc(name, way, tmp_path, tmp_p
     trainer.after("device = dist.start(", code)
     file, *options = trainer.words("run")
     words = [file] if way == "file" else ["-m", "lbm.train"]
-    env = runs.ENV | {"PYTHONPATH": str(runs.ROOT / "tests" / "all_five")}
+    env = runs.ENV | {"PYTHONPATH": str(runs.ROOT / "tests" / "cli")}
     assert subprocess.run(runs.command(*words, *options), cwd=tmp_path, env=env).returncode == 10

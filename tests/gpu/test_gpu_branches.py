@@ -11,7 +11,7 @@ NETWORKS = ("moge_v1", "moge_v2", "pi3_block", "pi3x_head", "unet", "autoencoder
 
 
 def program(*words: str) -> None:
-    print(run("tests/all_five/gpu_branches.py", *words, gpu="h100"))
+    print(run("tests/gpu/gpu_branches.py", *words, gpu="h100"))
 
 
 @pytest.mark.parametrize("name", [*NETWORKS, pytest.param("stereo", marks=slow)])

@@ -1,6 +1,6 @@
 """The parts of test_weights_once.py that run inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/all_five/rounded.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/gpu/rounded.py FUNCTION ARGUMENTS
 """
 
 import copy

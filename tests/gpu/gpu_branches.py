@@ -1,6 +1,6 @@
 """The parts of test_gpu_branches.py that run inside a process with the pretended GPU.
 
-python tests/pretended_gpu.py tests/all_five/gpu_branches.py FUNCTION ARGUMENTS
+python tests/pretended_gpu.py tests/gpu/gpu_branches.py FUNCTION ARGUMENTS
 """
 
 import copy

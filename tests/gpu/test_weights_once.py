@@ -94,7 +94,7 @@ def test_pi3xs_part_for_conditions_is_rounded_too(tmp_path):
 
 @pytest.mark.parametrize("card", ["h100", pytest.param("t4", marks=slow)])
 def test_rounded_networks_give_the_same_bits(card):
-    run("tests/all_five/rounded.py", "network_gives_the_same", *NETWORKS, gpu=card)
+    run("tests/gpu/rounded.py", "network_gives_the_same", *NETWORKS, gpu=card)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_rounded_networks_give_the_same_bits(card):
 )
 def test_infer_py_gives_the_same_bits(name, card, tmp_path):
     words = [*INFER[name].split(), "--checkpoint", "small", "--amp", "on"]
-    program = ["tests/all_five/rounded.py", "script_gives_the_same", f"{name}/infer.py", tmp_path]
+    program = ["tests/gpu/rounded.py", "script_gives_the_same", f"{name}/infer.py", tmp_path]
     assert f"stored in {DTYPES[card]}" in run(*program, *words, gpu=card)
     files = [*tmp_path.glob("plain/**/*.npz"), *tmp_path.glob("plain/**/*.png")]
     assert files
@@ -133,7 +133,7 @@ def test_eval_py_gives_the_same_scores(name, tmp_path, tmp_path_factory):
     below, *options = EVALUATION.get(name, ". --limit 1 --num_tokens 50").split()
     words = ["--data", tiny_data(tmp_path_factory, name) / below, *options]
     words += ["--checkpoint", "small", "--amp", "on"]
-    program = ["tests/all_five/rounded.py", "script_gives_the_same", f"{name}/eval.py", tmp_path]
+    program = ["tests/gpu/rounded.py", "script_gives_the_same", f"{name}/eval.py", tmp_path]
     assert "stored in torch.bfloat16" in run(*program, *words, gpu="h100")
     found = json.loads((tmp_path / "rounded" / "scores.json").read_text())
     expected = json.loads((tmp_path / "plain" / "scores.json").read_text())

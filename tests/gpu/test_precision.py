@@ -2,7 +2,7 @@
 published width. Rounding that is harmless at 100 pixels can be all that a loss on neighbouring
 pixels sees at 1000, and the gradient of the sum hides that.
 
-`pytest tests/all_five/test_precision.py -s` prints these cosines, on a simulated H100:
+`pytest tests/gpu/test_precision.py -s` prints these cosines, on a simulated H100:
 
          terms                               bf16                       fp16
 MoGe-1   normal; patch_64                    0.999; 0.984               0.995; 0.921
@@ -122,7 +122,7 @@ def test_every_loss_term_keeps_its_gradient(name, tmp_path, fetch):
         short = "data.resolution=[84,56] epochs=1 iters_per_epoch=200".split()
         runs.run("pi3/train.py", *words, *short, f"workspace={tmp_path / 'start'}")
         words.append(f"init={tmp_path / 'start'}")
-    output = runs.run("tests/all_five/precision.py", system, *words, gpu="h100", timeout=850)
+    output = runs.run("tests/gpu/precision.py", system, *words, gpu="h100", timeout=850)
     found = json.loads(output.splitlines()[-1])
     for term in found["bf16"]:
         figures = ["{} {:.4f}, norm {:.3f}".format(kind, *found[kind][term]) for kind in found]

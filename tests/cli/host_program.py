@@ -1,6 +1,6 @@
 """The parts of test_commands_give_back.py that run as a program which calls the scripts.
 
-python tests/all_five/host_program.py FUNCTION ARGUMENTS_AS_JSON
+python tests/cli/host_program.py FUNCTION ARGUMENTS_AS_JSON
 """
 
 import ctypes

@@ -51,7 +51,7 @@ def cases(names=NAMES, kept=NAMES, **short: str):
 
 
 def program(*words, card: str = "h100", **options) -> str:
-    return run("tests/all_five/gpu_programs.py", *words, gpu=card, **options)
+    return run("tests/gpu/gpu_programs.py", *words, gpu=card, **options)
 
 
 @pytest.fixture
