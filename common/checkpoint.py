@@ -157,6 +157,8 @@ class Checkpoints:
 
     def restore(self, saved: dict | None, state: TrainState) -> int:
         """Load what `load` has returned into `state`; returns its step, 0 for a new run."""
+        # Finish the writes while the guard still handles SIGTERM, which torchrun sends on an error
+        scope.on_exit(self.writer.shutdown)
         extra.check(state.extra)
         state.guard.oversights.restored = set(state.extra)
         if saved is None:

@@ -228,6 +228,26 @@ def put_slow_writes(seconds: float) -> None:
     wrap(checkpoint, "write_file", slow)
 
 
+def put_error_during_a_write(step: int, file: str) -> None:
+    """All ranks fail in this step. Rank 0's writes are held up until torchrun has sent it SIGTERM,
+    as it does once another rank has ended. `file` is left if a write had to wait.
+    """
+    heard = []
+    wrap(state.StepGuard, "note_signal", lambda original, *args: heard.append(original(*args)))
+
+    def held(original, path, value):
+        Path(file).touch()
+        while not heard:
+            time.sleep(0.02)
+        original(path, value)
+
+    def fail():
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    wrap(checkpoint, "write_file", held)
+    at_place(step, "train step", None, None, fail)
+
+
 def put_foreign_device(_: bool) -> None:
     """From the seeding of a step to its backward pass, whatever names no device is made on `meta`,
     as if the model were elsewhere.

@@ -126,6 +126,14 @@ def same_end(lab: Lab, workspace, straight) -> None:
 
 
 @each("pi3")
+def test_an_error_does_not_cost_the_checkpoint_that_is_being_written(name, lab):
+    fault = {"step": 2, "file": str(lab.folder / "held")}
+    output = lab.run("run", {"save_every": 2}, faults={"error_during_a_write": fault}, code=None)
+    assert "out of memory" in output and (lab.folder / "held").exists()
+    assert lab.newest("run") == 2
+
+
+@each("pi3")
 def test_stop_signals_and_resumes_leave_no_trace(name, lab, straight):
     """SIGUSR1 to rank 1 in the first batch; SIGTERM twice to rank 0 in the last validation; other
     numbers of workers.
