@@ -100,6 +100,9 @@ def start(always: bool = False) -> None:
 
 def runtime_environment() -> dict[str, str]:
     """Compile the imagined runtime. Returns the variables that make a new process load it."""
+    if not torch.version.cuda:
+        remedy = "see docs/installation.md"
+        raise ValueError(f"a GPU can only be simulated with the CUDA build of PyTorch: {remedy}")
     sources = b"".join(path.read_bytes() for path in sorted(SOURCES.glob("*.c")))
     folder = f"imagined_gpu_{os.getuid()}_{zlib.crc32(sources):08x}"
     libraries = Path(tempfile.gettempdir(), folder)
@@ -115,10 +118,14 @@ def runtime_environment() -> dict[str, str]:
                 remedy = "on Linux with a C compiler: install gcc"
                 raise ValueError(f"a GPU can only be simulated {remedy}") from None
             os.replace(temporary, library)
+    # Both are extended, because a cluster's Python may find its own libraries through them
+    preloaded = [str(libraries / "libruntime.so"), os.environ.get("LD_PRELOAD")]
+    searched = [str(libraries), os.environ.get("LD_LIBRARY_PATH")]
     return {
-        "IMAGINED_CUDA": str(torch.version.cuda or "13").split(".")[0],
-        "LD_PRELOAD": str(libraries / "libruntime.so"),
-        "LD_LIBRARY_PATH": str(libraries),
+        "IMAGINED_CUDA": torch.version.cuda.split(".")[0],
+        "CUDA_VISIBLE_DEVICES": "0",
+        "LD_PRELOAD": ":".join(filter(None, preloaded)),
+        "LD_LIBRARY_PATH": ":".join(filter(None, searched)),
         "OMP_NUM_THREADS": "1",
         "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:False",  # they need a real driver
     }

@@ -1,4 +1,6 @@
-"""One thread per test process (several run side by side) and the repository root on the path."""
+"""The same conditions on every machine: one thread per test process (several run side by side), no
+GPU, no launcher's variables, and the repository root on the path.
+"""
 
 import ctypes
 import gc
@@ -12,6 +14,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+if sys.platform != "linux":
+    sys.exit("error: the tests need Linux. `python demo/demo.py` checks an installation elsewhere")
+
+# Scripts would take the shell of a cluster job for their own launcher
+LAUNCHERS = ("SLURM_", "OMPI_", "TORCHELASTIC_", "MASTER_", "RANK", "LOCAL_RANK", "WORLD_SIZE")
+for name in list(os.environ):
+    if name.startswith(LAUNCHERS) and name != "SLURM_TEST_IS_ISOLATED":
+        del os.environ[name]
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
 os.fsync = lambda file: None  # as in forks.py
@@ -43,7 +53,9 @@ def pytest_xdist_auto_num_workers():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
-    """A test that fails for lack of a compiler or of git counts as skipped, except in CI."""
+    """A test that fails for lack of a compiler, git or PyTorch's CUDA build counts as skipped,
+    except in CI.
+    """
     report = yield
     reason = report.failed and call.excinfo and machine.missing_tool(str(call.excinfo.value))
     if reason and "CI" not in os.environ:
@@ -57,9 +69,21 @@ def pytest_xdist_setupnodes():
     threading.Thread(target=lambda: forks.connect().close(), daemon=True).start()
 
 
+HAS_HIDDEN_GPU = pytest.StashKey[bool]()
+
+
 def pytest_configure(config):
+    wants_gpu = config.option.markexpr.split()[:1] == ["gpu"]
+    config.stash[HAS_HIDDEN_GPU] = not wants_gpu and machine.hide_gpu()
+    if "PYTEST_XDIST_WORKER" not in os.environ:
+        machine.refresh_git_index()
     for category in deprecations.forbidden():
         config.addinivalue_line("filterwarnings", f"error::{category.__name__}:{deprecations.OWN}")
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.stash[HAS_HIDDEN_GPU]:
+        terminalreporter.line("These tests did not use this machine's GPU: `make gpu` tests it.")
 
 
 def pytest_unconfigure():
@@ -119,8 +143,8 @@ def run_opencv_once():
 
 
 def pytest_collection_modifyitems(items):
-    """Tests marked `gpu` run where there is a GPU and are left out, not counted as skipped,
-    elsewhere. So are those marked `torch_from` on an older PyTorch.
+    """Tests marked `gpu` run with `-m gpu` on a GPU and are left out, not counted as skipped,
+    otherwise. So are those marked `torch_from` on an older PyTorch.
     """
     import torch  # not in the process that only hands out the tests
 

@@ -1,8 +1,10 @@
-"""What this machine offers the tests: cores, memory, a C compiler and git."""
+"""What this machine offers the tests: cores, memory, a GPU, a C compiler and git."""
 
+import ctypes
 import math
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 from common.runtime import memory
@@ -33,11 +35,37 @@ def quota(folder: Path) -> float:
     return int(words[0]) / int(words[1]) if is_limited else math.inf
 
 
+def hide_gpu() -> bool:
+    """Keep this process and its children off the GPU, a simulated one too. Returns whether NVIDIA's
+    driver is installed and was not hidden already.
+    """
+    was_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") == ""
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    if os.environ.pop("IMAGINED_CUDA", None):  # pytest itself runs on the simulated GPU
+        paths = os.environ.get("PYTHONPATH", "").split(":")
+        os.environ["PYTHONPATH"] = ":".join(it for it in paths if Path(it).name != "pretended")
+    try:
+        ctypes.CDLL("libcuda.so.1")  # loading the driver does not start it
+    except OSError:
+        return False
+    return not was_hidden
+
+
+def refresh_git_index() -> None:
+    """Every training logs `git status`, without updating the index. In a fresh clone, each of those
+    calls would read all files that are as recent as the index.
+    """
+    if shutil.which("git"):
+        subprocess.run(["git", "status", "-uno"], cwd=ROOT, capture_output=True)
+
+
 def missing_tool(failure: str) -> str:
     """What this machine lacks, if that explains the text of a test's failure; else ""."""
     has_compiler = shutil.which("cc") and shutil.which("g++")
     if not has_compiler and ("C compiler" in failure or "C++ compiler" in failure):
         return "needs a C and C++ compiler: install gcc and g++"
+    if "simulated with the CUDA build" in failure:
+        return "needs the CUDA build of PyTorch: see docs/installation.md"
     uses_git = "'git'" in failure or "git: command not found" in failure
     if uses_git and not shutil.which("git"):
         return "needs git: install it"

@@ -51,7 +51,6 @@ def environment(card: str) -> dict[str, str]:
     paths = [str(TESTS / "pretended"), os.environ.get("PYTHONPATH")]
     return runtime_environment() | {
         "IMAGINED_CARD": card,
-        "CUDA_VISIBLE_DEVICES": "0",
         "PYTHONPATH": os.pathsep.join(filter(None, paths)),  # for its sitecustomize.py
     }
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -9,11 +10,13 @@ from typing import Any
 
 import torch
 
-from . import scope, system
+from . import scope, shell, system
 
 DEVICES = "cpu, cuda, cuda:1 ..., or mps, which is untested; default: cuda if there is a GPU"
 DRIVER = "/proc/driver/nvidia/version"
-_REINSTALL = "pip uninstall -y torch && pip install torch"  # pip would keep any installed build
+_PIP = shell.command(sys.executable, "-m", "pip")  # make does not activate its environment
+# pip would keep any installed build, and torchvision imports only beside the matching one
+_REINSTALL = f"{_PIP} uninstall -y torch torchvision && {_PIP} install torch torchvision"
 OLDER_TORCH = f"{_REINSTALL} --index-url https://download.pytorch.org/whl/cu126"
 
 
@@ -41,6 +44,7 @@ def check_code(name: str, capability: tuple[int, int], compiled: list[str]) -> N
     remedy = f"install a build that does, such as `{OLDER_TORCH}`"
     if capability > min(newest, (9, 0)):  # the build for CUDA 12.6 ends at sm_90
         remedy = f"install a newer build, for CUDA 12.8 or later: `{_REINSTALL}`"
+    remedy += ", or use the CPU by setting CUDA_VISIBLE_DEVICES= (empty)"
     raise ValueError(f"torch {torch.__version__} does not support {gpu}: {remedy}")
 
 

@@ -1,5 +1,8 @@
 """GPUs that torch has no code for, drivers that are too old, and the way to other machines."""
 
+import shlex
+import sys
+
 import pytest
 import torch
 
@@ -17,7 +20,18 @@ def test_a_card_without_code_is_refused_with_the_build_to_install():
         gpu.check_code("Tesla V100", (7, 0), NEWEST)
 
 
-def test_a_driver_that_torch_cannot_use_is_told(tmp_path, capsys):
+def test_the_advice_names_this_python_a_working_pair_of_packages_and_the_cpu():
+    with pytest.raises(ValueError) as refusal:
+        gpu.check_code("GTX 1080", (6, 1), NEWEST)
+    removal, installation = map(shlex.split, str(refusal.value).split("`")[1].split("&&"))
+    for words in (removal, installation):
+        assert words[:3] == [sys.executable, "-m", "pip"]
+        assert {"torch", "torchvision"} <= set(words)
+    assert "CUDA_VISIBLE_DEVICES=" in str(refusal.value)
+
+
+def test_a_driver_that_torch_cannot_use_is_told(tmp_path, capsys, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
     gpu.tell_of_unused_gpu(tmp_path / "none")
     assert capsys.readouterr().out == ""
     text = "NVRM version: NVIDIA UNIX x86_64 Kernel Module  470.57.02  2021"

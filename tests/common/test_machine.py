@@ -1,15 +1,19 @@
-"""How many processes run the tests, and which tests a machine without tools leaves out."""
+"""The tests do not depend on the machine: its cores, its GPU, a cluster's shell, missing tools."""
 
 import math
 import os
+import runpy
 import shutil
 import subprocess
 import sys
 
 import machine
+import pretended_gpu
 import pytest
+import torch
 from runs import ROOT
 
+from bench.imagined_gpu import runtime_environment
 from common.runtime import memory
 
 
@@ -71,3 +75,51 @@ def test_without_git_a_test_is_named_and_left_out_except_in_ci(in_ci, tmp_path):
     done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
     assert done.returncode == in_ci
     assert (f"SKIPPED {test}" in done.stdout) != in_ci
+
+
+def test_the_cpu_build_of_pytorch_excuses_the_simulated_gpu(monkeypatch):
+    monkeypatch.setattr(torch.version, "cuda", None)
+    with pytest.raises(ValueError) as refusal:
+        pretended_gpu.environment("h100")
+    assert "CUDA build" in machine.missing_tool(str(refusal.value))
+
+
+@pytest.mark.parametrize("name", ["LD_LIBRARY_PATH", "LD_PRELOAD"])
+def test_the_simulated_gpu_keeps_the_libraries_of_a_clusters_python(name, monkeypatch):
+    monkeypatch.setenv(name, "/modules/python")
+    ours, theirs = runtime_environment()[name].split(":")
+    assert "imagined_gpu" in ours and theirs == "/modules/python"
+
+
+def test_outside_linux_one_line_says_so(monkeypatch):
+    monkeypatch.setattr(sys, "platform", "darwin")
+    with pytest.raises(SystemExit, match="need Linux"):
+        runpy.run_path(str(ROOT / "tests" / "conftest.py"))
+
+
+def test_no_test_sees_a_gpu_or_a_launcher():
+    """The next test runs this one on a machine that has both."""
+    assert not torch.cuda.is_available()
+    assert not [name for name in os.environ if name.startswith(("SLURM_", "WORLD_SIZE"))]
+
+
+def pytest_on_a_gpu_node(*words: str) -> str:
+    """The output of pytest on the simulated GPU, in the shell of `srun --pty`."""
+    env = os.environ | pretended_gpu.environment("h100")
+    env |= {"SLURM_STEP_NUM_TASKS": "1", "SLURM_PTY_PORT": "40123", "WORLD_SIZE": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *words]
+    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.expensive
+def test_a_gpu_is_hidden_from_the_tests_and_one_line_names_make_gpu():
+    output = pytest_on_a_gpu_node(f"{__file__}::test_no_test_sees_a_gpu_or_a_launcher")
+    assert "1 passed" in output and output.count("make gpu") == 1
+
+
+@pytest.mark.expensive
+def test_the_tests_of_make_gpu_still_get_the_gpu():
+    output = pytest_on_a_gpu_node("-m", "gpu", "tests/moge/test_moge_alignment.py")
+    assert " passed" in output and "make gpu" not in output

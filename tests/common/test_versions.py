@@ -188,7 +188,7 @@ def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
 def test_the_advised_build_fits_the_card():
     with pytest.raises(ValueError, match=r"pip uninstall.*cu126"):
         gpu.check_code("Tesla V100", (7, 0), ["sm_75", "sm_120"])
-    with pytest.raises(ValueError, match=r"CUDA 12\.8 or later: `pip uninstall.* torch`$"):
+    with pytest.raises(ValueError, match=r"CUDA 12\.8 or later: `.* install torch torchvision`"):
         gpu.check_code("RTX 5090", (12, 0), ["sm_70", "sm_90"])
 
 

@@ -12,7 +12,9 @@ import pytest
 from common import config
 
 ROOT = Path(__file__).resolve().parents[2]
-NOTE = f"""#!{sys.executable}
+# The shell starts Python, because a path after #! cannot contain a space
+NOTE = f"""#!/bin/sh
+"exec" "{sys.executable}" "$0" "$@"
 import json, os, sys
 with open("calls", "a") as file:
     print(json.dumps(sys.argv[1:]), file=file)

@@ -67,9 +67,9 @@ SMALL = {
 def opened(system: str, folder: Path, items: list[tuple], options: str, config="own.yaml"):
     """The config and the training set for a class with these items: arguments of CLASSES."""
     (folder / "mine.py").write_text(f"{CLASSES}\nSet = [{system}(*item) for item in {items}]\n")
-    words = f"--config {ROOT / system / 'configs' / config} --data {folder}/mine.py:Set"
-    words += f" workspace={folder}/run {SMALL[system]} {options}"
-    cfg = import_module(f"{system}.train").parse(words.split())
+    words = ["--config", f"{ROOT}/{system}/configs/{config}", "--data", f"{folder}/mine.py:Set"]
+    words += [f"workspace={folder}/run", *SMALL[system].split(), *options.split()]
+    cfg = import_module(f"{system}.train").parse(words)
     dataset = import_module(f"{system}.dataset").open_data(cfg)
     return cfg, dataset[0] if system == "pi3" else dataset
 
