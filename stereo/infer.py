@@ -309,6 +309,11 @@ def _predict(
             scale, why = choose_scale(model, size, work.farthest, args.scale, coarse_to_fine)
             if why:
                 work.lines.append(f"{work.pair.name}: {why}")
+        elif work.farthest > (reach := model.file.about.get("max_disp", np.inf) / scale):
+            fault = f"feature matches show disparities up to {work.farthest:.0f} px"
+            fault += f", and the search range is {reach:.0f} px"
+            remedy = "export the file for a smaller --size, and pass the matching --scale"
+            work.lines.append(f"{work.pair.name}: WARNING: {fault}: {remedy}")
         run = predictor(model, args.iters, dtype, coarse_to_fine, scale)
         work.disparity = run(left, right)
         if args.labels:

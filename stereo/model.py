@@ -356,7 +356,10 @@ def match(
             disparity = predict(model, left_view, right_view, iters, inputs=inputs)
     if scale != 1:
         stretch = size[1] / disparity.shape[-1]
-        disparity = stretch * F.interpolate(disparity, size, mode="bilinear")
+        smooth = F.interpolate(disparity, size, mode="bilinear")
+        sharp = F.interpolate(disparity, size, mode="nearest-exact")
+        is_edge = (smooth - sharp).abs() > 0.25  # blending would put points between the surfaces
+        disparity = stretch * torch.where(is_edge, sharp, smooth)
     disparity = disparity.reshape(*shape[:-3], *size)
     return disparity if isinstance(left, Tensor) else disparity.cpu().numpy()
 

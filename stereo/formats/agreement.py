@@ -20,6 +20,7 @@ RELATIVE = 0.05  # or within this part of itself, as sensors are noisy
 CLOSE = 0.04  # shares that differ by less are as good
 WIDTH = 800  # pixels, at which points are found
 FEWEST = 25  # matching points for a verdict
+_DISTINCT = 200  # SIFT descriptors that are closer together belong to a repeating pattern
 ROWS = 1.2  # by which a pair may be off its rows
 BENT = 0.1  # right images: below 0.01, those of a wide lens: 0.3
 DIVISORS = (1, 2, 3, 4, 6, 8, 16, 32, 64, 100, 128, 256)
@@ -57,10 +58,13 @@ class Points(NamedTuple):
         return self.left[:, 0] - self.right[:, 0]
 
     def reach(self) -> tuple[float, float]:
-        """Between which disparities most points lie."""
-        if not len(self.left):
+        """Between which disparities most points lie, including those of a small, near object.
+        Matches off their row are wrong, and do not count.
+        """
+        on_row = np.abs(self.left[:, 1] - self.right[:, 1]) < 2 * self.precision + self.rows
+        if not on_row.any():
             return 0.0, 0.0
-        low, high = np.percentile(self.disparities(), (3, 95))
+        low, high = np.percentile(self.disparities()[on_row], (3, 99))
         return float(low), float(high)
 
     def are_rectified(self) -> bool:
@@ -105,7 +109,7 @@ def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Poin
         places.append((np.array([point.pt for point in found]).reshape(-1, 2) + 0.5) / scale - 0.5)
         features.append(described)
     count = min(map(len, places))
-    pairs = alike(*features) if count >= FEWEST else np.zeros((0, 2), int)
+    pairs = alike(*features, _DISTINCT) if count >= FEWEST else np.zeros((0, 2), int)
     if len(pairs) < max(FEWEST, 0.03 * count):  # any two images have as many
         pairs = pairs[:0]
     there = places[0][pairs[:, 0]], places[1][pairs[:, 1]]
@@ -113,14 +117,17 @@ def find_points(left: np.ndarray, right: np.ndarray, width: int = WIDTH) -> Poin
     return Points(*there, precision, *off_rows(*there, left.shape[:2], precision))
 
 
-def alike(left: np.ndarray, right: np.ndarray) -> np.ndarray:
-    """Rows (N, 2) of features (n, 128) and their nearest ones, where the next is much farther."""
+def alike(left: np.ndarray, right: np.ndarray, distinct: float = 0.0) -> np.ndarray:
+    """Rows (N, 2) of features (n, 128) and their nearest ones, where the second nearest is much
+    farther, and at least `distinct` away.
+    """
     squares = np.square(left).sum(1)[:, None] + np.square(right).sum(1) - 2 * left @ right.T
     rows = np.arange(len(left))
     nearest = squares.argmin(1)
     least = squares[rows, nearest]
     squares[rows, nearest] = np.inf
-    return np.column_stack([rows, nearest])[least < 0.7**2 * squares.min(1)]
+    second = squares.min(1)
+    return np.column_stack([rows, nearest])[(least < 0.7**2 * second) & (second >= distinct**2)]
 
 
 def off_rows(

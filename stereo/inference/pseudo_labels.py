@@ -15,7 +15,7 @@ def consistent(disparity: np.ndarray, of_right: np.ndarray) -> np.ndarray:
     """The left-right check: pixels (H, W) whose match in the right view leads back to them."""
     columns = np.rint(np.arange(disparity.shape[1]) - disparity).astype(int)
     back = np.take_along_axis(of_right, columns.clip(0, disparity.shape[1] - 1), 1)
-    return (columns >= 0) & (disparity > 0) & (np.abs(disparity - back) <= TOLERANCE)
+    return (columns >= 0) & (disparity >= 0) & (np.abs(disparity - back) <= TOLERANCE)
 
 
 def write_labels(
@@ -33,6 +33,6 @@ def write_labels(
     sure = consistent(disparity, of_right)
     write_image(folder / "left" / "rgb" / f"{name}.png", left)
     write_image(folder / "right" / "rgb" / f"{name}.png", right)
-    codes = encode_fsd(np.where(sure, disparity, 0))
+    codes = encode_fsd(np.where(sure, disparity.clip(min=1e-3), 0))  # the sky's 0 means unknown
     write_png16(folder / "left" / "disparity" / f"{name}.png", codes)
     return f"{folder}: pseudo-labels for {name}, {1 - sure.mean():.0%} dropped as uncertain"

@@ -89,7 +89,7 @@ def write_pair(
     if (finite < 0).any():
         low, high = np.percentile(finite, (1, 99))
     values = [f"{value:.3g} px" for value in np.linspace(high, low, 5)]
-    preview = colorize(np.where(disparity != 0, disparity, np.nan), low, high)
+    preview = colorize(disparity, low, high)
     write_image(f"{base}_disparity.jpg", sheet({name: left, "disparity": preview}, 2, values))
     say(f"{base}.{args.format}: disparities up to {np.percentile(disparity, 99):.1f} px")
     if camera is None:
