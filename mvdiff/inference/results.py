@@ -57,7 +57,9 @@ def write_views(
     if published:
         folders = {"normal": {"RGBA": folder, "RGB": folder / "normals"}}
         folders["color"] = {"RGBA": folder / "masked_colors", "RGB": folder}
-    alpha = 255 * foreground(images[0], background).byte()  # (V, R, R)
+    # `foreground` removes specks and thin parts. Keep those that clearly are not background
+    is_clear = (images[0] - background).norm(dim=1) > 0.3
+    alpha = 255 * (foreground(images[0], background) | is_clear).byte()  # (V, R, R)
     for d, domain in enumerate(domains):
         for mode, place in folders[domain].items():
             place.mkdir(parents=True, exist_ok=True)
