@@ -118,6 +118,8 @@ class OnnxMoGe(MoGe):
         self.version = file.about["version"]
         self.mask_threshold = file.about["mask_threshold"]
         self.kind = MoGeV1 if self.version == "v1" else MoGeV2
+        if any(slot.name == "metric_scale" for slot in file.session.get_outputs()):
+            self.scale_head = nn.Identity()  # tells the scripts that lengths are in metres
 
     def forward(self, image: Tensor, num_tokens: int) -> dict[str, Tensor]:
         if self.file.about["size"]:

@@ -120,6 +120,8 @@ def write_geometry(
     if args.ply:
         write_point_cloud(folder / "pointcloud.ply", out["points"], image, keep, normal)
     text = f"field of view {x} x {y} degrees, {mask.mean():.0%} valid"
+    if not 0 < x < 179:
+        text += " (WARNING: the points fit no camera: check the weights, or pass --fov_x)"
     text += _beyond_png(known, "depth", args.maps)
     if args.ply:
         text += f", {(mask & ~keep).mean():.0%} removed at depth edges (--threshold)"

@@ -5,22 +5,15 @@ phi cos theta, sin phi sin theta, cos phi), with z up.
 """
 
 import warnings
+from itertools import combinations
 
 import cv2
 import numpy as np
 from scipy import sparse
-from scipy.sparse.linalg import lsmr
 
 from .host import as_array
 
-MERGE_WIDTH = 1920  # the merge is solved at this width at most
-
-# Neighbours (rows down, columns right) and their factors, of two gradients and a Laplacian.
-STENCILS = (
-    {(0, 0): -1.0, (0, 1): 1.0},
-    {(0, 0): -1.0, (1, 0): 1.0},
-    {(0, 0): -4.0, (0, 1): 1.0, (0, -1): 1.0, (1, 0): 1.0, (-1, 0): 1.0},
-)
+_EDGE = 0.1  # a larger range of the log distance within 3 x 3 pixels is a depth edge
 
 
 def aspect_fault(image: np.ndarray) -> str:
@@ -33,7 +26,8 @@ def infer_panorama(model, image: np.ndarray, view_size: int = 512, **options) ->
     """Geometry of a panorama (H, W, 3) uint8: that of its views, whose camera is known, merged.
 
     options: further arguments of `MoGe.infer`. Returns "distance" (H, W) along the rays and
-    "points" (H, W, 3) with z up, in metres if the model has them, and "mask" (H, W) bool.
+    "points" (H, W, 3) with z up, in metres if the model has them, and "mask" (H, W) bool, outside
+    of which both are infinite.
     """
     image = as_array(image)
     if fault := aspect_fault(image):
@@ -45,16 +39,10 @@ def infer_panorama(model, image: np.ndarray, view_size: int = 512, **options) ->
         out = model.infer_image(view, fov_x=90.0, apply_mask=False, **options)
         distances.append(np.linalg.norm(out["points"], axis=-1))
         masks.append(out["mask"])
-    size = (min(width, MERGE_WIDTH), min(height, MERGE_WIDTH // 2))
-    distance, mask = merge_panorama(*size, distances, masks, cameras, K)
-    # The merge has lost their size: back to that of the views, by the median over all pixels
-    again = split_panorama(distance, cameras, K, view_size)
-    ratios = [own[mask] / now[mask] for own, now, mask in zip(distances, again, masks, strict=True)]
-    ratios = np.concatenate(ratios)
-    distance = distance * (float(np.median(ratios)) if ratios.size else 1.0)
-    distance = cv2.resize(distance, (width, height), interpolation=cv2.INTER_LINEAR)
-    mask = cv2.resize(mask.astype(np.uint8), (width, height), interpolation=cv2.INTER_NEAREST) > 0
+    distance, mask = merge_panorama(width, height, distances, masks, cameras, K)
     points = distance[..., None] * panorama_directions(width, height)
+    distance[~mask] = np.inf
+    points[~mask] = np.inf
     return {"distance": distance, "points": points, "mask": mask}
 
 
@@ -116,35 +104,72 @@ def merge_panorama(
     K: np.ndarray,
 ) -> tuple[np.ndarray, np.ndarray]:
     """Distances along the rays of views (size, size), each right up to a factor of its own, merged
-    into a panorama: distance (H, W) up to one factor, and mask (H, W).
+    into a panorama: distance (H, W) at the views' mean scale, and mask (H, W).
 
-    Least squares in the logarithm, from coarse to fine: gradients and Laplacians of the result
-    should be those of the views, averaged over the ones that see a pixel. So no factors show.
+    The views are brought to one scale by their overlaps, and their log distances are cross-faded.
+    At depth edges only the view that faces a pixel most directly counts. The official code merges
+    gradients instead, which leaves the distance of an object in front of the sky undetermined.
     """
-    start = None
-    if max(width, height) > 256:
-        coarse, _ = merge_panorama(width // 2, height // 2, distances, masks, cameras, K)
-        start = cv2.resize(np.log(coarse), (width, height), interpolation=cv2.INTER_LINEAR).ravel()
     directions = panorama_directions(width, height)
-    logs, seen = [], []
-    for distance, mask, rotation in zip(distances, masks, cameras, strict=True):
-        place = directions @ (K @ rotation).T
-        z = place[..., 2]
-        u, v = np.moveaxis(place[..., :2] / np.where(z > 0, z, 1)[..., None], -1, 0)
-        x = u * distance.shape[1] - 0.5
-        y = v * distance.shape[0] - 0.5
-        log = np.log(np.where(mask, distance, 1)).astype(np.float32)
-        logs.append(cv2.remap(log, x, y, cv2.INTER_LINEAR, borderMode=cv2.BORDER_REPLICATE))
-        mask = mask.astype(np.uint8)
-        known = cv2.remap(mask, x, y, cv2.INTER_NEAREST, borderMode=cv2.BORDER_REPLICATE) > 0
-        seen.append(known & (z > 0) & (u >= 0) & (u <= 1) & (v >= 0) & (v <= 1))
-    logs, seen = np.stack(logs), np.stack(seen)  # (views, H, W)
+    views = zip(distances, masks, cameras, strict=True)
+    projected = [_project(distance, mask, directions @ (K @ R).T) for distance, mask, R in views]
+    logs, seen, at_edge = map(np.stack, zip(*projected, strict=True))  # (views, H, W)
+    step = max(1, width // 512)
+    logs -= _log_scales(logs[:, ::step, ::step], seen[:, ::step, ::step])[:, None, None]
 
-    parts = [equations(logs, seen, stencil) for stencil in STENCILS]
-    matrices, targets = zip(*parts, strict=True)
-    options = {"atol": 1e-5, "btol": 1e-5, "x0": start}
-    solution = lsmr(sparse.vstack(matrices), np.concatenate(targets), **options)[0]
-    return np.exp(solution).reshape(height, width).astype(np.float32), seen.any(0)
+    cosine = np.moveaxis(directions @ cameras[:, 2].T, -1, 0)
+    weights = seen * (cosine - 0.7).clip(1e-3) ** 2  # almost 0 from 45 degrees on, a view's border
+    mean = (weights * logs).sum(0) / weights.sum(0).clip(1e-9)
+    central = np.take_along_axis(logs, weights.argmax(0)[None], 0)[0]
+    return np.exp(np.where(at_edge.any(0), central, mean)), seen.any(0)
+
+
+def _project(distance: np.ndarray, mask: np.ndarray, place: np.ndarray) -> tuple:
+    """A view's log distance at homogeneous places (H, W, 3), where it is known, and where it is at
+    a depth edge. There, and beside masked pixels, it is not interpolated.
+    """
+    z = place[..., 2]
+    u, v = np.moveaxis(place[..., :2] / np.where(z > 0, z, 1)[..., None], -1, 0)
+    x = u * distance.shape[1] - 0.5
+    y = v * distance.shape[0] - 0.5
+    at = lambda values, how: cv2.remap(values, x, y, how, borderMode=cv2.BORDER_REPLICATE)
+    log = np.log(np.where(mask, distance, 1)).astype(np.float32)
+    spread = lambda values: cv2.morphologyEx(values, cv2.MORPH_GRADIENT, np.ones((3, 3)))
+    edges = (spread(log) > _EDGE) | spread(mask.astype(np.uint8))
+
+    inside = (z > 0) & (u >= 0) & (u <= 1) & (v >= 0) & (v <= 1)
+    seen = inside & (at(mask.astype(np.uint8), cv2.INTER_NEAREST) > 0)
+    at_edge = seen & (at(edges, cv2.INTER_NEAREST) > 0)
+    return np.where(at_edge, at(log, cv2.INTER_NEAREST), at(log, cv2.INTER_LINEAR)), seen, at_edge
+
+
+def _log_scales(logs: np.ndarray, seen: np.ndarray) -> np.ndarray:
+    """The offsets (views,) of log distances (views, H, W) that explain the median differences in
+    their overlaps, by least squares. Their mean over all seen pixels is 0.
+    """
+    unit = np.eye(len(logs))
+    rows = list(1e-3 * np.sqrt(seen.sum((1, 2))) * unit)  # too weak to decide more than the mean
+    gaps = [0.0] * len(logs)
+    for i, j in combinations(range(len(logs)), 2):
+        both = seen[i] & seen[j]
+        if both.any():
+            weight = np.sqrt(both.sum())
+            rows.append(weight * (unit[i] - unit[j]))
+            gaps.append(weight * np.median(logs[i][both] - logs[j][both]))
+    return np.linalg.lstsq(np.array(rows), np.array(gaps), rcond=None)[0]
+
+
+# ------------------------------------------------------------------------------ released names
+# Of the merge by gradients
+
+MERGE_WIDTH = 1920
+
+# Neighbours (rows down, columns right) and their factors, of two gradients and a Laplacian.
+STENCILS = (
+    {(0, 0): -1.0, (0, 1): 1.0},
+    {(0, 0): -1.0, (1, 0): 1.0},
+    {(0, 0): -4.0, (0, 1): 1.0, (0, -1): 1.0, (1, 0): 1.0, (-1, 0): 1.0},
+)
 
 
 def equations(logs: np.ndarray, seen: np.ndarray, stencil: dict) -> tuple:
