@@ -114,8 +114,10 @@ def top_down(
     flat = points @ plan
     low, high = places.min(0), places.max(0)
     if len(flat):
-        low = np.minimum(low, np.percentile(flat, 2, axis=0))
-        high = np.maximum(high, np.percentile(flat, 98, axis=0))
+        distance = np.linalg.norm(flat - places.mean(0), axis=1)
+        near = flat[~(distance > 4 * np.median(distance))]  # a horizon would shrink all else
+        low = np.minimum(low, np.percentile(near, 2, axis=0))
+        high = np.maximum(high, np.percentile(near, 98, axis=0))
     span = max((1 + 3 * camera_size) * (high - low).max(), 1e-6)
 
     def pixels(places: np.ndarray) -> np.ndarray:

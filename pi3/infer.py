@@ -13,8 +13,8 @@ standard deviation exceeds 3 %, as when the camera hardly turns; real errors can
 larger.
 
 With refinement or known intrinsics, `depth`, `intrinsics` and `camera_to_world` of cameras.npz give
-the points of points.ply. Otherwise `intrinsics` is fitted to each view's points, and a difference
-of 1 % or more is reported. fx and fy can differ, as `size` is rounded to whole patches.
+the points of points.ply. Otherwise `intrinsics` is fitted to each view's confident points, and a
+difference of 1 % or more is reported. fx and fy can differ, as `size` is rounded to whole patches.
 """
 
 import sys
@@ -52,7 +52,8 @@ from .inference.chunks import KEPT_BYTES, memory_of, predict_parts, usable
 from .inference.colmap import project_item, views_of, write_project
 from .inference.inputs import count_inputs, files_by_name, find_inputs, is_video
 from .inference.inputs import read_conditions, read_inputs, to_one_size, whole_shape
-from .inference.lenses import fit_intrinsics, known_intrinsics, with_intrinsics, with_known
+from .inference.lenses import fit_intrinsics, known_intrinsics, sure_points
+from .inference.lenses import with_intrinsics, with_known
 from .inference.refine import MOST_VIEWS, refine
 from .inference.results import scene_item, write_scene
 from .model import Pi3, Pi3X, resized
@@ -284,6 +285,9 @@ def _predict(
         together = f"{min(count, chunk)} images at once"
         remedy = "lower --chunk or --pixel_limit; the latter costs accuracy"
         raise ValueError(f"not enough memory for {together}: {remedy}") from None
+    if scene.opaque:
+        whole = np.ones((height, width), bool)
+        out["opaque"] = np.stack([scene.opaque.get(name, whole) for name in scene.names])
     known = known_intrinsics(scene.given)
     if settings.refines(model.inference_settings, args, count):
         print("refining with bundle adjustment on SIFT matches", flush=True)
@@ -293,7 +297,7 @@ def _predict(
     elif settings.chosen(model.inference_settings, args)["refine"]:
         print(f"refinement skipped: slow for over {MOST_VIEWS} images (enable: --refine)")
     if known and "intrinsics" not in out:
-        intrinsics, _ = with_known(fit_intrinsics(out["local_points"])[0], known)
+        intrinsics, _ = with_known(fit_intrinsics(sure_points(out))[0], known)
         out = with_intrinsics(out, intrinsics, out["local_points"][..., 2])
     return out
 
@@ -343,9 +347,7 @@ def _write(
 ) -> None:
     with phase("find edges"):
         keep = usable(out, args.conf, settings.chosen(model.inference_settings, args)["edge"])
-    for view, name in enumerate(scene.names):
-        if name in scene.opaque:
-            keep[view] &= scene.opaque[name]
+    keep &= out.get("opaque", True)
     about = {"names": np.array(scene.names), "keep": keep}
     if scene.times:
         about["times"] = np.array(scene.times)

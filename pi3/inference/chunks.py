@@ -1,5 +1,7 @@
 """Many images in parts that overlap, for infer.py: how many fit into memory, and joining them."""
 
+import math
+
 import numpy as np
 import torch
 from scipy.special import expit
@@ -60,7 +62,25 @@ def predict_parts(
             if not start:
                 merged[name] = np.empty((len(images), *value.shape[1:]), np.float32)
             merged[name][start + shared : start + chunk] = value[shared:]
+    if given and given.keeps_unit:  # so far, all parts have the unit of the first one
+        _to_given_unit(merged, given)
     return merged
+
+
+def _to_given_unit(out: dict[str, np.ndarray], given: Given) -> None:
+    """Scale a joined result to the unit of all that is given, by about a million depth values."""
+    values = dict(given.values)
+    step = 1
+    if "depths" in values:
+        step += math.isqrt(int(values["depths"].count_nonzero()) // 1_000_000)
+        values["depths"] = values["depths"][:, :, ::step, ::step]
+    few = {name: out[name][:, ::step, ::step] for name in out.keys() & {"local_points", "conf"}}
+    few |= {"camera_poses": out["camera_poses"], "metric": np.ones(())}
+    batch = {name: torch.from_numpy(value)[None] for name, value in few.items()}
+    scale = float(given._replace(values=values).scale_of(batch))
+    out["camera_poses"][:, :3, 3] *= scale
+    for name in out.keys() & {"local_points", "points"}:
+        out[name] *= scale
 
 
 def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int) -> None:
@@ -72,6 +92,10 @@ def _align(out: dict[str, np.ndarray], before: dict[str, np.ndarray], start: int
         reason = "shares too few confident points with the previous chunk and could not be aligned"
         print(f"WARNING: the chunk starting at image {start} {reason}: try a larger --overlap")
         return
+    # Use the nearer half: the errors of far points would move the cameras. Choosing by the depth of
+    # one part alone would bias the scale
+    depth = before["local_points"][..., 2] * shared["local_points"][..., 2]
+    both &= depth <= np.median(depth[both])
     target = [world_points(before, view, mask) for view, mask in enumerate(both)]
     scale, R, t = _similarity(shared["points"][both], np.concatenate(target))
     for points in out["points"]:

@@ -6,12 +6,12 @@ N views; `size` (N, 2) is the width and height of what their point maps show.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
 
-from ..nets.geometry import intrinsics_from_points, transform, unproject
+from ..nets.geometry import confident, intrinsics_from_points, transform, unproject
 from ..nets.given import Given, entries
 
 Known = Sequence[np.ndarray | None] | np.ndarray | None  # intrinsics (3, 3) or None for each view
@@ -22,13 +22,24 @@ NOISE = 10
 _LEAST_GAIN = 1e-3  # in misfit, for which the principal point leaves the centre
 
 
-def fit_intrinsics(points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Intrinsics (N, 3, 3) of point maps (N, h, w, 3), and their misfit (N,): how far the points
+def sure_points(out: dict[str, np.ndarray]) -> Iterator[np.ndarray]:
+    """Each view's local points (h, w, 3), NaN where they are not `confident`, or not "opaque"."""
+    for view, points in enumerate(out["local_points"]):  # all at once take much memory
+        mask = np.ones(points.shape[:2], bool)
+        if "conf" in out:
+            mask = confident(torch.tensor(out["conf"][view])).numpy()
+        if "opaque" in out and (mask & out["opaque"][view]).mean() >= 0.05:
+            mask &= out["opaque"][view]
+        yield np.where(mask[..., None], points, np.nan)
+
+
+def fit_intrinsics(points: Iterable[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+    """Intrinsics (N, 3, 3) of N point maps (h, w, 3), and their misfit (N,): how far the points
     are from those that depth and intrinsics give, relative to their distance. The principal point
-    is the centre, unless another one halves the misfit.
+    is the centre, unless another one halves the misfit. Points that are NaN do not count.
     """
     intrinsics, misfits = [], []
-    for view in torch.from_numpy(points):  # all at once take much memory
+    for view in map(torch.from_numpy, points):
         fits = [intrinsics_from_points(view, centred) for centred in (True, False)]
         distances = [(unproject(view[..., 2], K) - view).norm(dim=-1) for K in fits]
         centred, free = (float((it / view.norm(dim=-1)).nanmean()) for it in distances)

@@ -25,7 +25,7 @@ from ..nets.host import as_array
 from . import camera_model
 from .bundle import Cameras, Sights, errors_of, join_views, parallax
 from .lenses import NOISE, Known, fit_intrinsics, intrinsics_of, lenses_of, medians, numbered
-from .lenses import plain_lenses, simplest, with_intrinsics, with_known
+from .lenses import plain_lenses, simplest, sure_points, with_intrinsics, with_known
 
 PIXELS = 307_200  # of the images in which SIFT looks, at most
 FEATURES = 2000  # of an image, at most
@@ -47,7 +47,7 @@ def refine(
     warn: Callable[[str], object] | None = print,
 ) -> dict[str, np.ndarray]:
     """The output of `Pi3.infer` for images (H, W, 3) uint8 with better cameras and points, or as it
-    is where the images have too little in common.
+    is where the images have too little in common. Only confident pixels are matched and fitted.
     whole: the shape of the images that the network saw uncropped; by default the first one's.
     intrinsics: (3, 3) for each view's point map, None where unknown; these are kept.
     warn: gets a line where the camera model does not fit, or the images do not determine a focal
@@ -59,16 +59,18 @@ def refine(
     on their rays, and "matched" (N,), false for views that share no point with another one and keep
     the network's pose.
     """
-    points = out["local_points"]
+    points = np.stack(list(sure_points(out)))
     views = len(points)
-    unit = float(np.median(points[..., 2]))
+    unit = float(np.nanmedian(points[..., 2]))
     grid = (points.shape[2], points.shape[1])
     features, sizes, shapes = [], [], []
-    for image in progress_bar(images, "find features", views, **BAR):
+    for view, image in enumerate(progress_bar(images, "find features", views, **BAR)):
         image = as_array(image)
         shapes.append(image.shape)
         found, size = _find_features(image, window(image.shape, whole or shapes[0], grid))
-        features.append(found)
+        column, row = pixels(found[0], size, points.shape[:3])
+        is_sure = np.isfinite(points[view, row, column, 2])  # not on the sky, or on what moves
+        features.append(found if is_sure.all() else (found[0][is_sure], found[1][is_sure]))
         sizes.append(size)
     if not shapes:
         raise ValueError("there are no images to refine with: an iterator can be read only once")
@@ -132,7 +134,7 @@ def refine(
     scale = cameras.scale[:, None, None] * bends(cameras, places, sights, size, points.shape[:3])
     refined, _ = with_known(intrinsics_of(cameras.lenses(), grid, size), intrinsics)
     out = out | {"camera_poses": poses, "matched": counts > 0}
-    return with_intrinsics(out, refined, points[..., 2] * scale.astype(np.float32))
+    return with_intrinsics(out, refined, out["local_points"][..., 2] * scale.astype(np.float32))
 
 
 def _find_features(image: np.ndarray, seen: Window) -> tuple[tuple, np.ndarray]:

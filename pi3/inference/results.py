@@ -17,7 +17,7 @@ from common.inference import progress
 from ..draw import depth_limits, top_down
 from ..nets.edges import point_normals
 from .chunks import world_points
-from .lenses import fit_intrinsics
+from .lenses import fit_intrinsics, sure_points
 
 PICTURES = ("overview.jpg", "cameras.png")  # that infer.py writes beside cameras.npz
 
@@ -64,7 +64,7 @@ def write_scene(
     write_ply(folder / "points.ply", points, colours, normals)
     K, misfit = out.get("intrinsics"), np.zeros(len(depth))  # known, or of the refinement
     if K is None:
-        K, misfit = fit_intrinsics(out["local_points"])
+        K, misfit = fit_intrinsics(sure_points(out))
         _tell_misfit(float(misfit.mean()))
     arrays = {"names": about["names"], "camera_to_world": poses, "intrinsics": K}
     arrays |= {"size": np.array(images.shape[2:0:-1]), "depth": depth, "misfit": misfit} | about
@@ -88,6 +88,8 @@ def write_scene(
 
 def _tell_misfit(misfit: float) -> None:
     """Say so if cameras.npz cannot hold the network's points, as they fit no pinhole camera."""
+    if not misfit < 1000:  # also NaN, as for a constant output
+        raise ValueError("the predicted points fit no camera: check the weights")
     if misfit >= 0.01:
         fault = (
             f"unprojected depth from cameras.npz differs from the predicted points by {misfit:.0%}"

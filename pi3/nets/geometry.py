@@ -76,7 +76,7 @@ def nearest_rotation(matrix: Tensor) -> Tensor:
 
 def intrinsics_from_points(points: Tensor, centred: bool = True) -> Tensor:
     """Least-squares intrinsics (..., 3, 3) in pixels of point maps (..., H, W, 3) in their camera's
-    frame. centred: with the principal point in the middle of the image.
+    frame, without points that are NaN. centred: with the principal point in the image's middle.
     """
     height, width = points.shape[-3:-1]
     rays = points[..., :2] / (points[..., 2:].abs() + 1e-10)
@@ -86,13 +86,21 @@ def intrinsics_from_points(points: Tensor, centred: bool = True) -> Tensor:
     for axis, pixel, size in ((0, u, width), (1, v, height)):
         ray = rays[..., axis].flatten(-2)
         offset = pixel.flatten() - (size - 1) / 2
-        mean = 0.0 if centred else ray.mean(-1, keepdim=True)
-        focal = ((ray - mean) * offset).sum(-1) / (ray - mean).square().sum(-1)
-        centre = (offset - focal[..., None] * ray).mean(-1)
+        mean = 0.0 if centred else ray.nanmean(-1, keepdim=True)
+        focal = ((ray - mean) * offset).nansum(-1) / (ray - mean).square().nansum(-1)
+        centre = (offset - focal[..., None] * ray).nanmean(-1)
         intrinsics[..., axis, axis] = focal
         intrinsics[..., axis, 2] = (size - 1) / 2 if centred else (size - 1) / 2 + centre
     intrinsics[..., 2, 2] = 1
     return intrinsics
+
+
+def confident(conf: Tensor) -> Tensor:
+    """The pixels (..., H, W) that a fit may use, by logits (..., H, W, 1): those with a confidence
+    above 0.1, or all of a view in which fewer than 5 % are.
+    """
+    mask = conf[..., 0].sigmoid() > 0.1
+    return mask | (mask.float().mean((-2, -1), keepdim=True) < 0.05)
 
 
 def inference_size(

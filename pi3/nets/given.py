@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from .conditions import STATIC, Conditions, prepare, rays_of
-from .geometry import Window, nearest, scale_intrinsics, scale_points, scale_poses
+from .geometry import Window, confident, nearest, scale_intrinsics, scale_points, scale_poses
 from .geometry import weighted_median_ratio, window
 
 PerImage = Sequence[np.ndarray | Tensor | None] | np.ndarray | Tensor | None
@@ -54,6 +54,8 @@ class Given(NamedTuple):
         depth = out["local_points"][..., 2]
         if "depths" in self.values and self.values["depths"].any():
             chosen = self.values["depths"] > 0
+            if "conf" in out and (sure := chosen & confident(out["conf"]).cpu()).any():
+                chosen = sure
             known = self.values["depths"][chosen][None]
             found = depth.cpu()[chosen][None]  # the median needs float64, which a device may lack
             return weighted_median_ratio(found, known, 1 / known)[0].abs().to(depth.device)

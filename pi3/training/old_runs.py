@@ -34,3 +34,8 @@ def trained_only_confidence(saved: Saved | None) -> bool:
 def keeps_published_measures(run: Run) -> bool:
     """Whether the run began before 0.12, and so validates with the benchmarks' measures."""
     return run.first_format < 7
+
+
+def began_before_0_16(run: Run) -> bool:
+    """Such a run preserves the metric scale over all pixels of a scene without depth."""
+    return run.first_format < 10

@@ -23,7 +23,9 @@ from common.weights import fit_weights, read_tensors
 
 from ..loss import mean_distance
 from ..model import Pi3, Pi3X
+from ..nets.geometry import confident
 from ..weights import read_network
+from . import old_runs
 
 _HEADS = {"confidence": ("conf_",), "metric_scale": ("metric_", "point_")}  # that each needs
 _REASONS = {
@@ -38,6 +40,7 @@ def protect_outputs(state: TrainState, cfg: Config, run: Run) -> Sequence[str]:
     """Store the teacher of a started run. Returns patterns for the heads that may not change."""
     if run.is_new:
         write_teacher(state, run.checkpoints)
+    state.protected = [] if old_runs.began_before_0_16(run) else ["metric_scale"]
     return preserved_heads(cfg)
 
 
@@ -57,7 +60,11 @@ def protected(
         losses = total_loss(out, batch, _without_preserved(weights, cfg), *options)
         if not teacher_out:
             return losses
-        term = weights["metric"] * scale_loss(out, teacher_out, batch["mask"])
+        mask = batch["mask"]
+        if "metric_scale" in state.protected:  # in a scene without depth, leave out the sky
+            has_depth = mask.flatten(1).any(1)[:, None, None, None]
+            mask = torch.where(has_depth, mask, confident(teacher_out["conf"]))
+        term = weights["metric"] * scale_loss(out, teacher_out, mask)
         return losses | {"preserved_scale": term, "loss": losses["loss"] + term}
 
     return loss_of
